@@ -39,11 +39,11 @@ fn nanoseconds(clock: ClockId) -> u64 {
 
 /// Detects a pause during which the host's monotonic clock stopped, as when a virtual machine is paused or migrated.
 /// The pause shows as a forward jump of the wall clock, once that is corrected.
-pub(crate) struct Standstill {
+pub(crate) struct PauseDetector {
     ahead_ns: i64,
 }
 
-impl Standstill {
+impl PauseDetector {
     /// A jump of this size is too large to be drift correction.
     const STEP_NS: i64 = 500_000_000;
 
@@ -57,7 +57,7 @@ impl Standstill {
     }
 
     /// The length of the pause since the last call, if any. A heuristic: the wall clock may also have been set forward.
-    pub(crate) fn look(&mut self) -> Option<Duration> {
+    pub(crate) fn check(&mut self) -> Option<Duration> {
         self.advance(Self::ahead_ns())
     }
 
@@ -99,10 +99,10 @@ mod tests {
 
     #[test]
     fn a_time_of_day_that_jumps_ahead_tells_of_a_standstill() {
-        let mut standstill = Standstill { ahead_ns: 0 };
+        let mut standstill = PauseDetector { ahead_ns: 0 };
         let found = [1_000_000, 400_000_000, 3_400_000_000, -5, 10].map(|ahead_ns| standstill.advance(ahead_ns));
         assert_eq!(found, [None, None, Some(Duration::from_secs(3)), None, None]);
-        assert_eq!(Standstill::new().look(), None);
+        assert_eq!(PauseDetector::new().check(), None);
     }
 
     #[test]

@@ -290,7 +290,7 @@ impl Config {
     }
 
     /// The listen address.
-    pub(crate) fn listens(&self) -> SocketAddr {
+    pub(crate) fn listen_address(&self) -> SocketAddr {
         self.listen.unwrap_or_else(|| self.address())
     }
 

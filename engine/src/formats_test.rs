@@ -15,8 +15,8 @@ use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::codec::wire;
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
+use crate::state::catalog::{self, CatalogState, placing};
 use crate::state::compact;
-use crate::state::directory::{self, GroupDirectory, placing};
 use crate::state::placements::Command;
 
 #[test]
@@ -86,22 +86,25 @@ fn placement_has_the_bytes_of_its_first_version() {
         Command::Reset,
         Command::Node { node: 1, replica: u128::MAX / 7, zone: zone.clone() },
         Command::Drain { node: 2, drained: true },
-        Command::Make { id: 7, phase_2: 1, policy: Policy::Zones, nodes: vec![1] },
+        Command::Create { id: 7, phase_2: 1, policy: Policy::Zones, nodes: vec![1] },
         Command::Set { id: 7, version: 5, policy: Policy::Pinned, nodes: vec![3] },
         Command::Set { id: 1, version: 0, policy: Policy::Free, nodes: vec![1, 3] },
         Command::Settle { id: 1, version: 2 },
         Command::Follow { version: 4 },
     ];
-    let (pieces, mut state) = (commands.iter().flat_map(Command::pieces), GroupDirectory::default());
-    pieces.clone().zip(1..).for_each(|(piece, slot)| state.order(Slot(slot), directory::Order::Piece(piece), None));
-    assert_eq!(state.assignment(7).unwrap().stay_of(3), Some(6));
+    let (pieces, mut state) = (commands.iter().flat_map(Command::pieces), CatalogState::default());
+    pieces
+        .clone()
+        .zip(1..)
+        .for_each(|(piece, slot)| state.apply(Slot(slot), catalog::CatalogCommand::Piece(piece), None));
+    assert_eq!(state.assignment(7).unwrap().incarnation_of(3), Some(6));
     let node =
         NodeLayout { node: 1, zone: zone.clone(), capacity: 50, witness: false, up: true, full: false, drained: true };
     let group = GroupLayout { group: 7, version: 6, policy: None, nodes: vec![3], leaving: vec![1], moving: true };
     let text = [
         lines(&commands),
         pieces.map(|piece| format!("{:x?}\n", piece.header())).collect(),
-        format!("{:x?}\n", state.numbers().collect::<Vec<_>>()),
+        format!("{:x?}\n", state.encode_words().collect::<Vec<_>>()),
         lines(&[
             PlacementMessage::Profile(Profile { zone, capacity: 50, groups_max: 99, groups_everywhere: true }),
             PlacementMessage::Stays(vec![(9, 6)]),

@@ -29,11 +29,11 @@ use crate::codec::wire::{decode_record, introductions};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
-use crate::data_dir::pins::{self, NotedPin};
+use crate::data_dir::pins::{self, StoredPin};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::large::PartOf;
-use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 /// The group of all specimens.
 pub const UID: u128 = 77;
@@ -240,7 +240,7 @@ fn placed(message: Message<Payload>, buffer: &[u8]) -> Message<Payload> {
         let body = match value.body {
             Body::Batch(payload) if !synod_core::Payload::is_stub(&payload) => {
                 let bytes = payload.with_parts(buffer, |parts| parts.concat());
-                Body::Batch(Payload::new(payload.header(), Place::Owned(bytes.into())))
+                Body::Batch(Payload::new(payload.header(), PayloadLocation::Owned(bytes.into())))
             }
             other => other,
         };
@@ -275,7 +275,7 @@ fn batch(round: u64, sequence: u64) -> Value<Payload> {
         sequence,
         part: None,
     };
-    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries))) }
 }
 
 /// A part of a large entry; in a session when `sequence` is not 0.
@@ -283,7 +283,7 @@ fn part(round: u64, number: u16, sequence: u64) -> Value<Payload> {
     let client = if sequence == 0 { 0 } else { 9 };
     let part = Some(PartOf { number, count: 2 });
     let header = BatchHeader { entries: 1, bytes: 5, crc: body_crc(&[b"hello"]), client, sequence, part };
-    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, Place::Owned((*b"hello").into()))) }
+    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, PayloadLocation::Owned((*b"hello").into()))) }
 }
 
 /// One valid body of a frame of records for each message and vote.
@@ -377,7 +377,7 @@ pub fn record_specimens() -> Vec<(RecordHeader, Vec<u8>)> {
 
 /// A valid file of pins.
 pub fn pins_specimen() -> Vec<u8> {
-    let pin = |group, name: &str, index| NotedPin { group, name: name.into(), index, age_ns: 60_000_000_000 };
+    let pin = |group, name: &str, index| StoredPin { group, name: name.into(), index, age_ns: 60_000_000_000 };
     pins::encode(vec![pin(1, "a reader", 5), pin(2, "", 1)])
 }
 

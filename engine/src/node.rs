@@ -17,17 +17,17 @@ use synod_transport::tls::Tls;
 
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::NodeId;
-use crate::api::shard_map::{Names, Placement};
-use crate::clock::{Standstill, now_ns, time_text};
+use crate::api::shard_map::{Placement, ReplicaIds};
+use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, IoDriver, Member};
 use crate::data_dir::bootstrap::Origin;
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::introductions::IntroductionsFile;
-use crate::data_dir::meta::{self, Directory, DirectoryLock, MetaV8};
+use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
 use crate::data_dir::pins::Pins;
-use crate::data_dir::seen::Seen;
+use crate::data_dir::seen::PeerWatermarks;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
 use crate::node::dialers::{DialerEvent, Dialers};
@@ -166,19 +166,19 @@ pub struct Node {
     event_logger: EventLogger,
     server: Option<Server>,
     /// Released last, since another process may then use the data directory.
-    _lock: DirectoryLock,
+    _lock: DataDirLock,
 }
 
 /// The state shared by the node's threads.
 struct Shared {
     config: Config,
     cluster: u128,
-    directory: Directory,
+    directory: DataDir,
     peers: Peers,
     introduced: IntroductionsFile,
     /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
-    seen: Arc<Seen>,
+    seen: Arc<PeerWatermarks>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
@@ -259,17 +259,17 @@ impl Node {
         let (shards, groups) = ((config.shards, config.first_shards()), (config.groups, config.phase_2));
         let witness = config.is_witness(config.node);
         if origin == Origin::Founder {
-            config.check_founders(&config.nodes())?;
+            config.check_initial_voters(&config.nodes())?;
             if config.members.len() > 1 && config.first_shards() != config.shards {
                 let text = "the first nodes of a cluster begin with the same number of `shards`: leave `first_shards` out, \
                             and change `shards` once they have all met";
                 return Err(ConfigError::Invalid(text.into()).into());
             }
         }
-        let meta = MetaV8::draw(cluster, config.node, shards, groups, (witness, origin == Origin::Replacement));
+        let meta = MetaV8::generate(cluster, config.node, shards, groups, (witness, origin == Origin::Replacement));
         reshard::check_rules(&meta, config.shards)?;
         let founding = if origin == Origin::Founder { config.nodes() } else { Vec::new() };
-        Ok(Directory::init(&config.dir, &meta, founding)?)
+        Ok(DataDir::init(&config.dir, &meta, founding)?)
     }
 
     /// Starts a node: locks its data directory, recovers its shards, listens, and connects to its peers. If the config
@@ -297,7 +297,7 @@ impl Node {
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
         config.io = config.io.resolve(config.shards)?;
         // Lock the data directory before binding, so that a second process with the same config fails on the lock.
-        let (directory, lock) = Directory::open(
+        let (directory, lock) = DataDir::open(
             &config.dir,
             cluster,
             config.node,
@@ -321,7 +321,7 @@ impl Node {
             founders: (!directory.is_replacement()).then_some(first),
         };
         let peers = Peers::open(&config.dir, owner)?;
-        config.check_founders(&peers.founding_members())?;
+        config.check_initial_voters(&peers.initial_members())?;
         let introduced = IntroductionsFile::open(&config.dir, directory.incarnation())?;
         introduced.now().warn_of_conflicts(&config);
         let members = members(&config, &introduced.now());
@@ -364,7 +364,7 @@ impl Node {
         let (senders, mailboxes): (Vec<MailSender>, Vec<Mailbox>) =
             mailboxes.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
 
-        let address = config.listens();
+        let address = config.listen_address();
         let failed = |error| StartError::Listen { address, error };
         let listener = listen(config, shared.transport.as_deref()).map_err(failed)?;
 
@@ -416,7 +416,7 @@ impl Node {
                 dialers.notify(hello.node, DialerEvent::Advertised(from.to_owned()));
             }
         };
-        let serving = listener.serve_told(HandshakeLimits::default(), welcome).map_err(failed)?;
+        let serving = listener.serve_with(HandshakeLimits::default(), welcome).map_err(failed)?;
         node.listener = Some(serving);
         node.start_balancer();
         node.shared.started.store(true, Ordering::Relaxed);
@@ -441,16 +441,16 @@ impl Node {
             let setup = Setup {
                 build: Box::new(move || {
                     let (mut built, disk, spares, store) = build_shard(&shared, shard, options.machines.as_ref())?;
-                    built.cx.events = Some(events);
+                    built.cx.listener = Some(events);
                     built.writes.share_large_budget(large);
                     built.catalog.persist_migrations_by(Arc::new(move |noted| {
-                        shared.directory.note_moved(noted).map_err(|error| error.to_string())
+                        shared.directory.persist_migration(noted).map_err(|error| error.to_string())
                     }));
                     Ok((built, disk, spares, store))
                 }),
                 opened: {
                     let dir = self.shared.directory.logs();
-                    Box::new(move || meta::note_opened(&dir, shard))
+                    Box::new(move || meta::mark_opened(&dir, shard))
                 },
                 suspect: {
                     let dir = self.shared.directory.logs();
@@ -488,12 +488,16 @@ impl Node {
         let (shared, senders) = (Arc::clone(&self.shared), self.senders.clone());
         self.threads.push(spawn("synod-watch", move || {
             let mut turns = vec![0; senders.len()];
-            let mut standstill = Standstill::new();
+            let mut standstill = PauseDetector::new();
             while !shared.ended.load(Ordering::Relaxed) {
                 std::thread::park_timeout(WATCHDOG_INTERVAL);
-                if let Some(time) = standstill.look() {
+                if let Some(time) = standstill.check() {
                     senders.iter().for_each(|sender| {
-                        drop(sender.send(Mail::Run(Box::new(|local| local.shard.peers.doubt_leases(&local.shard.cx)))))
+                        drop(
+                            sender.send(Mail::Run(Box::new(|local| {
+                                local.shard.peers.discard_lease_grants(&local.shard.cx)
+                            }))),
+                        )
                     });
                     tracing::warn!(
                         "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
@@ -629,18 +633,18 @@ impl Shared {
 
     /// This node's identity in a handshake for `shard`.
     fn me(&self, shard: usize) -> LocalIdentity {
-        let founder = self.directory.is_founder(shard) && self.peers.founds();
+        let founder = self.directory.is_founder(shard) && self.peers.is_initial_member();
         LocalIdentity { shard, replica: self.directory.log_id(shard), founder }
     }
 
     /// Converts a peer's handshake for the shard, including how far the peer has seen this node's WAL.
     fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
         let PeerHandshake { boot, log, rules, seen_log, seen } = said;
-        let names = Names::of_shard((peer.shard, peer.shards), log, rules);
-        let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_anew(shard));
+        let names = ReplicaIds::of_shard((peer.shard, peer.shards), log, rules);
+        let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_renewed(shard));
         let lost = copied.filter(|end| seen > *end).map(|end| (end, seen));
         let seen = if seen_log == self.directory.log_id(shard) { seen } else { 0 };
-        PeerHello { shard: peer, boot, log, names, seen, lost }
+        PeerHello { shard: peer, boot, log, replica_ids: names, seen, lost }
     }
 
     fn members(&self) -> Vec<Member> {
@@ -772,7 +776,7 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
         Some(transport) => Listener::over(transport, at),
         None => Listener::bind(at),
     };
-    let address = config.listens();
+    let address = config.listen_address();
     let taken = hosts::resolve(address, DNS_TIMEOUT).and_then(|found| {
         let mut failure = None;
         for at in found.into_iter().filter(|at| config.allows(*at)) {
@@ -833,9 +837,9 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let nodes = shared.members().len();
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
     let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
-    assembled.introduce(introduced.now().list().to_vec());
+    assembled.set_registrations(introduced.now().list().to_vec());
     assembled.cx.now_ns = now_ns();
-    assembled.pin_again(pins.all());
+    assembled.restore_pins(pins.all());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");
     let missing = peers.missing(shard);
     if !missing.is_empty() && shared.me(shard).founder {

@@ -39,59 +39,59 @@ use crate::api::shard_map::Placement;
 use crate::codec::wire;
 use crate::codec::wire::{ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, LANE, RECORDS};
 use crate::config::Config;
-use crate::data_dir::meta::MovedGroup;
-use crate::data_dir::seen::Seen;
+use crate::data_dir::meta::MigratedGroup;
+use crate::data_dir::seen::PeerWatermarks;
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::Cutting;
+use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
 use apply::Applier;
 use catalog::Catalog;
-use catalog::dynamic_groups::{MadeGroups, Maker};
+use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
 use catalog::placement::on_greeting;
 use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
-use catch_up::divergence::on_applied;
-use catch_up::limit::{Progress, Rate};
+use catch_up::divergence::on_peer_checksum;
+use catch_up::limit::{CatchUpProgress, RateLimit};
 use clients::Clients;
 use context::Context;
 use group::Group;
 use groups::Groups;
-use groups::prefetch::Work;
-use leadership::heartbeats::BEAT_NS;
-use leadership::membership::note_configuration;
-use leadership::transfer::note_order;
-use leadership::{Leadership, tell_leader};
-use peers::peer::Outgoing;
-use peers::udp_heartbeats::Way;
+use groups::prefetch::PrefetchFor;
+use leadership::heartbeats::MAINTENANCE_TICK_NS;
+use leadership::membership::on_reconfigured;
+use leadership::transfer::pin_if_manual_transfer;
+use leadership::{Leadership, report_leader};
+use peers::peer::PeerOutbox;
+use peers::udp_heartbeats::HeartbeatPath;
 use peers::{PEER_LOST_NS, Peers};
 use reads::Reads;
 use request::Notice;
 use requests::producers::Producers;
 use requests::sleepers::Sleepers;
 use storage::Storage;
-use storage::cache::Memory;
-use storage::frames::Flying;
+use storage::cache::MemoryLimits;
+use storage::frames::InFlightFrame;
 use storage::retention::Retention;
 use writes::Writes;
 use writes::admission::Admission;
 use writes::sessions::Expiry;
 
 /// The inputs of [`Shard::new`].
-pub(crate) struct Parts<'a> {
+pub(crate) struct ShardParts<'a> {
     /// The ids of the other nodes.
     pub(crate) peers: Vec<u64>,
     /// Tracks the highest WAL frame of each peer that a received vote depends on.
-    pub(crate) seen: Arc<Seen>,
+    pub(crate) seen: Arc<PeerWatermarks>,
     /// Includes the shard's catalog groups.
     pub(crate) groups: Vec<Group>,
-    pub(crate) maker: Maker,
+    pub(crate) factory: GroupFactory,
     pub(crate) writer: Writer,
     pub(crate) index: Index,
     pub(crate) seed: u64,
-    pub(crate) memory: Memory,
-    pub(crate) cutting: Cutting,
+    pub(crate) memory: MemoryLimits,
+    pub(crate) cutting: SplitLimits,
     pub(crate) retain_bytes: u64,
     pub(crate) index_bytes_max: usize,
     pub(crate) expiry: Expiry,
@@ -99,25 +99,25 @@ pub(crate) struct Parts<'a> {
     pub(crate) admission: Admission,
     pub(crate) checkpoints: CheckpointPolicy,
     /// Rate limit for catch-up; `None` is unlimited.
-    pub(crate) catch_up_limit: Option<Rate>,
+    pub(crate) catch_up_limit: Option<RateLimit>,
     /// The assumed bound on clock drift between nodes.
     pub(crate) clock_drift_percent: u64,
 
     /// The current shard of every group on the node.
     pub(crate) placement: Arc<Placement>,
     /// The node's persisted records of migrated groups.
-    pub(crate) moved: &'a [MovedGroup],
+    pub(crate) migrated: &'a [MigratedGroup],
     pub(crate) config: Config,
     /// This shard's number.
     pub(crate) shard: usize,
 }
 
 /// How long a stopping shard waits for in-flight proposals and WAL writes.
-pub(crate) const STOP_NS: u64 = 1_000_000_000;
+pub(crate) const SHUTDOWN_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The shard's state when shutdown began.
 #[derive(Default)]
-struct Stop {
+struct Shutdown {
     began_ns: u64,
     /// The id of the newest WAL frame at that time.
     last_frame: u64,
@@ -138,15 +138,15 @@ pub(crate) struct Shard {
     pub(crate) producers: Producers,
     actions: Vec<Action<Payload>>,
     sleepers: Sleepers,
-    beat_due_ns: u64,
-    stop: Stop,
+    maintenance_due_ns: u64,
+    shutdown: Shutdown,
 }
 
 impl Shard {
-    pub(crate) fn new(parts: Parts<'_>) -> Self {
+    pub(crate) fn new(parts: ShardParts<'_>) -> Self {
         let cx = Context::new(parts.config, parts.shard, parts.placement, parts.seed);
-        let made = MadeGroups::new(parts.maker, &parts.groups, parts.moved, (cx.shard_map, cx.shard));
-        let retention = Retention::within(parts.retain_bytes, parts.index_bytes_max, &cx.config);
+        let made = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
+        let retention = Retention::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         Self {
             groups: Groups::new(parts.groups, cx.shard_map, cx.shard),
             clients: Clients::default(),
@@ -162,8 +162,8 @@ impl Shard {
             producers: Producers::default(),
             sleepers: Sleepers::default(),
             actions: Vec::new(),
-            beat_due_ns: 0,
-            stop: Stop::default(),
+            maintenance_due_ns: 0,
+            shutdown: Shutdown::default(),
         }
     }
 
@@ -172,52 +172,52 @@ impl Shard {
         self.cx.measures.started_ns = self.cx.now_ns;
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
-        self.storage.open_stock(spares);
-        self.catalog.look_at_placed(&self.cx, &self.groups, &mut self.peers);
-        for at in self.groups.indexes() {
-            self.applier.feed_machine(at, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+        self.storage.open_wal(spares);
+        self.catalog.schedule_all_placed(&self.cx, &self.groups, &mut self.peers);
+        for idx in self.groups.indexes() {
+            self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         }
     }
 
     /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
     /// holds the event's values.
-    fn act(
+    fn step_replica(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         received: &[u8],
         event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>),
     ) {
-        if self.groups[at].is_gone() || self.groups[at].still {
+        if self.groups[idx].is_vacant() || self.groups[idx].frozen {
             return;
         }
         let mut actions = std::mem::take(&mut self.actions);
         debug_assert!(actions.is_empty(), "the previous event's actions were all performed");
-        event(&mut self.groups[at].replica, &mut actions);
+        event(&mut self.groups[idx].replica, &mut actions);
         let mut rearm = false;
         for action in actions.drain(..) {
-            self.perform(at, action, received, &mut rearm);
+            self.perform_action(idx, action, received, &mut rearm);
         }
         self.actions = actions;
-        self.leadership.arm_timer(at, rearm, &mut self.cx, &mut self.groups, &self.peers);
-        self.leadership.note_election(&mut self.groups[at]);
-        tell_leader(&mut self.groups[at], &mut self.cx);
+        self.leadership.arm_timer(idx, rearm, &mut self.cx, &mut self.groups, &self.peers);
+        self.leadership.end_election_if_decided(&mut self.groups[idx]);
+        report_leader(&mut self.groups[idx], &mut self.cx);
     }
 
-    fn perform(&mut self, at: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
+    fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
         match action {
             Action::Persist { seq, chosen, record } => {
                 if let synod_core::Record::Accept { .. } = record {
                     self.catch_up.note_live_traffic(&self.cx);
                 }
                 if let Some(spare) =
-                    self.storage.persist(at, (seq, chosen), &record, received, &mut self.cx, &mut self.groups)
+                    self.storage.persist(idx, (seq, chosen), &record, received, &mut self.cx, &mut self.groups)
                 {
                     self.writes.recycle(spare);
                 }
             }
             Action::Send { to, message: Message::Accept { ballot, first, slot, chosen, value } } => {
                 self.storage.send_accept(
-                    &mut self.groups[at],
+                    &mut self.groups[idx],
                     to,
                     Message::Accept { ballot, first, slot, chosen, value },
                     &self.cx,
@@ -225,138 +225,140 @@ impl Shard {
                 );
             }
             Action::Send { to, message: Message::LearnRequest { .. } } => {
-                self.catch_up.ask_to_learn(at, to, &self.cx, &mut self.groups, &mut self.peers)
+                self.catch_up.request_learn(idx, to, &self.cx, &mut self.groups, &mut self.peers)
             }
-            Action::Send { to, message } => self.peers.send_message(&self.groups[at], to, &message, &self.cx),
+            Action::Send { to, message } => self.peers.send_message(&self.groups[idx], to, &message, &self.cx),
             Action::SendAfter { seq, to, vote } => {
-                let Some(peer) = self.peers.peer_of(&self.groups[at], to) else { return };
-                self.storage.send_vote_after(at, seq, (peer as u16, vote), &self.cx, &self.groups, &mut self.peers);
+                let Some(peer) = self.peers.peer_of(&self.groups[idx], to) else { return };
+                self.storage.send_vote_after(idx, seq, (peer as u16, vote), &self.cx, &self.groups, &mut self.peers);
             }
-            Action::Chosen { up_to } => self.on_chosen(at, up_to),
+            Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
-                if let Some(peer) =
-                    self.peers.peer_of(&self.groups[at], to).filter(|peer| self.peers.shares(&self.groups[at], *peer))
+                if let Some(peer) = self
+                    .peers
+                    .peer_of(&self.groups[idx], to)
+                    .filter(|peer| self.peers.peer_has_replica(&self.groups[idx], *peer))
                 {
-                    self.serve_learn(at, peer as u16, from, bytes as usize);
+                    self.serve_learn(idx, peer as u16, from, bytes as usize);
                 }
             }
             Action::Elected { ballot } => {
-                let group = &mut self.groups[at];
+                let group = &mut self.groups[idx];
                 group.election.on_elected();
-                tracing::debug!(group = group.names.id, %ballot, "elected leader");
-                self.writes.expiry().begin(at, group.apply.slot, self.cx.now_ns);
-                self.leadership.note_stray(at, &self.cx, &mut self.groups);
-                self.leadership.beat(at, &mut self.groups);
+                tracing::debug!(group = group.ids.id, %ballot, "elected leader");
+                self.writes.expiry().on_leadership(idx, group.apply.slot, self.cx.now_ns);
+                self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
+                self.leadership.mark_active(idx, &mut self.groups);
             }
             Action::SteppedDown { ballot } => {
-                tracing::debug!(group = self.groups[at].names.id, %ballot, "stepped down as leader");
-                self.writes.fail_in_flight(at, &mut self.groups);
+                tracing::debug!(group = self.groups[idx].ids.id, %ballot, "stepped down as leader");
+                self.writes.fail_in_flight(idx, &mut self.groups);
             }
             Action::Follows { ballot } => {
-                let peer = self.peers.peer_of(&self.groups[at], ballot.member);
+                let peer = self.peers.peer_of(&self.groups[idx], ballot.member);
                 if let Some(peer) = peer {
                     // A message from this leader has just arrived.
-                    self.peers.peer_lives(peer, &self.cx);
+                    self.peers.mark_peer_up(peer, &self.cx);
                 }
-                let group = &mut self.groups[at];
+                let group = &mut self.groups[idx];
                 group.follow(peer);
             }
-            Action::Reconfigured => note_configuration(&self.groups[at], &self.cx),
-            Action::CaughtUp { learner } => self.give_vote(at, learner),
+            Action::Reconfigured => on_reconfigured(&self.groups[idx], &self.cx),
+            Action::CaughtUp { learner } => self.promote_learner(idx, learner),
             Action::RestartTimer => *rearm = true,
         }
     }
 
     /// Handles a complete wire frame from a peer.
     pub(crate) fn on_peer_frame(&mut self, connection: u64, kind: u8, body: &[u8]) {
-        let Some(at) = self.peers.peer_with(connection) else { return };
-        self.peers[at].heard_ns = self.cx.now_ns;
+        let Some(idx) = self.peers.peer_by_connection(connection) else { return };
+        self.peers[idx].received_ns = self.cx.now_ns;
         let handled = match kind {
-            RECORDS => self.on_records(at, body),
-            ACKS => self.on_acks(at, body),
-            HEARTBEAT => self.on_heartbeat(at, body, Way::Connection),
+            RECORDS => self.on_records(idx, body),
+            ACKS => self.on_acks(idx, body),
+            HEARTBEAT => self.on_heartbeat(idx, body, HeartbeatPath::Connection),
             HEARTBEAT_ACK => Heartbeat::decode(body).map(|ack| {
-                self.peers.note_support(at, ack.support, ack.sent_ns, &self.cx);
-                self.peers.note_silent_lane(at);
+                self.peers.on_heartbeat_response(idx, ack.support, ack.sent_ns, &self.cx);
+                self.peers.warn_if_udp_blocked(idx);
             }),
-            LANE => self.peers.on_lane_offer(at, body, &self.cx),
-            wire::points::ROUND..=wire::points::POINTS_ANSWER => self.on_list(at, kind, body),
-            wire::introductions::INTRODUCTIONS => self.peers.on_introductions(body, &mut self.cx),
-            wire::placement::PLACEMENT => self.on_placement(at, body),
-            wire::forwarding::FORWARDING => self.on_forwarding(at, connection, body),
+            LANE => self.peers.on_udp_offer(idx, body, &self.cx),
+            wire::points::ROUND..=wire::points::POINTS_ANSWER => self.on_read_index_message(idx, kind, body),
+            wire::introductions::INTRODUCTIONS => self.peers.on_registrations(body, &mut self.cx),
+            wire::placement::PLACEMENT => self.on_placement(idx, body),
+            wire::forwarding::FORWARDING => self.on_forwarding(idx, connection, body),
             _ => Err(wire::Malformed("the kind of frame")),
         };
         if let Err(malformed) = handled {
-            tracing::debug!(peer = self.peers[at].node, %malformed, "closing a connection");
-            self.peers[at].fault = Some("the peer sent a malformed message: run the same release at both ends");
+            tracing::debug!(peer = self.peers[idx].node, %malformed, "closing a connection");
+            self.peers[idx].close_reason = Some("the peer sent a malformed message: run the same release at both ends");
             self.cx.notices.push(Notice::Close(connection));
         }
     }
 
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let votes = self.storage.may_vote(&self.cx, &self.peers);
-        let groups = self.groups.places_ahead(unchecked_uids(body));
+        let groups = self.groups.resolve_uids(unchecked_uids(body));
         let group = |step: usize| *groups.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
-            self.groups.prefetch(Work::Event, step, group);
+            self.groups.prefetch(PrefetchFor::Event, step, group);
             let (header, record_body, range) = record.map_err(|_| wire::Malformed("a record"))?;
             let start = range.start + RECORD_HEADER_BYTES;
             let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
             if let Incoming::Named(replica) = incoming {
-                self.on_named(peer, header.uid, replica)?;
+                self.on_replica_id(peer, header.uid, replica)?;
                 continue;
             }
-            let Some(at) = self.groups.find_uid_again(header.uid, group(step)) else {
+            let Some(idx) = self.groups.find_uid_again(header.uid, group(step)) else {
                 if header.uid == wire::placement::GREETING {
                     on_greeting(peer, &self.cx, &mut self.peers);
                 }
                 // The group is unknown here, which does not prove that it was dropped.
                 continue;
             };
-            let member = self.peers.address(&self.groups[at], peer);
+            let member = self.peers.member_id_of(&self.groups[idx], peer);
             match incoming {
-                _ if !self.peers.is_counterpart(&self.groups[at], &self.peers[peer]) => {}
+                _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
                 Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {
                     self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
                 }
                 Incoming::Vote(..) | Incoming::Hint(_) if !votes => {}
-                Incoming::Hint(hint) => self.act(at, &[], |r, out| r.receive_hint(member, hint, out)),
+                Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Message(message)
                     if self.leadership.withholds_message(
-                        &mut self.groups[at],
+                        &mut self.groups[idx],
                         peer,
                         &message,
                         &self.cx,
                         &self.peers,
                         &self.storage,
                     ) => {}
-                Incoming::Message(message) if !self.storage.has_disk_for(&self.groups[at], &message, &self.cx) => {}
+                Incoming::Message(message) if !self.storage.has_disk_for(&self.groups[idx], &message, &self.cx) => {}
                 Incoming::Vote(vote, _)
-                    if self.leadership.withholds_vote(&self.groups[at], peer, &vote, &self.cx, &self.peers) => {}
+                    if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
                 Incoming::Message(message) => {
                     // Backpressure: drop values while memory is full. The sender retransmits them.
-                    if self.storage.has_memory_for(&self.groups[at], &message) {
-                        let progress = Progress::of(&message, &header);
-                        self.catch_up.note_answer(&mut self.groups[at], progress, range.len(), &self.cx);
-                        note_order(&mut self.groups[at], &message, &self.peers);
-                        self.act(at, body, |r, out| r.receive(member, message, out));
-                        self.note_progress(at, member, progress);
-                        self.reads.show_interest(at, &self.cx, &self.groups, &mut self.peers);
+                    if self.storage.has_memory_for(&self.groups[idx], &message) {
+                        let progress = CatchUpProgress::of(&message, &header);
+                        self.catch_up.account_learned(&mut self.groups[idx], progress, range.len(), &self.cx);
+                        pin_if_manual_transfer(&mut self.groups[idx], &message, &self.peers);
+                        self.step_replica(idx, body, |r, out| r.receive(member, message, out));
+                        self.update_catch_up(idx, member, progress);
+                        self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
                     } else {
                         mark(Mark::MemoryFull);
                     }
                 }
                 Incoming::Vote(vote, log_end) => {
-                    self.peers.note_log_end(peer, log_end);
-                    self.leadership.note_successor(&mut self.groups[at], &vote);
-                    self.act(at, body, |r, out| r.receive_vote(member, vote, out));
+                    self.peers.record_peer_log_end(peer, log_end);
+                    self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
+                    self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
                 }
                 // A witness's apply state is useless to a replica that lacks the trimmed entries.
-                Incoming::State(_) if self.peers.replica_of(&self.groups[at], peer).is_witness() => {}
-                Incoming::State(state) => self.install(at, peer, state),
-                Incoming::Checkpoint(message) => self.on_checkpoint_message(at, peer, message),
+                Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
+                Incoming::State(state) => self.on_peer_state(idx, peer, state),
+                Incoming::Checkpoint(message) => self.on_checkpoint_message(idx, peer, message),
                 Incoming::Applied { slot, chain } => {
-                    on_applied(&mut self.groups[at], peer, slot, chain, &mut self.cx, &mut self.peers)
+                    on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
                 }
                 Incoming::Named(_) => unreachable!("Named is handled above"),
             }
@@ -366,19 +368,19 @@ impl Shard {
 
     fn on_acks(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let (log_end, acks) = Ack::decode_all(body)?;
-        self.peers.note_log_end(peer, log_end);
-        let groups = self.groups.places_ahead(acks.clone().map(|ack| ack.uid));
+        self.peers.record_peer_log_end(peer, log_end);
+        let groups = self.groups.resolve_uids(acks.clone().map(|ack| ack.uid));
         let group = |step: usize| *groups.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.groups.prefetch(Work::Event, step, group);
-            let Some(at) = self.groups.find_uid_again(ack.uid, group(step)) else { continue };
-            let member = self.peers.address(&self.groups[at], peer);
-            let group = &mut self.groups[at];
+            self.groups.prefetch(PrefetchFor::Event, step, group);
+            let Some(idx) = self.groups.find_uid_again(ack.uid, group(step)) else { continue };
+            let member = self.peers.member_id_of(&self.groups[idx], peer);
+            let group = &mut self.groups[idx];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
             group.proposals.time_ack(&ack, needed, self.cx.now_ns);
             let vote = Vote::Accepted { ballot: ack.ballot, up_to: ack.up_to, stable: ack.stable };
-            self.act(at, &[], |r, out| r.receive_vote(member, vote, out));
-            self.leadership.end_lingering(at, &mut self.groups);
+            self.step_replica(idx, &[], |r, out| r.receive_vote(member, vote, out));
+            self.leadership.end_lingering(idx, &mut self.groups);
         }
         Ok(())
     }
@@ -387,26 +389,26 @@ impl Shard {
     pub(crate) fn tick(&mut self) {
         self.writes.forwarding().tick();
         self.sleepers.wake(self.cx.now_ns);
-        self.retry_prepare();
+        self.retry_preallocation();
         if !self.cx.started {
             return;
         }
-        self.storage.stock_up(&self.cx, &self.peers);
-        self.find_silent_peers();
-        self.take_announcements();
+        self.storage.replenish_spares(&self.cx, &self.peers);
+        self.check_peer_timeouts();
+        self.deliver_announcements();
         self.fire_timers();
         self.send_heartbeats();
-        if self.cx.now_ns >= self.beat_due_ns {
-            self.beat_due_ns = self.cx.now_ns + BEAT_NS;
-            self.beat_groups();
+        if self.cx.now_ns >= self.maintenance_due_ns {
+            self.maintenance_due_ns = self.cx.now_ns + MAINTENANCE_TICK_NS;
+            self.maintenance_tick();
         }
         self.writes.expire_queues(&self.cx, &mut self.groups);
         self.expire_reads();
         self.reads.expire_interest(self.cx.now_ns);
         self.clients.expire_uploads(&self.cx);
-        self.follow_changes();
-        self.end_groups();
-        self.catalog.follow_orders(&mut self.cx, &self.groups, &mut self.clients);
+        self.step_membership_changes();
+        self.step_drops();
+        self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);
         self.expire_sessions();
         self.catch_up.take_checkpoints(
             &mut self.cx,
@@ -415,21 +417,21 @@ impl Shard {
             &mut self.storage,
             &mut self.applier,
         );
-        self.storage.clean(self.catalog.is_migrating(), &self.cx, &mut self.groups);
-        self.catch_up.tick_transfers(&self.cx, &mut self.groups, &mut self.peers);
-        self.follow_placements();
-        self.step_moves();
+        self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+        self.catch_up.tick_checkpoint_transfers(&self.cx, &mut self.groups, &mut self.peers);
+        self.reconcile_migrations();
+        self.step_migrations();
         self.step_placement();
-        self.storage.mark_quiet_log(&self.cx);
+        self.storage.append_idle_marker(&self.cx);
     }
 
     /// The maintenance tick: leaders without a quorum, commit announcements, and reclaiming memory and WAL space.
-    fn beat_groups(&mut self) {
-        self.leave_lost_groups();
-        self.announce();
-        self.storage.release_cache_behind(&mut self.groups);
-        self.leadership.give_groups_home(&self.cx, &mut self.groups, &self.peers);
-        self.look_through_log();
+    fn maintenance_tick(&mut self) {
+        self.check_quorums();
+        self.announce_commits();
+        self.storage.evict_out_of_order(&mut self.groups);
+        self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
+        self.scan_retention();
         self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
         self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
     }
@@ -450,9 +452,9 @@ impl Shard {
                     if !self.cx.started {
                         tracing::info!(generation, "the log is open");
                         self.cx.started = true;
-                        self.take_over_own();
-                        for at in self.groups.indexes() {
-                            self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+                        self.install_local_checkpoints();
+                        for idx in self.groups.indexes() {
+                            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                         }
                     }
                 }
@@ -462,24 +464,25 @@ impl Shard {
     }
 
     fn on_durable(&mut self, through: u64) {
-        while let Some(Flying { id, submitted_ns, waits, .. }) = self.storage.pop_durable(through) {
+        while let Some(InFlightFrame { id, submitted_ns, waits, .. }) = self.storage.pop_durable(through) {
             self.catalog.note_durable(id);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.note_sync(sync_ns);
             self.cx.measures.log_sync.record_weighted(sync_ns, 1);
-            for (step, (at, seq)) in waits.marks.iter().copied().enumerate() {
-                self.groups.prefetch(Work::Durable, step, |step| waits.marks.get(step).map(|(at, _)| *at));
-                let group = &mut self.groups[at];
+            for (step, (idx, seq)) in waits.last_records.iter().copied().enumerate() {
+                self.groups
+                    .prefetch(PrefetchFor::Durable, step, |step| waits.last_records.get(step).map(|(idx, _)| *idx));
+                let group = &mut self.groups[idx];
                 group.records.set_durable(seq);
                 group.proposals.time_durable(submitted_ns, self.cx.now_ns);
                 if group.replica.awaits_durable() {
-                    self.act(at, &[], |r, out| r.durable(seq, out));
+                    self.step_replica(idx, &[], |r, out| r.durable(seq, out));
                 }
-                self.catch_up.restore_machines(at, &mut self.groups);
+                self.catch_up.restore_state_machine(idx, &mut self.groups);
             }
-            for (peer, at, vote) in &waits.votes {
-                self.storage.send_vote(&self.groups[*at], *peer, vote, wal_us, &self.cx, &mut self.peers);
+            for (peer, idx, vote) in &waits.votes {
+                self.storage.send_vote(&self.groups[*idx], *peer, vote, wal_us, &self.cx, &mut self.peers);
             }
         }
     }
@@ -487,25 +490,25 @@ impl Shard {
     /// Begins shutdown: new proposals are rejected.
     pub(crate) fn stop(&mut self) {
         self.cx.stopping = true;
-        self.stop = Stop { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest() };
+        self.shutdown = Shutdown { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest() };
     }
 
     /// Whether a stopping shard has completed its proposals and persisted all records appended before shutdown began.
     /// Readers may have seen those records, and with a witness they may be the only other copy. Later records are not
     /// awaited: under load shutdown would never finish.
-    pub(crate) fn may_end(&mut self) -> bool {
+    pub(crate) fn is_drained(&mut self) -> bool {
         self.writes.is_idle(&self.groups)
-            && (self.storage.is_durable(self.stop.last_frame) || is_any(AnyBug::StopsWriteNothing))
+            && (self.storage.is_durable(self.shutdown.last_frame) || is_any(AnyBug::StopsWriteNothing))
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.
     pub(crate) fn resign_all(&mut self) {
-        for at in self.groups.indexes() {
-            self.act(at, &[], |r, out| r.quorum_lost(out));
-            self.wake_readers(at);
+        for idx in self.groups.indexes() {
+            self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
+            self.wake_readers(idx);
         }
         self.writes.forwarding().fail_all();
-        self.fail_points();
+        self.fail_index_reads();
         self.leadership.fail_transfers(&mut self.cx, &mut self.groups, &mut self.clients, &mut self.peers);
         self.storage.fail_trims(&mut self.cx, &mut self.clients);
     }
@@ -521,7 +524,7 @@ impl Shard {
     }
 
     /// The outbox of a connection to a peer or a client.
-    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut Outgoing> {
+    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
         if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
             return Some(&mut peer.outbox);
         }
@@ -535,18 +538,18 @@ impl Shard {
     pub(crate) fn complete(&mut self) -> Result<(), String> {
         self.resume_deferred();
         self.apply_chosen();
-        self.step_gathers();
-        self.writes.release_held(&mut self.groups, &self.applier);
-        self.writes.cut_short(&mut self.groups);
-        self.follow_directories();
-        self.follow_assignments();
+        self.step_reassemblies();
+        self.writes.release_deferred_outcomes(&mut self.groups, &self.applier);
+        self.writes.abort_stale_large(&mut self.groups);
+        self.reconcile_catalogs();
+        self.reconcile_replicas();
         self.cx.check_failure()?;
         self.deliver_completions();
         self.writes.refill().expire(self.cx.now_ns);
         self.step_submitters();
-        self.catalog.answer_placement_orders(&self.cx, &self.groups);
-        self.serve_points();
-        self.applier.lend_machines(&mut self.groups);
+        self.catalog.complete_placement_commands(&self.cx, &self.groups);
+        self.serve_index_reads();
+        self.applier.start_apply_jobs(&mut self.groups);
         self.step_transfers();
         if self.writes.completions() > 0 {
             // A stopping node has just rejected proposals that can no longer reach a quorum.
@@ -557,34 +560,34 @@ impl Shard {
 
     /// Whether the last turn deferred work for fairness, so that another turn is needed even without an event.
     pub(crate) fn wants_turn(&self) -> bool {
-        self.applier.reassembly().goes_on() || self.writes.wants_turn(self.cx.now_ns)
+        self.applier.reassembly().has_more_work() || self.writes.wants_turn(self.cx.now_ns)
     }
 
     /// The second half of a turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is a fresh clock reading.
     pub(crate) fn flush(&mut self, now_ns: u64) {
         self.writes.record_completed(now_ns, &mut self.cx);
         self.cx.now_ns = now_ns;
-        self.send_requests();
+        self.send_queued_learns();
         self.storage.write_summaries(&self.groups);
-        self.start_frames();
-        self.storage.release_cache(&self.cx, &mut self.groups);
-        self.reads.send_points(&self.cx, &self.groups, &mut self.peers);
+        self.start_wal_frames();
+        self.storage.evict_cache(&self.cx, &mut self.groups);
+        self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
         let (now_us, log_end) = (self.cx.now_us(), self.storage.writer().durable_through());
-        for at in 0..self.peers.len() {
-            let fits = self.peers[at].flush(now_us, log_end);
-            if let (true, Some(connection)) = (self.peers[at].stuck, self.peers[at].connection) {
-                self.peers[at].fault = Some("send stalled: the peer is connected but is not reading");
+        for idx in 0..self.peers.len() {
+            let fits = self.peers[idx].flush(now_us, log_end);
+            if let (true, Some(connection)) = (self.peers[idx].send_stalled, self.peers[idx].connection) {
+                self.peers[idx].close_reason = Some("send stalled: the peer is connected but is not reading");
                 self.cx.notices.push(Notice::Close(connection));
                 continue;
             }
             if !fits {
                 mark(Mark::OutboxFull);
-                self.peers.pause_peer(at, &mut self.groups);
-            } else if self.peers[at].full && self.peers[at].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
+                self.peers.pause_peer(idx, &mut self.groups);
+            } else if self.peers[idx].outbox_full && self.peers[idx].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
                 mark(Mark::OutboxDrained);
-                self.peers[at].full = false;
-                self.groups.indexes().for_each(|group| self.connect(group, at));
-                self.peers[at].flush(now_us, log_end);
+                self.peers[idx].outbox_full = false;
+                self.groups.indexes().for_each(|group| self.notify_connected(group, idx));
+                self.peers[idx].flush(now_us, log_end);
             }
         }
     }
@@ -596,11 +599,11 @@ impl Shard {
             return 0;
         }
         let peers = self.peers.iter().flat_map(|peer| {
-            let lost = (!peer.lost).then_some(peer.beat_ns + self.cx.timeouts.scaled(PEER_LOST_NS));
+            let lost = (!peer.lost).then_some(peer.heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS));
             lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
         });
-        let timers = self.leadership.next_deadline_ns(self.beat_due_ns);
-        peers.chain(timers).chain(self.storage.quiet_mark_ns()).min().unwrap_or(u64::MAX)
+        let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);
+        peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
     }
 
     fn is_busy(&self) -> bool {
@@ -613,7 +616,7 @@ impl Shard {
             || self.reads.is_busy()
             || self.catalog.is_busy()
             || self.producers.are_any()
-            || self.sleepers.is_any()
+            || self.sleepers.has_timers()
     }
 }
 

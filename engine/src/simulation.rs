@@ -34,7 +34,7 @@ use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
-use crate::api::shard_map::{Names, Placement, ShardOf};
+use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
@@ -43,23 +43,25 @@ use crate::codec::wire::kind;
 use crate::config::introductions::Introduction;
 pub use crate::config::introductions::Introductions;
 use crate::config::{Config, Member};
-use crate::data_dir::meta::{MovedGroup, Noted, begin_anew, groups_on, named_on, note_moved, places};
-use crate::data_dir::seen::Seen;
+use crate::data_dir::meta::{
+    MigratedGroup, MigrationUpdate, apply_migration_update, groups_on, named_on, places, renew_migrated_groups,
+};
+use crate::data_dir::seen::PeerWatermarks;
 pub use crate::log_store::failing::FailingStore;
 use crate::shard::Shard;
-use crate::shard::catalog::migration::Pass;
-use crate::shard::clients::Asker;
-use crate::shard::group::Reply;
-use crate::shard::peers::peer::{Outgoing, PeerHello};
-use crate::shard::reads::read_index::PointReply;
+use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::clients::ClientLiveness;
+use crate::shard::group::ProposalReply;
+use crate::shard::peers::peer::{PeerHello, PeerOutbox};
+use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::Notice;
 use crate::shard::request::{ReplyTo, ShardRequest};
-use crate::shard::storage::cache::Memory;
-use crate::shard::writes::sessions::Ask;
-use crate::start::assemble::{AssembleError, ShardPlace, assemble};
+use crate::shard::storage::cache::MemoryLimits;
+use crate::shard::writes::sessions::SessionRequest;
+use crate::start::assemble::{AssembleError, ShardSpec, assemble};
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::Cutting;
+use crate::state::large::SplitLimits;
 use crate::state::payload::CONFIGURATION;
 
 mod admin;
@@ -91,12 +93,12 @@ pub fn member(node: NodeId) -> Member {
 /// # Panics
 /// When a node could not start with the config.
 pub fn directory_uid(config: &Config, shard: usize) -> u128 {
-    config.directory_uid(shard as u64)
+    config.catalog_uid(shard as u64)
 }
 
 /// The directory with this uid, or the one whose order created the group with this uid; there is one directory per shard.
 pub fn directory_of(config: &Config, uid: u128) -> usize {
-    config.directory_of(uid) as usize
+    config.catalog_of(uid) as usize
 }
 
 /// What the records of a log frame say about votes: (group uid, vote), in order.
@@ -173,7 +175,7 @@ pub struct SimPeer {
 /// One shard.
 pub struct SimShard {
     shard: Shard,
-    seen: Arc<Seen>,
+    seen: Arc<PeerWatermarks>,
     /// Introduced nodes that peers have reported and nobody has fetched yet.
     heard: Vec<Introduction>,
 }
@@ -205,7 +207,7 @@ pub struct SimPlace {
 /// Which groups of a node were moved between its shards: a real node keeps this in its directory, and in memory.
 #[derive(Clone, Debug)]
 pub struct SimMoves {
-    durable: Arc<Mutex<Vec<MovedGroup>>>,
+    durable: Arc<Mutex<Vec<MigratedGroup>>>,
     /// How often something was to be recorded.
     notes: Arc<AtomicU64>,
     placement: Arc<Placement>,
@@ -229,7 +231,7 @@ impl SimMoves {
     /// The log of a shard was replaced by a new one with this replica: all groups on the shard are now that replica.
     pub fn renew(&self, shard: usize, replica: u128) {
         let mut moved = self.durable.lock().expect("no holder panics");
-        begin_anew(&mut moved, shard, replica);
+        renew_migrated_groups(&mut moved, shard, replica);
     }
 
     /// The shard that a group is on.
@@ -239,13 +241,13 @@ impl SimMoves {
 
     /// The shard whose leader orders where a group should be.
     pub fn directory_shard(&self, group: GroupId) -> usize {
-        self.placement.directory_shard(group)
+        self.placement.catalog_shard(group)
     }
 
     /// Whether the group with this uid is on a shard. `configured` names it if it is a group of the config.
     pub fn is_on(&self, config: &Config, uid: u128, configured: Option<GroupId>, shard: usize) -> bool {
         let home = || {
-            let home = configured.unwrap_or_else(|| config.directory_of(uid));
+            let home = configured.unwrap_or_else(|| config.catalog_of(uid));
             config.shard_map().shard_of(home)
         };
         let moved = self.durable.lock().expect("no holder panics");
@@ -254,20 +256,20 @@ impl SimMoves {
 
     /// The groups created at run time that are guests on a shard.
     pub fn guests(&self, shard: usize) -> Vec<GroupId> {
-        let here = self.placement.made_away().into_iter().filter(|(_, away)| away.shard == shard);
+        let here = self.placement.migrated_dynamic_groups().into_iter().filter(|(_, away)| away.shard == shard);
         here.map(|(group, _)| group).collect()
     }
 
-    fn moved(&self) -> Vec<MovedGroup> {
+    fn moved(&self) -> Vec<MigratedGroup> {
         self.durable.lock().expect("no holder panics").clone()
     }
 
     /// Now and then this fails, because there is no room or because it is not known whether the record is durable.
-    fn note(&self, noted: Noted) -> Result<(), String> {
+    fn note(&self, noted: MigrationUpdate) -> Result<(), String> {
         let number = self.notes.fetch_add(1, Ordering::Relaxed);
         let fails = number % 4 == 1;
         if !fails || number % 8 == 1 {
-            note_moved(&mut self.durable.lock().expect("no holder panics"), noted);
+            apply_migration_update(&mut self.durable.lock().expect("no holder panics"), noted);
         }
         if fails { Err("a simulated error".into()) } else { Ok(()) }
     }
@@ -275,7 +277,7 @@ impl SimMoves {
 
 /// A message between two shards of a node about a group that is moving.
 #[derive(Debug)]
-pub struct SimPass(Pass);
+pub struct SimPass(MigrationMessage);
 
 /// The simulator's checkpoints are at most a few kilobytes long; with this limit some are packed and some are not.
 const PACKED_BYTES_MAX: usize = 2500;
@@ -333,14 +335,14 @@ impl SimShard {
     ) -> Result<(Self, Recovery), NoShard> {
         let SimPlace { shard, replica, founders, segment_bytes, tight_memory, part_bytes, seed, pull_bytes, moves } =
             place;
-        let memory = Memory::new(config.cache_mib << 20);
+        let memory = MemoryLimits::new(config.cache_mib << 20);
         let memory = if tight_memory { memory.tight() } else { memory };
-        let cutting = if part_bytes > 0 { Cutting::into(part_bytes) } else { Cutting::default() };
-        let seen: Arc<Seen> = Arc::default();
+        let cutting = if part_bytes > 0 { SplitLimits::into(part_bytes) } else { SplitLimits::default() };
+        let seen: Arc<PeerWatermarks> = Arc::default();
         let seen_here = Arc::clone(&seen);
         let moved = moves.moved();
-        let (log, names) = (replica, Names::all(replica).with(named_on(&moved, config, shard)));
-        let place = ShardPlace {
+        let (log, names) = (replica, ReplicaIds::all(replica).with(named_on(&moved, config, shard)));
+        let place = ShardSpec {
             placement: Arc::clone(&moves.placement),
             groups: groups_on(&moved, config.groups, (shard, config.shards)),
             moved,
@@ -349,9 +351,9 @@ impl SimShard {
             names,
             segment_bytes,
             memory,
-            cutting,
+            split_limits: cutting,
             seed,
-            founders,
+            initial_members: founders,
             seen: seen_here,
             pull_bytes,
         };
@@ -363,7 +365,7 @@ impl SimShard {
         shard.catalog.persist_migrations_by(Arc::new(move |noted| moves.note(noted)));
         if tight_memory {
             shard.leadership.limit_elections(1);
-            shard.peers.iter_mut().for_each(|peer| peer.outbox = Outgoing::new(PEER_OUTBOX_BYTES_MAX / 2));
+            shard.peers.iter_mut().for_each(|peer| peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2));
         }
         let mut shard = Self { shard, seen, heard: Vec::new() };
         if tight_memory {
@@ -426,7 +428,7 @@ impl SimShard {
         self.shard.peer_connected(
             node,
             connection,
-            PeerHello { shard, boot, log: replica, names: Names::all(replica), seen, lost: None },
+            PeerHello { shard, boot, log: replica, replica_ids: ReplicaIds::all(replica), seen, lost: None },
         );
     }
 
@@ -475,7 +477,7 @@ impl SimShard {
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) {
         let submitted_ns = self.shard.cx.now_ns;
-        let reply = Reply::Callback(Box::new(reply));
+        let reply = ProposalReply::Callback(Box::new(reply));
         self.shard
             .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
     }
@@ -487,7 +489,7 @@ impl SimShard {
         entries: Entries,
         reply: impl FnOnce(Result<Executed, ProposeError>) + Send + 'static,
     ) {
-        let (submitted_ns, reply) = (self.shard.cx.now_ns, Reply::Executed(Box::new(reply)));
+        let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Executed(Box::new(reply)));
         self.shard.on_request(
             group,
             ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
@@ -508,21 +510,21 @@ impl SimShard {
     /// Opens a session; the slot in a successful answer is its id.
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.cx.now_ns;
-        let reply = Reply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { ask: Ask::Open, submitted_ns, reply });
+        let reply = ProposalReply::Callback(Box::new(reply));
+        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply });
     }
 
     /// Sets how long a group's log keeps its entries.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
-        let (submitted_ns, reply) = (self.shard.cx.now_ns, Reply::Callback(Box::new(|_| ())));
-        self.shard.on_request(group, ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns, reply });
+        let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
+        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Keep(keep), submitted_ns, reply });
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.cx.now_ns;
-        let reply = Reply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { ask: Ask::Close(id), submitted_ns, reply });
+        let reply = ProposalReply::Callback(Box::new(reply));
+        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Close(id), submitted_ns, reply });
     }
 
     /// Asks up to which index the group is applied here, at a consistency.
@@ -533,8 +535,11 @@ impl SimShard {
         wait_ns: u64,
         reply: impl FnOnce(Result<ReadPoint, ReadError>) + Send + 'static,
     ) {
-        let reply = PointReply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
+        let reply = IndexReadReply::Callback(Box::new(reply));
+        self.shard.on_request(
+            group,
+            ShardRequest::ReadPoint { consistency, wait_ns, asker: ClientLiveness::default(), reply },
+        );
     }
 
     /// Reads committed entries from an index on; a large one is returned whole.
@@ -544,7 +549,7 @@ impl SimShard {
         from_index: u64,
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
-        let (bytes_max, asker, reply) = (1 << 10, Asker::default(), ReplyTo::Callback(Box::new(reply)));
+        let (bytes_max, asker, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
         let request = ShardRequest::Read { from_index, bytes_max, wait_ns: 0, whole: true, asker, reply };
         self.shard.on_request(group, request);
     }
@@ -587,7 +592,7 @@ impl SimShard {
 
     /// Whether a shard that is stopping has nothing left to wait for.
     pub fn may_end(&mut self) -> bool {
-        self.shard.may_end()
+        self.shard.is_drained()
     }
 
     /// The turn that runs after events, at the clock's time.
@@ -642,12 +647,12 @@ impl SimShard {
     /// The connections that the shard wants closed, since the last call.
     pub fn take_closed(&mut self) -> Vec<u64> {
         let mut closed = Vec::new();
-        for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Pass(..))) {
+        for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Migration(..))) {
             match notice {
                 Notice::Close(connection) => closed.push(connection),
-                Notice::Heard(list) => self.heard.extend(list),
+                Notice::Registrations(list) => self.heard.extend(list),
                 Notice::Forward(connection, ..) => panic!("connection {connection} is no client's"),
-                Notice::Pass(..) => unreachable!("these stay"),
+                Notice::Migration(..) => unreachable!("these stay"),
             }
         }
         closed
@@ -656,17 +661,17 @@ impl SimShard {
     /// The messages to other shards of the node since the last call, with their destinations. All must be delivered, in
     /// order.
     pub fn take_passes(&mut self) -> Vec<(usize, SimPass)> {
-        let passes = self.shard.cx.notices.extract_if(.., |notice| matches!(notice, Notice::Pass(..)));
+        let passes = self.shard.cx.notices.extract_if(.., |notice| matches!(notice, Notice::Migration(..)));
         let pass = |notice| match notice {
-            Notice::Pass(to, pass) => (to, SimPass(pass)),
-            Notice::Close(_) | Notice::Forward(..) | Notice::Heard(_) => unreachable!("these stay"),
+            Notice::Migration(to, pass) => (to, SimPass(pass)),
+            Notice::Close(_) | Notice::Forward(..) | Notice::Registrations(_) => unreachable!("these stay"),
         };
         passes.map(pass).collect()
     }
 
     /// Another shard of the node sends this one a message about a group that is moving.
     pub fn on_pass(&mut self, pass: SimPass) {
-        self.shard.on_pass(pass.0);
+        self.shard.on_migration_message(pass.0);
     }
 
     /// Introduced nodes that peers had reported by the last [`take_closed`](Self::take_closed), since the last call.
@@ -676,7 +681,7 @@ impl SimShard {
 
     /// The node knows these introductions durably.
     pub fn introduce(&mut self, known: &Introductions) {
-        self.shard.introduce(known.list().to_vec());
+        self.shard.set_registrations(known.list().to_vec());
     }
 
     /// Bytes that wait for a connection to a peer; `bytes_max` limits how much the socket accepts.
@@ -703,12 +708,12 @@ impl SimShard {
 
     /// Acts as if the process had found that its machine stood still.
     pub fn doubt_leases(&mut self) {
-        self.shard.peers.doubt_leases(&self.shard.cx);
+        self.shard.peers.discard_lease_grants(&self.shard.cx);
     }
 
     /// A group's uid, which identifies it in records.
     pub fn uid(&self, group: GroupId) -> Option<u128> {
-        self.place(group).map(|at| self.shard.groups[at].names.uid)
+        self.place(group).map(|at| self.shard.groups[at].ids.uid)
     }
 
     /// The epoch in which this shard takes proposals for a group.
@@ -788,12 +793,12 @@ impl SimShard {
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
         let until_ns = self.shard.cx.now_ns + patience_ns;
-        self.shard.change_groups(GroupChange::Place(group, shard), until_ns, ReplyTo::Callback(reply));
+        self.shard.change_groups(GroupChange::Migrate(group, shard), until_ns, ReplyTo::Callback(reply));
     }
 
     /// Gives an order about which nodes hold a group.
     pub fn order(&mut self, order: &Order, patience_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
-        self.shard.place(order, self.shard.cx.now_ns + patience_ns, Box::new(reply));
+        self.shard.execute_placement(order, self.shard.cx.now_ns + patience_ns, Box::new(reply));
     }
 
     /// Where the groups are, on a node with one shard.
@@ -815,17 +820,20 @@ impl SimShard {
     /// The voters of a group, as node and replica, and this node's stay in it.
     pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
         let group = &self.shard.groups[self.place(group)?];
-        Some((group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(), group.stay))
+        Some((
+            group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(),
+            group.incarnation,
+        ))
     }
 
     /// The groups created at run time.
     pub fn made_groups(&self) -> Vec<MadeGroup> {
-        self.shard.made_groups()
+        self.shard.dynamic_groups()
     }
 
     /// Why a log that refuses proposals cannot release its oldest segment.
     pub fn why_kept(&self) -> Option<String> {
-        self.shard.storage.why_kept(&self.shard.cx, &self.shard.groups)
+        self.shard.storage.explain_full_wal(&self.shard.cx, &self.shard.groups)
     }
 
     /// The state of a group's machine, for the description of a failure.

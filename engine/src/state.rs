@@ -2,13 +2,13 @@
 
 pub(crate) mod anchors;
 pub(crate) mod apply;
+pub(crate) mod catalog;
 pub(crate) mod compact;
+pub(crate) mod compacted;
 pub(crate) mod configuration;
-pub(crate) mod directory;
 pub(crate) mod formats;
 pub(crate) mod group_idx;
 pub(crate) mod indexes;
-pub(crate) mod kept;
 pub(crate) mod large;
 pub(crate) mod payload;
 pub(crate) mod placements;

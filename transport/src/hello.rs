@@ -8,7 +8,7 @@
 
 mod judge;
 
-pub use judge::{Identity, KnownPeer, Refusal, judge, judge_answer};
+pub use judge::{Identity, KnownPeer, Refusal, judge, judge_reply};
 
 use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
 

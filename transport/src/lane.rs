@@ -60,14 +60,14 @@ pub struct Lane {
     /// Requests sent since the last response.
     unanswered: u32,
     /// Whether datagrams get through.
-    carries: bool,
+    is_working: bool,
 }
 
 impl Lane {
     /// A channel that accepts datagrams with this token, until its connection ends.
     #[must_use]
     pub fn new(token: u128) -> Self {
-        Self { token, to: None, sent: 0, accepted: 0, unanswered: 0, carries: false }
+        Self { token, to: None, sent: 0, accepted: 0, unanswered: 0, is_working: false }
     }
 
     /// The token that the other end's datagrams must carry.
@@ -101,21 +101,21 @@ impl Lane {
 
     /// Counts a request sent by UDP. Returns false if it must also be sent over the connection.
     pub fn ask(&mut self) -> bool {
-        self.carries &= !self.is_silent();
+        self.is_working &= !self.is_silent();
         self.unanswered = self.unanswered.saturating_add(1);
-        self.carries
+        self.is_working
     }
 
     /// Records that an accepted datagram was a response.
-    pub fn answered(&mut self) {
+    pub fn on_response(&mut self) {
         self.unanswered = 0;
-        self.carries = true;
+        self.is_working = true;
     }
 
     /// Whether datagrams get through, as far as is known.
     #[must_use]
-    pub fn carries(&self) -> bool {
-        self.carries
+    pub fn is_working(&self) -> bool {
+        self.is_working
     }
 
     /// Whether [`UNANSWERED_MAX`] consecutive requests are unanswered.
@@ -160,15 +160,15 @@ mod tests {
     #[test]
     fn a_lane_carries_from_an_answer_on_until_answers_fail_to_come() {
         let mut lane = Lane::new(5);
-        assert!(!lane.ask() && !lane.carries(), "nothing is known of it");
-        lane.answered();
-        assert!(lane.carries());
+        assert!(!lane.ask() && !lane.is_working(), "nothing is known of it");
+        lane.on_response();
+        assert!(lane.is_working());
         for _ in 0..UNANSWERED_MAX {
             assert!(!lane.is_silent() && lane.ask());
         }
-        assert!(lane.is_silent() && !lane.ask() && !lane.carries());
+        assert!(lane.is_silent() && !lane.ask() && !lane.is_working());
         assert!(!lane.ask(), "it stays so until one is answered");
-        lane.answered();
+        lane.on_response();
         assert!(lane.ask() && !lane.is_silent());
     }
 

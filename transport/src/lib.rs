@@ -53,7 +53,7 @@ pub use frame::{
 };
 pub use hello::{
     HELLO_BYTES, HELLO_BYTES_MAX, Hello, HelloError, HelloReply, HelloStatus, Identity, KnownPeer, REPLICA_RULES_MAX,
-    Refusal, ReplicaRule, Role, judge, judge_answer,
+    Refusal, ReplicaRule, Role, judge, judge_reply,
 };
 pub use lane::{LANE_OFFER_BYTES, Lane, LaneOffer, UNANSWERED_MAX};
 pub use net::connection::Connection;

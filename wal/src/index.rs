@@ -18,7 +18,7 @@ const CHUNK_SLOTS: u64 = 64;
 
 /// The location of a slot's record, and the ballot under which it was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct SlotLocation {
     /// The segment.
     pub generation: u64,
     /// The file offset of the record's header.
@@ -29,7 +29,7 @@ pub struct Place {
     pub ballot: u64,
 }
 
-impl Place {
+impl SlotLocation {
     /// The location without the ballot, for a disk read.
     pub fn record(&self) -> RecordPlace {
         RecordPlace { generation: self.generation, offset: self.offset, bytes: self.bytes }
@@ -56,7 +56,7 @@ impl Index {
     ///
     /// # Panics
     /// If the location is empty or misaligned.
-    pub fn insert(&mut self, uid: u128, slot: u64, place: Place) {
+    pub fn insert(&mut self, uid: u128, slot: u64, place: SlotLocation) {
         let slots = self.groups.entry(uid).or_default();
         if slot < slots.trimmed_end {
             return;
@@ -68,7 +68,7 @@ impl Index {
     }
 
     /// Like [`insert`](Self::insert), but also accepts a trimmed slot, whose record compaction has copied to the tail.
-    pub fn restore(&mut self, uid: u128, slot: u64, place: Place) {
+    pub fn restore(&mut self, uid: u128, slot: u64, place: SlotLocation) {
         let slots = self.groups.entry(uid).or_default();
         slots.trimmed_end = slots.trimmed_end.min(slot);
         self.insert(uid, slot, place);
@@ -76,7 +76,7 @@ impl Index {
 
     /// For prefetching: reports the address and size of the memory that [`insert`](Self::insert) would touch.
     #[inline]
-    pub fn visit_place(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
+    pub fn visit_location(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
         let Some(slots) = self.groups.get(&uid) else { return };
         visit(std::ptr::from_ref(slots).cast(), size_of::<Slots>());
         if let Some((_, chunk)) = &slots.open {
@@ -85,13 +85,13 @@ impl Index {
     }
 
     /// The location of `slot` of `uid`.
-    pub fn get(&self, uid: u128, slot: u64) -> Option<Place> {
+    pub fn get(&self, uid: u128, slot: u64) -> Option<SlotLocation> {
         self.groups.get(&uid)?.get(slot)
     }
 
     /// The locations of the slots starting at `from`, up to the first hole or `bytes_max` bytes of records. The first
     /// is returned whatever its size.
-    pub fn range(&self, uid: u128, from: u64, bytes_max: u64) -> impl Iterator<Item = (u64, Place)> + '_ {
+    pub fn range(&self, uid: u128, from: u64, bytes_max: u64) -> impl Iterator<Item = (u64, SlotLocation)> + '_ {
         let slots = self.groups.get(&uid);
         let mut bytes = 0;
         (from..).map_while(move |slot| {
@@ -173,7 +173,7 @@ impl Chunk {
 }
 
 impl Slots {
-    fn get(&self, slot: u64) -> Option<Place> {
+    fn get(&self, slot: u64) -> Option<SlotLocation> {
         let chunk = match &self.open {
             Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,
             _ => self.chunks.get(&(slot / CHUNK_SLOTS))?,
@@ -269,7 +269,7 @@ struct Packed {
 impl Packed {
     const VACANT: Self = Self { generation: 0, ballot: 0, offset_units: 0, bytes: 0 };
 
-    fn new(place: Place) -> Self {
+    fn new(place: SlotLocation) -> Self {
         assert!(place.bytes != 0, "a record has bytes");
         assert!(place.offset.is_multiple_of(RECORD_ALIGN as u64), "a record is aligned");
         let offset_units = u32::try_from(place.offset / RECORD_ALIGN as u64).expect("segments are below 64 GiB");
@@ -280,8 +280,8 @@ impl Packed {
         self.bytes == 0
     }
 
-    fn place(&self) -> Option<Place> {
-        (!self.is_vacant()).then(|| Place {
+    fn place(&self) -> Option<SlotLocation> {
+        (!self.is_vacant()).then(|| SlotLocation {
             generation: self.generation,
             offset: u64::from(self.offset_units) * RECORD_ALIGN as u64,
             bytes: self.bytes,

@@ -58,7 +58,7 @@ pub use frame::{
     FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameMeta, RecordSpan, SharedFrame,
     check_frame,
 };
-pub use index::{Index, Place};
+pub use index::{Index, SlotLocation};
 pub use ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData};
 pub use record::{
     RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,

@@ -39,7 +39,7 @@ static KEEPS_SHUT: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool
 
 /// Plants or removes one more bug: a single unreadable page prevents the WAL from opening.
 #[cfg(feature = "planted")]
-pub fn keep_shut(is_planted: bool) {
+pub fn plant_fatal_unreadable_page(is_planted: bool) {
     KEEPS_SHUT.store(is_planted, std::sync::atomic::Ordering::Relaxed);
 }
 

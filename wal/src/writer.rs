@@ -126,7 +126,7 @@ pub struct Writer {
     /// Future segments, by generation.
     spares: BTreeMap<u64, Spare>,
     /// The last out-of-space error, while a preallocation remains to be retried.
-    starved: Option<DiskError>,
+    out_of_space: Option<DiskError>,
     /// Unused files found by recovery; consumed by `start`.
     free: Vec<u64>,
     useless: Vec<u64>,
@@ -189,7 +189,7 @@ impl Writer {
             segments: recovery.segments.iter().copied().collect(),
             bytes_live: recovery.segments.iter().map(disk_usage).sum(),
             spares: BTreeMap::new(),
-            starved: None,
+            out_of_space: None,
             free: recovery.free.clone(),
             useless: recovery.useless.clone(),
             prepare_next: recovery.next_generation,
@@ -349,7 +349,7 @@ impl Writer {
                 assert_eq!(spare.state, Preparation::InProgress, "a segment is prepared once");
                 spare.state = Preparation::Ready;
                 if self.spares.values().all(|spare| spare.state != Preparation::Failed) {
-                    self.starved = None;
+                    self.out_of_space = None;
                 }
                 self.move_spare_up(ops);
             }
@@ -372,7 +372,7 @@ impl Writer {
         }
         mark(Mark::NoRoom);
         spare.state = Preparation::Failed;
-        self.starved = Some(cause.clone());
+        self.out_of_space = Some(cause.clone());
         let none = self.spares.values().all(|spare| spare.state == Preparation::Failed);
         self.opened || self.state != State::Rolling || !none
     }
@@ -393,8 +393,8 @@ impl Writer {
 
     /// The out-of-space error, while only the open segment and the ready spares remain. The caller should reject new
     /// proposals, [`release`](Self::release) segments and call [`retry_prepare`](Self::retry_prepare).
-    pub fn starved(&self) -> Option<&DiskError> {
-        self.starved.as_ref()
+    pub fn out_of_space(&self) -> Option<&DiskError> {
+        self.out_of_space.as_ref()
     }
 
     /// Retries the preallocations that ran out of space.

@@ -587,14 +587,14 @@ fn a_late_answer_is_not_followed_by_another_request() {
 #[test]
 fn what_has_come_meanwhile_is_not_asked_for() {
     let (mut w, ballot, chosen) = with_one_that_lacks_all();
-    assert_eq!(w.node(3).replica.asks(), Some(member(1)));
+    assert_eq!(w.node(3).replica.learning_source(), Some(member(1)));
     for slot in 1..=chosen.0 {
-        assert!(w.node(3).replica.asks().is_some());
+        assert!(w.node(3).replica.learning_source().is_some());
         let value = w.node(1).applied[slot as usize - 1].clone();
         let accept = Message::Accept { ballot, first: Slot(1), slot: Slot(slot), chosen, value };
         w.deliver((member(1), member(3), Wire::Message(accept)));
     }
-    assert_eq!((w.chosen(3), w.node(3).replica.asks()), (chosen, None));
+    assert_eq!((w.chosen(3), w.node(3).replica.learning_source()), (chosen, None));
 }
 
 #[test]
@@ -739,9 +739,9 @@ fn who_missed_a_silent_leaders_election_takes_its_order() {
     w.act(2, |r, out| r.connected(member(3), out));
     w.settle(&ALL);
     assert_eq!(w.chosen(3), w.chosen(2), "it has learned all");
-    assert_eq!(w.node(2).replica.lags(member(3)), Some(0), "and said so");
+    assert_eq!(w.node(2).replica.lag_of(member(3)), Some(0), "and said so");
     assert_eq!(w.node(3).replica.promised(), second);
-    w.act(2, |r, out| r.order(member(3), false, out));
+    w.act(2, |r, out| r.transfer_leadership(member(3), false, out));
     w.settle(&ALL);
     assert_eq!(w.node(3).replica.epoch().map(|epoch| epoch.member), Some(member(3)));
 }

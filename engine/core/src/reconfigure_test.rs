@@ -56,10 +56,10 @@ fn a_replica_without_a_vote_asks_peers_that_come_later() {
     let alone = Config { genesis: Configuration::default(), peers: 0, ..config(1, 1) };
     let (mut replica, mut out) = (Replica::<u64>::new(alone, Recovered::default()), Vec::new());
     replica.timeout(&mut out);
-    assert_eq!((replica.timer(), replica.asks()), (Timer::Off, None));
-    replica.peers_grew(2);
+    assert_eq!((replica.timer(), replica.learning_source()), (Timer::Off, None));
+    replica.set_peer_count(2);
     assert_eq!(replica.timer(), Timer::Learn);
-    let asked: Vec<_> = (0..3).map(|_| (replica.timeout(&mut out), replica.asks()).1).collect();
+    let asked: Vec<_> = (0..3).map(|_| (replica.timeout(&mut out), replica.learning_source()).1).collect();
     assert_eq!(asked, [0, 1, 0].map(|peer| Some(MemberId::learner(peer))));
 }
 
@@ -69,7 +69,7 @@ fn who_has_asked_does_not_ask_again_when_it_is_told_of_more() {
     let learner = Config { genesis: Configuration::default(), peers: 2, ..config(1, 1) };
     let (mut replica, mut out) = (Replica::<u64>::new(learner, Recovered::default()), Vec::new());
     replica.timeout(&mut out);
-    assert!(replica.asks().is_some());
+    assert!(replica.learning_source().is_some());
     out.clear();
     let told = Message::Behind { chosen: Slot(7), ballot: Ballot::ZERO };
     replica.receive(MemberId::learner(1), told, &mut out);
@@ -446,11 +446,11 @@ fn asked_after(bytes: u32, answers: u64) -> Vec<MemberId> {
     replica.timeout(&mut out);
     let mut asked = Vec::new();
     for slot in (1..=answers).map(Slot) {
-        let from = replica.asks().expect("it asks on");
+        let from = replica.learning_source().expect("it asks on");
         let value = Value { origin: Ballot { round: 1, member: member(1) }, body: Body::Batch(Sized(bytes)) };
         replica.receive(from, Message::Learned { slot, through: slot, value }, &mut out);
         assert_eq!(replica.log().chosen(), slot);
-        asked.extend(replica.asks());
+        asked.extend(replica.learning_source());
     }
     asked
 }

@@ -257,7 +257,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Raises the number of peers. Existing peers keep their positions. [`Replica::timer`] may change.
-    pub fn peers_grew(&mut self, peers: usize) {
+    pub fn set_peer_count(&mut self, peers: usize) {
         assert!(self.config.peers <= peers, "peers keep their positions");
         self.config.peers = peers;
     }

@@ -243,7 +243,7 @@ fn a_witness_never_leads() {
     let ballot = w.elect(1, &ALL);
     w.propose(1);
     w.settle(&ALL);
-    w.act(1, |r, out| r.order(member(3), false, out));
+    w.act(1, |r, out| r.transfer_leadership(member(3), false, out));
     assert!(w.net.is_empty(), "no order goes to it");
     w.receive((member(1), member(3), Wire::Message(Message::Campaign { ballot, stays: false })));
     w.settle(&ALL);

@@ -44,7 +44,7 @@ impl Answers {
     }
 
     /// Computes and stores the answer if it is awaited or should be cached.
-    pub(crate) fn give(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
+    pub(crate) fn store(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         let is_wanted = |wanted: &Wanted| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
         if !is_wanted(&self.lock()) {
             return;
@@ -77,7 +77,7 @@ impl Answers {
     }
 
     /// The cached answers to the applied request that starts at `first_index`.
-    pub(crate) fn recall(&self, first_index: u64) -> Option<Vec<Option<Vec<u8>>>> {
+    pub(crate) fn cached(&self, first_index: u64) -> Option<Vec<Option<Vec<u8>>>> {
         self.lock().kept.get(first_index).map(<[_]>::to_vec)
     }
 

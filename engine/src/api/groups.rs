@@ -4,8 +4,8 @@ use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX, GROUPS_TOLD_MAX};
 use crate::api::outcome::{GroupId, Rejection};
 
 /// Group ids are below this value; ids from here on identify catalogs.
-pub(crate) const DIRECTORY_NUMBERS: GroupId = 1 << 62;
-const DIRECTORY_NUMBERS_END: GroupId = DIRECTORY_NUMBERS + (1 << 16);
+pub(crate) const CATALOG_IDS_START: GroupId = 1 << 62;
+const CATALOG_IDS_END: GroupId = CATALOG_IDS_START + (1 << 16);
 
 /// The group id of a *catalog* ("directory" in names and flags): the internal group whose log records dynamic groups
 /// and group placement. There is one catalog for each shard that the cluster began with, numbered from 0. Group G
@@ -23,18 +23,18 @@ const DIRECTORY_NUMBERS_END: GroupId = DIRECTORY_NUMBERS + (1 << 16);
 /// If `number` is 65536 or more.
 #[doc(alias("catalog_group", "catalog", "meta_group"))]
 pub const fn directory_group(number: u64) -> GroupId {
-    assert!(number < DIRECTORY_NUMBERS_END - DIRECTORY_NUMBERS, "a node has fewer shards");
-    DIRECTORY_NUMBERS + number
+    assert!(number < CATALOG_IDS_END - CATALOG_IDS_START, "a node has fewer shards");
+    CATALOG_IDS_START + number
 }
 
 /// The catalog number of a group id, if it identifies a catalog.
-pub(crate) fn directory_number(group: GroupId) -> Option<u64> {
-    (DIRECTORY_NUMBERS..DIRECTORY_NUMBERS_END).contains(&group).then(|| group - DIRECTORY_NUMBERS)
+pub(crate) fn catalog_number(group: GroupId) -> Option<u64> {
+    (CATALOG_IDS_START..CATALOG_IDS_END).contains(&group).then(|| group - CATALOG_IDS_START)
 }
 
 /// The name of a group or catalog in messages.
 pub(crate) fn name_of(group: GroupId) -> String {
-    match directory_number(group) {
+    match catalog_number(group) {
         Some(number) => format!("directory {number}"),
         None => format!("group {group}"),
     }
@@ -53,7 +53,7 @@ pub struct MadeGroup {
 }
 
 /// One page of a group listing: the first groups with ids above `behind`, in order.
-pub(crate) fn told_at_once(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<MadeGroup> {
+pub(crate) fn page_after(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<MadeGroup> {
     groups.retain(|made| made.group > behind);
     groups.sort_unstable_by_key(|made| made.group);
     groups.truncate(GROUPS_TOLD_MAX);
@@ -68,13 +68,13 @@ pub(crate) enum GroupChange {
     /// The group and, optionally, the uid that it must have.
     Drop(GroupId, Option<u128>),
     /// The group and the shard to migrate it to.
-    Place(GroupId, usize),
+    Migrate(GroupId, usize),
 }
 
 impl GroupChange {
     pub(crate) fn group(self) -> GroupId {
         match self {
-            Self::Create(group, _) | Self::Drop(group, _) | Self::Place(group, _) => group,
+            Self::Create(group, _) | Self::Drop(group, _) | Self::Migrate(group, _) => group,
         }
     }
 }

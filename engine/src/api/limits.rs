@@ -87,7 +87,7 @@ pub(crate) const SESSION_BYTES: u64 = 12;
 /// A group's next summary is written once the WAL has grown by this multiple of the size of all summaries.
 pub(crate) const SUMMARY_SPACING: u64 = 8;
 /// A shard's summaries may take `wal_mib_max` divided by this: the WAL must hold several generations of them.
-pub(crate) const SUMMARIES_PART: u64 = 5;
+pub(crate) const SUMMARIES_DIVISOR: u64 = 5;
 /// Maximum dynamic groups with a replica on every node, per [catalog](crate::directory_group). There is one catalog for
 /// each shard that the cluster began with.
 #[doc(alias = "DYNAMIC_GROUPS_MAX")]

@@ -53,7 +53,7 @@ impl<'a> CommittedBatch<'a> {
     #[doc(alias = "respond")]
     pub fn answer(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         if let Some(answers) = self.answers {
-            answers.give(index, answer);
+            answers.store(index, answer);
         }
     }
 }

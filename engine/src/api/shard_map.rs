@@ -17,7 +17,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use synod_core::Slot;
 use synod_transport::hello::ReplicaRule;
 
-use crate::api::groups::directory_number;
+use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
 
 /// Maps groups to their home shards.
@@ -34,7 +34,7 @@ pub(crate) struct ShardMap {
 impl ShardMap {
     /// A group's sharding key.
     pub(crate) fn home(&self, group: GroupId) -> u64 {
-        match directory_number(group) {
+        match catalog_number(group) {
             Some(directory) => directory,
             None if group <= self.groups => group,
             None => group % self.first_shards,
@@ -42,7 +42,7 @@ impl ShardMap {
     }
 
     /// The number of the catalog responsible for a group.
-    pub(crate) fn directory(&self, group: GroupId) -> u64 {
+    pub(crate) fn catalog(&self, group: GroupId) -> u64 {
         group % self.first_shards
     }
 
@@ -52,14 +52,14 @@ impl ShardMap {
     }
 
     /// Whether a group's home shard also hosts its catalog. Only such a group can be placed on nodes.
-    pub(crate) fn is_with_directory(&self, group: GroupId) -> bool {
-        self.shard(group) == self.shard_of(self.directory(group))
+    pub(crate) fn is_with_catalog(&self, group: GroupId) -> bool {
+        self.shard(group) == self.shard_of(self.catalog(group))
     }
 
     /// Fails if this shard count would separate a placed group from its catalog. Only the catalog's log says whether
     /// the node has a replica, so both must share a WAL.
-    pub(crate) fn check_with_directory(&self, group: GroupId) -> Result<(), String> {
-        if self.is_with_directory(group) {
+    pub(crate) fn check_with_catalog(&self, group: GroupId) -> Result<(), String> {
+        if self.is_with_catalog(group) {
             return Ok(());
         }
         Err(format!(
@@ -76,7 +76,7 @@ impl ShardMap {
     }
 
     /// The catalogs that a shard hosts.
-    pub(crate) fn directories(&self, shard: usize) -> impl Iterator<Item = u64> + use<> {
+    pub(crate) fn catalogs(&self, shard: usize) -> impl Iterator<Item = u64> + use<> {
         let shards = self.shards;
         (0..self.first_shards).filter(move |directory| directory % shards == shard as u64)
     }
@@ -110,9 +110,9 @@ impl ShardOf {
 
 /// A group that has migrated away from its home shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Away {
+pub(crate) struct MigratedTo {
     /// The catalog slot that created the group; 0 for a static group.
-    pub(crate) made: Slot,
+    pub(crate) created_slot: Slot,
     /// The group's current shard.
     pub(crate) shard: usize,
 }
@@ -122,15 +122,15 @@ pub(crate) struct Away {
 pub(crate) struct Placement {
     shard_map: ShardMap,
     /// The migrated groups.
-    away: RwLock<BTreeMap<GroupId, Away>>,
+    away: RwLock<BTreeMap<GroupId, MigratedTo>>,
     /// Whether `away` may be non-empty: lets lookups skip the lock.
     is_any_away: AtomicBool,
 }
 
 impl Placement {
     /// All groups are on their home shards, except those in `away`.
-    pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, Away)>) -> Self {
-        let away: BTreeMap<GroupId, Away> = away.into_iter().collect();
+    pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
+        let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();
         Self { shard_map, is_any_away: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
     }
 
@@ -140,13 +140,13 @@ impl Placement {
     }
 
     /// The group's location, if it has migrated.
-    pub(crate) fn away(&self, group: GroupId) -> Option<Away> {
+    pub(crate) fn away(&self, group: GroupId) -> Option<MigratedTo> {
         self.is_any_away.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
     }
 
     /// The dynamic groups that have migrated.
-    pub(crate) fn made_away(&self) -> Vec<(GroupId, Away)> {
-        let made = |(group, away): (&GroupId, &Away)| (away.made > Slot::ZERO).then_some((*group, *away));
+    pub(crate) fn migrated_dynamic_groups(&self) -> Vec<(GroupId, MigratedTo)> {
+        let made = |(group, away): (&GroupId, &MigratedTo)| (away.created_slot > Slot::ZERO).then_some((*group, *away));
         self.migrated().iter().filter_map(made).collect()
     }
 
@@ -154,18 +154,18 @@ impl Placement {
     pub(crate) fn shard_for(&self, target: Target) -> usize {
         match target {
             Target::Group(group) => self.shard(group),
-            Target::Directory(group) => self.directory_shard(group),
+            Target::Catalog(group) => self.catalog_shard(group),
             Target::Shard(shard) => shard,
         }
     }
 
     /// The shard that hosts a group's catalog.
-    pub(crate) fn directory_shard(&self, group: GroupId) -> usize {
-        self.shard_map.shard_of(self.shard_map.directory(group))
+    pub(crate) fn catalog_shard(&self, group: GroupId) -> usize {
+        self.shard_map.shard_of(self.shard_map.catalog(group))
     }
 
     /// Records a group's new shard.
-    pub(crate) fn put(&self, group: GroupId, there: Away) {
+    pub(crate) fn put(&self, group: GroupId, there: MigratedTo) {
         self.change(|away| {
             if there.shard == self.shard_map.shard(group) {
                 away.remove(&group);
@@ -178,19 +178,19 @@ impl Placement {
     /// Removes a dropped group, identified by the catalog slot that created it.
     pub(crate) fn forget(&self, group: GroupId, made: Slot) {
         self.change(|away| {
-            if away.get(&group).is_some_and(|away| away.made == made) {
+            if away.get(&group).is_some_and(|away| away.created_slot == made) {
                 away.remove(&group);
             }
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<GroupId, Away>)) {
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<GroupId, MigratedTo>)) {
         let mut away = self.away.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut away);
         self.is_any_away.store(!away.is_empty(), Ordering::Release);
     }
 
-    fn migrated(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Away>> {
+    fn migrated(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, MigratedTo>> {
         // Poisoning is harmless: no update is left half done.
         self.away.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -203,7 +203,7 @@ fn matches_home(rule: &ReplicaRule, home: u64) -> bool {
 
 /// The replica ids of one shard's groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Names {
+pub(crate) struct ReplicaIds {
     rules: Vec<ReplicaRule>,
     /// The replica id, if the rules give all groups the same one.
     only: Option<u128>,
@@ -211,7 +211,7 @@ pub(crate) struct Names {
     named: BTreeMap<u128, u128>,
 }
 
-impl Names {
+impl ReplicaIds {
     /// All groups have this replica id.
     pub(crate) fn all(replica: u128) -> Self {
         Self { rules: Vec::new(), only: Some(replica), named: BTreeMap::new() }
@@ -224,7 +224,7 @@ impl Names {
     }
 
     /// Overrides one group's replica id.
-    pub(crate) fn name(&mut self, uid: u128, replica: u128) {
+    pub(crate) fn set_override(&mut self, uid: u128, replica: u128) {
         self.named.insert(uid, replica);
     }
 
@@ -234,7 +234,7 @@ impl Names {
     }
 
     /// The number of overrides.
-    pub(crate) fn named_len(&self) -> usize {
+    pub(crate) fn override_count(&self) -> usize {
         self.named.len()
     }
 
@@ -244,7 +244,7 @@ impl Names {
     }
 
     /// A group's override, if any.
-    pub(crate) fn of_named(&self, uid: u128) -> Option<u128> {
+    pub(crate) fn override_of(&self, uid: u128) -> Option<u128> {
         self.named.get(&uid).copied()
     }
 
@@ -298,7 +298,7 @@ pub(crate) enum Target {
     /// The shard that this group is on.
     Group(GroupId),
     /// The shard that hosts this group's catalog. The group need not exist yet.
-    Directory(GroupId),
+    Catalog(GroupId),
     /// A shard, by number.
     Shard(usize),
 }
@@ -312,7 +312,7 @@ impl Target {
     /// Encodes the target as a request's group field.
     pub(crate) fn number(self) -> GroupId {
         match self {
-            Self::Group(group) | Self::Directory(group) => group,
+            Self::Group(group) | Self::Catalog(group) => group,
             Self::Shard(shard) => SHARDS + shard as u64,
         }
     }
@@ -346,9 +346,9 @@ mod tests {
             assert_eq!((1..=10).map(|group| shard_map.home(group)).collect::<Vec<_>>(), (1..=10).collect::<Vec<_>>());
             for group in 11..40 {
                 let shard = shard_map.shard(group);
-                assert!(shard_map.directories(shard).any(|directory| directory == group % 3));
+                assert!(shard_map.catalogs(shard).any(|directory| directory == group % 3));
             }
-            let all: Vec<u64> = (0..shards as usize).flat_map(|shard| shard_map.directories(shard)).collect();
+            let all: Vec<u64> = (0..shards as usize).flat_map(|shard| shard_map.catalogs(shard)).collect();
             assert_eq!(all.len(), 3);
         }
     }
@@ -383,7 +383,7 @@ mod tests {
             for home in 0..100 {
                 let shard = home as usize % shards;
                 let of_shard = rules_of_shard(&rules, (shard, shards));
-                let names = Names::of_shard((shard, shards), 77, &of_shard);
+                let names = ReplicaIds::of_shard((shard, shards), 77, &of_shard);
                 prop_assert_eq!(names.of(home), named(&all, home));
                 prop_assert_ne!(names.of(home), 0);
             }

@@ -8,7 +8,7 @@ use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
 use crate::api::batch::Entries;
-use crate::api::groups::{directory_number, name_of};
+use crate::api::groups::{catalog_number, name_of};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, Consistency};
@@ -71,7 +71,7 @@ impl Client {
     /// If no leader responds in time, or the leader runs an older release.
     #[doc(alias = "set_retention")]
     pub fn keep_log(&mut self, group: GroupId, keep: Keep) -> Result<(), ClientError> {
-        if directory_number(group).is_some() {
+        if catalog_number(group).is_some() {
             let name = name_of(group);
             return Err(ClientError::Failed(format!("{name} has no entries: only a group has a retention policy")));
         }

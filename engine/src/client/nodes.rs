@@ -145,7 +145,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<Introduction, ClientError> {
         let member =
-            hosts::looked_up(member, CONNECT_TIMEOUT).map_err(|error| ClientError::Failed(error.to_string()))?;
+            hosts::resolve_member(member, CONNECT_TIMEOUT).map_err(|error| ClientError::Failed(error.to_string()))?;
         let introduced = self.introduced(node, &Request::Introduce { group: 0, member, witness }, timeout)?;
         introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} sent an empty response")))
     }

@@ -14,7 +14,7 @@ use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::large::PartOf;
 use crate::state::payload::{
-    BATCH, BATCH_STUB, BatchHeader, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB, Payload, Place,
+    BATCH, BATCH_STUB, BatchHeader, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB, Payload, PayloadLocation,
 };
 
 pub(crate) mod condition;
@@ -180,7 +180,11 @@ pub(crate) fn plain_header(kind: u8, uid: u128, numbers: [u64; 7]) -> RecordHead
 }
 
 /// The value of a record whose body is `body` and stays at `place`.
-pub(crate) fn value_with(header: &RecordHeader, body: &[u8], place: Place) -> Result<Value<Payload>, Malformed> {
+pub(crate) fn value_with(
+    header: &RecordHeader,
+    body: &[u8],
+    place: PayloadLocation,
+) -> Result<Value<Payload>, Malformed> {
     let [_, _, origin, _, _, client, sequence] = header.numbers;
     let body = match header.flags {
         NOOP if header.body_len == 0 => Body::Noop,
@@ -198,13 +202,13 @@ pub(crate) fn value_with(header: &RecordHeader, body: &[u8], place: Place) -> Re
         BATCH_STUB if header.entries > 0 => {
             let (bytes, crc) = stubbed(body)?;
             let batch = BatchHeader { entries: header.entries, bytes, crc, client, sequence, part: None };
-            Body::Batch(Payload::new(batch, Place::Stub))
+            Body::Batch(Payload::new(batch, PayloadLocation::Stub))
         }
         PART_STUB => {
             let (bytes, crc) = stubbed(body)?;
             let part = PartOf::unpack(header.entries, bytes).ok_or(Malformed("the part of an entry"))?;
             let batch = BatchHeader { entries: 1, bytes, crc, client, sequence, part: Some(part) };
-            Body::Batch(Payload::new(batch, Place::Stub))
+            Body::Batch(Payload::new(batch, PayloadLocation::Stub))
         }
         CONFIGURATION => {
             let configuration = configuration::decode(body).ok_or(Malformed("the configuration"))?;
@@ -356,7 +360,7 @@ pub(crate) fn decode_record(
     let [a, ballot, c, d, e, f, g] = header.numbers;
     let ballot = Ballot::unpack(ballot);
     let attempt = |n: u64| u32::try_from(n).map_err(|_| Malformed("the attempt"));
-    let checked_value = |place: Place| {
+    let checked_value = |place: PayloadLocation| {
         let value = value_with(header, &buffer[body.clone()], place)?;
         if let Body::Batch(payload) = &value.body
             && payload.header().part.is_none()
@@ -369,18 +373,20 @@ pub(crate) fn decode_record(
         }
         Ok(value)
     };
-    let owned = || Place::Owned(buffer[body.clone()].into());
+    let owned = || PayloadLocation::Owned(buffer[body.clone()].into());
     let message = match header.kind {
         kind::ACCEPT => Message::Accept {
             ballot,
             first: Slot(d),
             slot: Slot(a),
             chosen: Slot(e),
-            value: checked_value(Place::Received(body.clone()))?,
+            value: checked_value(PayloadLocation::Received(body.clone()))?,
         },
-        kind::LEARNED => {
-            Message::Learned { slot: Slot(a), through: Slot(d), value: checked_value(Place::Received(body.clone()))? }
-        }
+        kind::LEARNED => Message::Learned {
+            slot: Slot(a),
+            through: Slot(d),
+            value: checked_value(PayloadLocation::Received(body.clone()))?,
+        },
         kind::PRE_VOTE => Message::PreVote { ballot, version: a },
         kind::PRE_VOTE_REPLY => Message::PreVoteReply { ballot, granted: d == 1, promised: Ballot::unpack(c) },
         kind::EXPECTED => Message::Expected { ballot, next: Slot(a) },
@@ -529,14 +535,14 @@ mod tests {
             sequence: 4,
             part: None,
         };
-        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, Place::Closed(entries.clone()))) }
+        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries.clone()))) }
     }
 
     fn part(part: PartOf) -> Value<Payload> {
         let (bytes, crc) = (5, body_crc(&[b"hello"]));
         let header = BatchHeader { entries: 1, bytes, crc, client: 9, sequence: 4, part: Some(part) };
         let entry = std::rc::Rc::new(b"say hello".to_vec());
-        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, Place::Part(entry, 4..9))) }
+        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, PayloadLocation::Part(entry, 4..9))) }
     }
 
     #[test]

@@ -130,7 +130,7 @@ pub fn resolve(address: SocketAddr, timeout: Duration) -> io::Result<Vec<SocketA
 }
 
 /// The member with its host name resolved, so that the address can be sent to other processes.
-pub(crate) fn looked_up(member: Member, timeout: Duration) -> io::Result<Member> {
+pub(crate) fn resolve_member(member: Member, timeout: Duration) -> io::Result<Member> {
     let found = resolve(member.address, timeout)?;
     Ok(Member { address: found[0], ..member })
 }

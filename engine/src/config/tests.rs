@@ -51,7 +51,7 @@ fn witnesses_that_could_choose_alone_are_refused() {
     let founders = |witnesses: &[u64], phase_2| {
         let config = Config { witnesses: witnesses.to_vec(), phase_2, ..config() };
         config.validate().unwrap();
-        config.check_founders(&[1, 2, 3]).map_err(|error| error.to_string())
+        config.check_initial_voters(&[1, 2, 3]).map_err(|error| error.to_string())
     };
     assert_eq!(founders(&[3], 0), Ok(()));
     assert_eq!(founders(&[2, 3], 3), Ok(()));
@@ -147,9 +147,9 @@ fn uids_differ_by_group_and_cluster() {
     let two = Config { cluster: format!("{:032x}", 8), ..config() };
     assert_ne!(one.group_uid(1), one.group_uid(2));
     assert_ne!(one.group_uid(1), two.group_uid(1));
-    let made = [one.made_uid(0, 1), one.made_uid(1, 1), one.made_uid(0, 2), one.made_uid(1023, 1 << 62)];
-    let others = [one.group_uid(1), one.group_uid(1 << 20), one.directory_uid(0), one.directory_uid(1023)];
-    assert!(made.iter().all(|uid| one.is_made_uid(*uid)) && !others.iter().any(|uid| one.is_made_uid(*uid)));
+    let made = [one.dynamic_uid(0, 1), one.dynamic_uid(1, 1), one.dynamic_uid(0, 2), one.dynamic_uid(1023, 1 << 62)];
+    let others = [one.group_uid(1), one.group_uid(1 << 20), one.catalog_uid(0), one.catalog_uid(1023)];
+    assert!(made.iter().all(|uid| one.is_dynamic_uid(*uid)) && !others.iter().any(|uid| one.is_dynamic_uid(*uid)));
     let all: std::collections::HashSet<u128> = made.into_iter().chain(others).collect();
     assert_eq!(all.len(), 8);
 }

@@ -4,7 +4,7 @@ use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 
 use super::Config;
-use crate::api::groups::directory_number;
+use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
 
 /// An odd factor is invertible: it keeps one cluster's uids distinct, and scatters those of different clusters.
@@ -17,33 +17,33 @@ impl Config {
     }
 
     /// A catalog's uid.
-    pub(crate) fn directory_uid(&self, directory: u64) -> u128 {
+    pub(crate) fn catalog_uid(&self, directory: u64) -> u128 {
         self.uid_of(u128::from(u64::MAX - directory))
     }
 
     /// The uid of the dynamic group created in `slot` of a catalog. Unique, because slots are never reused.
-    pub(crate) fn made_uid(&self, directory: u64, slot: u64) -> u128 {
+    pub(crate) fn dynamic_uid(&self, directory: u64, slot: u64) -> u128 {
         self.uid_of(u128::from(slot) << 64 | u128::from(directory))
     }
 
     /// The uid of any group. `made` is the catalog slot that created a dynamic group, and otherwise 0.
     pub(crate) fn uid_of_group(&self, group: GroupId, made: Slot) -> u128 {
         let slot = if is(Bug::UidsAreUsedAgain) { group } else { made.0 };
-        match directory_number(group) {
-            Some(number) => self.directory_uid(number),
+        match catalog_number(group) {
+            Some(number) => self.catalog_uid(number),
             None if made == Slot::ZERO => self.group_uid(group),
-            None => self.made_uid(self.shard_map().directory(group), slot),
+            None => self.dynamic_uid(self.shard_map().catalog(group), slot),
         }
     }
 
     /// Whether a uid belongs to a dynamic group.
-    pub(crate) fn is_made_uid(&self, uid: u128) -> bool {
+    pub(crate) fn is_dynamic_uid(&self, uid: u128) -> bool {
         self.name_in(uid) >> 64 != 0
     }
 
     /// The number of the catalog that has this uid, or that created the group with this uid.
     #[cfg(feature = "simulation")]
-    pub(crate) fn directory_of(&self, uid: u128) -> u64 {
+    pub(crate) fn catalog_of(&self, uid: u128) -> u64 {
         let name = self.name_in(uid);
         if name >> 64 == 0 { u64::MAX - name as u64 } else { name as u64 }
     }

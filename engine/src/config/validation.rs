@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use synod_core::Quorums;
 
 use super::{Config, LEADER_TIMEOUT_MS_MIN, Member, SHARDS_MAX, hosts};
-use crate::api::limits::{BATCH_ENTRIES_MAX, MIB, SESSIONS_MAX, SUMMARIES_PART, SUMMARY_BYTES};
+use crate::api::limits::{BATCH_ENTRIES_MAX, MIB, SESSIONS_MAX, SUMMARIES_DIVISOR, SUMMARY_BYTES};
 use crate::api::outcome::NodeId;
 use crate::api::placement::choice::check_zone;
 
@@ -78,7 +78,7 @@ impl Config {
             "`wal_mib_max` must be at least `retain_mib` plus four segments, or the log could never be trimmed in time",
         )?;
         let groups = self.groups.div_ceil(self.shards as u64);
-        let needed_mib = (groups * SUMMARY_BYTES * SUMMARIES_PART).div_ceil(MIB);
+        let needed_mib = (groups * SUMMARY_BYTES * SUMMARIES_DIVISOR).div_ceil(MIB);
         check(
             self.wal_mib_max >= needed_mib,
             &format!("{groups} `groups` per shard need a `wal_mib_max` of at least {needed_mib}, or more `shards`"),
@@ -131,7 +131,7 @@ impl Config {
     }
 
     /// Validates the initial voters: witnesses alone must not form a phase 2 quorum.
-    pub(crate) fn check_founders(&self, founding: &[NodeId]) -> Result<(), ConfigError> {
+    pub(crate) fn check_initial_voters(&self, founding: &[NodeId]) -> Result<(), ConfigError> {
         let witnesses = founding.iter().filter(|node| self.is_witness(**node)).count();
         let enough = usize::from(self.phase_2) <= founding.len();
         let chosen_by = if enough { Quorums::of(founding.len(), self.phase_2).phase_2 } else { 0 };

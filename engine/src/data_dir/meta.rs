@@ -29,13 +29,13 @@ use synod_transport::hello::ReplicaRule;
 
 use crate::api::formats::Format;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::api::shard_map::{self, Away, Names, ShardMap};
+use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
 use crate::data_dir::error::{DirectoryError, io_error};
 use crate::data_dir::peers;
 use crate::data_dir::sealed::{self, Broken};
 use crate::random::random_u128;
-use crate::state::directory::Birth;
+use crate::state::catalog::InitialConfig;
 pub(crate) use formats::FormatsInUse;
 
 const MAGIC: [u8; 8] = *b"SYNODMET";
@@ -78,7 +78,7 @@ pub(crate) struct MetaV8 {
     /// The data directory replaces a lost one, so its replicas are not initial members.
     pub(crate) replacement: bool,
     /// The groups that have migrated between shards, and where they are now.
-    pub(crate) moved: Vec<MovedGroup>,
+    pub(crate) moved: Vec<MigratedGroup>,
     /// Stored beside the other fields, in [`FORMAT_MARKED`].
     #[rkyv(with = rkyv::with::Skip)]
     pub(crate) formats: FormatsInUse,
@@ -86,21 +86,21 @@ pub(crate) struct MetaV8 {
 
 /// A group that has migrated to another shard, or back.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MovedGroup {
+pub(crate) struct MigratedGroup {
     pub(crate) group: GroupId,
     /// For a dynamic group: the slot of its create command, and its initial configuration.
-    pub(crate) made: Option<(u64, Birth)>,
+    pub(crate) made: Option<(u64, InitialConfig)>,
     /// The migration's number, starting at 1. The WAL records the same number, unless it is an older copy.
     pub(crate) number: u64,
     /// Whether the shard's WAL was renewed after the migration.
-    pub(crate) anew: bool,
+    pub(crate) renewed: bool,
     /// The group's current shard.
     pub(crate) shard: u32,
     /// The group's replica id.
     pub(crate) replica: u128,
 }
 
-impl MovedGroup {
+impl MigratedGroup {
     /// The slot of the group's create command; 0 for a static group.
     pub(crate) fn made(&self) -> Slot {
         Slot(self.made.as_ref().map_or(0, |(slot, _)| *slot))
@@ -116,28 +116,28 @@ impl MovedGroup {
 }
 
 /// Applies a change to the list of migrated groups, which has one entry per group.
-pub(crate) fn note_moved(moved: &mut Vec<MovedGroup>, noted: Noted) {
+pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, noted: MigrationUpdate) {
     match noted {
-        Noted::Moved(new) => {
+        MigrationUpdate::Moved(new) => {
             moved.retain(|old| old.group != new.group);
             moved.push(new);
         }
-        Noted::Gone { group, made } => moved.retain(|old| (old.group, old.made()) != (group, made)),
+        MigrationUpdate::Gone { group, made } => moved.retain(|old| (old.group, old.made()) != (group, made)),
     }
 }
 
 /// The (uid, replica id) of each migrated group on a shard. These override the shard's replica rules.
-pub(crate) fn named_on(moved: &[MovedGroup], config: &Config, shard: usize) -> impl Iterator<Item = (u128, u128)> {
+pub(crate) fn named_on(moved: &[MigratedGroup], config: &Config, shard: usize) -> impl Iterator<Item = (u128, u128)> {
     moved.iter().filter(move |moved| moved.is_on(shard)).map(|moved| (moved.uid(config), moved.replica))
 }
 
 /// The dynamic groups that migrated to `shard` from their default shard, each with the slot of its create command and
 /// its initial configuration.
-pub(crate) fn made_guests(
-    moved: &[MovedGroup],
+pub(crate) fn migrated_dynamic_groups(
+    moved: &[MigratedGroup],
     shard_map: ShardMap,
     shard: usize,
-) -> impl Iterator<Item = (&MovedGroup, Slot, &Birth)> {
+) -> impl Iterator<Item = (&MigratedGroup, Slot, &InitialConfig)> {
     let guests = moved.iter().filter(move |moved| moved.is_on(shard) && shard_map.shard(moved.group) != shard);
     guests.filter_map(|moved| {
         let (slot, birth) = moved.made.as_ref()?;
@@ -146,9 +146,9 @@ pub(crate) fn made_guests(
 }
 
 /// A change to the list of migrated groups.
-pub(crate) enum Noted {
+pub(crate) enum MigrationUpdate {
     /// The group has migrated.
-    Moved(MovedGroup),
+    Moved(MigratedGroup),
     /// The group created in this slot was dropped.
     Gone { group: GroupId, made: Slot },
 }
@@ -210,12 +210,12 @@ impl MetaV8 {
             ],
             replacement: false,
             moved: vec![
-                MovedGroup { group: 4, made: None, number: 9, anew: false, shard: 0, replica: 8 },
-                MovedGroup {
+                MigratedGroup { group: 4, made: None, number: 9, renewed: false, shard: 0, replica: 8 },
+                MigratedGroup {
                     group: 6,
-                    made: Some((3, Birth::specimen())),
+                    made: Some((3, InitialConfig::specimen())),
                     number: 1,
-                    anew: true,
+                    renewed: true,
                     shard: 0,
                     replica: 7,
                 },
@@ -225,7 +225,7 @@ impl MetaV8 {
     }
 
     /// The `meta` of a new data directory, with random ids.
-    pub(crate) fn draw(
+    pub(crate) fn generate(
         cluster: u128,
         node: u64,
         (shards, first): (usize, usize),
@@ -290,13 +290,13 @@ impl MetaV8 {
         past.drain(..past.len().saturating_sub(PAST_LOGS_MAX));
         let logs = (0..shards).map(|_| LogIds::new(random_replica_id(self.witness))).collect();
         // Resharding returns all groups to their default shards.
-        let home = |moved: &MovedGroup| MovedGroup { shard: self.home_shard(moved, shards), ..moved.clone() };
+        let home = |moved: &MigratedGroup| MigratedGroup { shard: self.home_shard(moved, shards), ..moved.clone() };
         let moved = self.moved.iter().map(home).collect();
         Self { era: self.era + 1, logs, past, moved, ..self.clone() }
     }
 
     /// Whether a shard's WAL replaced a quarantined one.
-    pub(crate) fn is_anew(&self, shard: usize) -> bool {
+    pub(crate) fn is_renewed(&self, shard: usize) -> bool {
         self.renewed.iter().any(|renewed| renewed.replica == self.logs[shard].log)
     }
 
@@ -310,7 +310,7 @@ impl MetaV8 {
     }
 
     /// A group's default shard, given `shards` shards.
-    fn home_shard(&self, moved: &MovedGroup, shards: usize) -> u32 {
+    fn home_shard(&self, moved: &MigratedGroup, shards: usize) -> u32 {
         let home = if moved.made.is_some() { moved.group % self.first.len() as u64 } else { moved.group };
         (home % shards as u64) as u32
     }
@@ -321,7 +321,7 @@ impl MetaV8 {
     }
 
     /// The groups that are not on their default shard, and where they are.
-    pub(crate) fn places(&self, config: &Config) -> Vec<(GroupId, Away)> {
+    pub(crate) fn places(&self, config: &Config) -> Vec<(GroupId, MigratedTo)> {
         places(&self.moved, config)
     }
 
@@ -364,17 +364,18 @@ impl MetaV8 {
 }
 
 /// The groups that are not on their default shard, and where they are.
-pub(crate) fn places(moved: &[MovedGroup], config: &Config) -> Vec<(GroupId, Away)> {
+pub(crate) fn places(moved: &[MigratedGroup], config: &Config) -> Vec<(GroupId, MigratedTo)> {
     let shard_map = config.shard_map();
-    let is_known = |moved: &&MovedGroup| moved.made.is_some() == (moved.group > shard_map.groups);
-    let is_away = |moved: &&MovedGroup| !moved.is_on(shard_map.shard(moved.group));
-    let place = |moved: &MovedGroup| (moved.group, Away { made: moved.made(), shard: moved.shard as usize });
+    let is_known = |moved: &&MigratedGroup| moved.made.is_some() == (moved.group > shard_map.groups);
+    let is_away = |moved: &&MigratedGroup| !moved.is_on(shard_map.shard(moved.group));
+    let place =
+        |moved: &MigratedGroup| (moved.group, MigratedTo { created_slot: moved.made(), shard: moved.shard as usize });
     moved.iter().filter(is_known).filter(is_away).map(place).collect()
 }
 
 /// The static groups on a shard, sorted, given `groups` static groups.
-pub(crate) fn groups_on(moved: &[MovedGroup], groups: u64, (shard, shards): (usize, usize)) -> Vec<GroupId> {
-    let of_these = |moved: &&MovedGroup| moved.made.is_none() && moved.group <= groups;
+pub(crate) fn groups_on(moved: &[MigratedGroup], groups: u64, (shard, shards): (usize, usize)) -> Vec<GroupId> {
+    let of_these = |moved: &&MigratedGroup| moved.made.is_none() && moved.group <= groups;
     let is_moved = |group: &GroupId| moved.iter().filter(of_these).any(|moved| moved.group == *group);
     let at_home = (1..=groups).filter(|group| group % shards as u64 == shard as u64 && !is_moved(group));
     let here = moved.iter().filter(of_these).filter(|moved| moved.is_on(shard));
@@ -390,13 +391,13 @@ fn random_replica_id(witness: bool) -> u128 {
 
 /// The exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
-pub(crate) struct DirectoryLock {
+pub(crate) struct DataDirLock {
     _file: File,
 }
 
 /// A data directory opened by this process.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct DataDir {
     path: PathBuf,
     meta: Arc<Mutex<MetaV8>>,
 }
@@ -424,7 +425,7 @@ impl Marker {
     }
 }
 
-impl Directory {
+impl DataDir {
     /// Creates a new data directory. For `founding`, see [`peers::init`].
     pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
         fs::create_dir_all(path).map_err(io_error(path))?;
@@ -444,7 +445,7 @@ impl Directory {
         cluster: u128,
         node: u64,
         (groups, phase_2, witness): (u64, u16, bool),
-    ) -> Result<(Self, DirectoryLock), DirectoryError> {
+    ) -> Result<(Self, DataDirLock), DirectoryError> {
         if !path.join(META).try_exists().map_err(io_error(path))? {
             return Err(DirectoryError::NotInitialised(path.to_owned()));
         }
@@ -541,17 +542,17 @@ impl Directory {
     }
 
     /// The replica ids of a shard's groups.
-    pub(crate) fn names(&self, config: &Config, shard: usize) -> Names {
+    pub(crate) fn names(&self, config: &Config, shard: usize) -> ReplicaIds {
         let meta = self.snapshot();
-        let names = Names::of_shard((shard, meta.logs.len()), meta.logs[shard].log, &self.rules(shard));
+        let names = ReplicaIds::of_shard((shard, meta.logs.len()), meta.logs[shard].log, &self.rules(shard));
         names.with(named_on(&meta.moved, config, shard))
     }
 
     /// Persists a group's shard. **This is the commit point** of a migration.
-    pub(crate) fn note_moved(&self, noted: Noted) -> Result<(), DirectoryError> {
+    pub(crate) fn persist_migration(&self, noted: MigrationUpdate) -> Result<(), DirectoryError> {
         let mut meta = self.meta();
         let mut next = meta.clone();
-        note_moved(&mut next.moved, noted);
+        apply_migration_update(&mut next.moved, noted);
         write_meta(&self.path, &next)?;
         *meta = next;
         Ok(())
@@ -563,8 +564,8 @@ impl Directory {
     }
 
     /// Whether a shard's WAL was renewed, and so holds nothing from an earlier era.
-    pub(crate) fn is_anew(&self, shard: usize) -> bool {
-        self.meta().is_anew(shard)
+    pub(crate) fn is_renewed(&self, shard: usize) -> bool {
+        self.meta().is_renewed(shard)
     }
 
     /// Whether a shard's WAL can be an initial member.
@@ -609,7 +610,7 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
 }
 
 /// Takes the lock, with retries: a process that was just killed holds it until its last write completes.
-fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
+fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DirectoryError> {
     let end = Instant::now() + LOCK_TIMEOUT;
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         if end <= Instant::now() {
@@ -617,16 +618,16 @@ fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(DirectoryLock { _file: file })
+    Ok(DataDirLock { _file: file })
 }
 
 /// Locks a stopped node's data directory and reads its `meta`, without changing anything. It may belong to any node of
 /// the cluster, unless `node` is given; then the shard count must match too.
-pub(crate) fn look_into(
+pub(crate) fn open_stopped(
     path: &Path,
     (cluster, node, shards): (u128, Option<u64>, usize),
     groups: u64,
-) -> Result<(MetaV8, DirectoryLock), DirectoryError> {
+) -> Result<(MetaV8, DataDirLock), DirectoryError> {
     if !path.join(META).try_exists().map_err(io_error(path))? {
         return Err(DirectoryError::NotInitialised(path.to_owned()));
     }
@@ -694,7 +695,7 @@ const RENEWAL: [RenewalStep; 4] = [
         next.renewed.push(new);
         // All groups on this shard, including migrated ones, get a new replica id, so the ends of the shard's earlier
         // WALs no longer matter.
-        begin_anew(&mut next.moved, shard, replica);
+        renew_migrated_groups(&mut next.moved, shard, replica);
         next.past.retain(|past| !(past.shards.is_multiple_of(new.shards) && past.shard % new.shards == new.shard));
         write_meta(path, &next)?;
         *meta = next;
@@ -730,9 +731,9 @@ const RENEWAL: [RenewalStep; 4] = [
 ];
 
 /// Gives all migrated groups on a shard the replica id of its renewed WAL.
-pub(crate) fn begin_anew(moved: &mut [MovedGroup], shard: usize, replica: u128) {
+pub(crate) fn renew_migrated_groups(moved: &mut [MigratedGroup], shard: usize, replica: u128) {
     for moved in moved.iter_mut().filter(|moved| moved.is_on(shard)) {
-        (moved.replica, moved.anew) = (replica, true);
+        (moved.replica, moved.renewed) = (replica, true);
     }
 }
 
@@ -807,7 +808,7 @@ fn suspect_name(shard: usize) -> String {
 }
 
 /// Persists that a shard's WAL was opened: from now on, an empty WAL counts as lost.
-pub(crate) fn note_opened(path: &Path, shard: usize) -> io::Result<()> {
+pub(crate) fn mark_opened(path: &Path, shard: usize) -> io::Result<()> {
     let file = opened_file(path, shard);
     if !file.try_exists()? {
         File::create(&file)?.sync_all()?;

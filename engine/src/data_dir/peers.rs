@@ -244,12 +244,12 @@ impl Peers {
     }
 
     /// Whether this node is an initial member.
-    pub(crate) fn founds(&self) -> bool {
+    pub(crate) fn is_initial_member(&self) -> bool {
         !self.table().founding.is_empty()
     }
 
     /// The initial members; empty if this node is not one of them.
-    pub(crate) fn founding_members(&self) -> Vec<NodeId> {
+    pub(crate) fn initial_members(&self) -> Vec<NodeId> {
         self.table().founding.clone()
     }
 

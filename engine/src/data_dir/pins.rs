@@ -32,7 +32,7 @@ const QUEUE_MAX: usize = 4096;
 
 /// A stored pin or cursor: retains a group's log from `index` on.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
-pub(crate) struct NotedPin {
+pub(crate) struct StoredPin {
     pub(crate) group: GroupId,
     pub(crate) name: String,
     pub(crate) index: u64,
@@ -40,13 +40,13 @@ pub(crate) struct NotedPin {
     pub(crate) age_ns: u64,
 }
 
-impl NotedPin {
+impl StoredPin {
     /// A cursor in the group with this uid.
-    fn place(group: GroupId, uid: u128, name: &str, index: u64) -> Self {
+    fn cursor(group: GroupId, uid: u128, name: &str, index: u64) -> Self {
         Self { group, name: name.to_owned(), index, age_ns: cursor_age(uid) }
     }
 
-    pub(crate) fn is_place(&self) -> bool {
+    pub(crate) fn is_cursor(&self) -> bool {
         self.age_ns & CURSOR_MASK == CURSOR
     }
 
@@ -62,7 +62,7 @@ fn cursor_age(uid: u128) -> u64 {
 }
 
 /// A request to set or delete a reader's cursor.
-pub(crate) struct Placing {
+pub(crate) struct CursorUpdate {
     pub(crate) group: GroupId,
     pub(crate) name: String,
     /// The first unread index; `None` deletes the cursor.
@@ -74,7 +74,7 @@ pub(crate) struct Placing {
 /// The queue of the cursor writer thread.
 #[derive(Default)]
 struct Waiting {
-    updates: Vec<Placing>,
+    updates: Vec<CursorUpdate>,
     /// When the thread last took a batch.
     taken: Option<Instant>,
     /// The node is stopping.
@@ -83,14 +83,14 @@ struct Waiting {
 
 #[derive(Archive, Serialize, Deserialize)]
 struct PinsV1 {
-    pins: Vec<NotedPin>,
+    pins: Vec<StoredPin>,
 }
 
 /// The pins of a node's readers, and the file that stores them.
 pub(crate) struct Pins {
     dir: PathBuf,
     /// Each pin with its expiry time.
-    noted: Mutex<Vec<(NotedPin, u64)>>,
+    noted: Mutex<Vec<(StoredPin, u64)>>,
     waiting: Mutex<Waiting>,
     /// Signaled when the queue changes.
     woken: Condvar,
@@ -114,13 +114,13 @@ impl Pins {
     }
 
     /// All stored pins.
-    pub(crate) fn all(&self) -> Vec<NotedPin> {
+    pub(crate) fn all(&self) -> Vec<StoredPin> {
         let noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         noted.iter().map(|(pin, _)| pin.clone()).collect()
     }
 
     /// Persists a pin, and removes expired ones.
-    pub(crate) fn note(&self, pin: NotedPin) -> io::Result<()> {
+    pub(crate) fn persist(&self, pin: StoredPin) -> io::Result<()> {
         let now_ns = now_ns();
         let until_ns = now_ns.saturating_add(pin.age_ns);
         self.change(|noted| {
@@ -149,7 +149,7 @@ impl Pins {
     }
 
     /// Persists cursors in one write, each as (group, uid, reader, index). An index of `None` deletes the cursor.
-    pub(crate) fn place<'a>(
+    pub(crate) fn persist_cursors<'a>(
         &self,
         places: impl IntoIterator<Item = (GroupId, u128, &'a str, Option<u64>)>,
     ) -> io::Result<()> {
@@ -157,7 +157,7 @@ impl Pins {
             let mut changed = false;
             for (group, uid, name, index) in places {
                 let at = noted.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
-                let place = index.map(|index| NotedPin::place(group, uid, name, index));
+                let place = index.map(|index| StoredPin::cursor(group, uid, name, index));
                 changed |= at.map(|at| &noted[at].0) != place.as_ref();
                 if let Some(at) = at {
                     noted.swap_remove(at);
@@ -169,7 +169,7 @@ impl Pins {
     }
 
     /// Queues a cursor update for the writer thread.
-    pub(crate) fn take(&self, mut placing: Placing) {
+    pub(crate) fn queue_update(&self, mut placing: CursorUpdate) {
         placing.index = placing.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
         let refusal = match &*waiting {
@@ -185,7 +185,7 @@ impl Pins {
     }
 
     /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
-    pub(crate) fn next_placings(&self) -> Option<Vec<Placing>> {
+    pub(crate) fn next_updates(&self) -> Option<Vec<CursorUpdate>> {
         let idle = |waiting: &mut Waiting| waiting.updates.is_empty() && !waiting.stopping;
         let waiting = self.woken.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
         let rest = waiting.taken.map_or(Duration::ZERO, |taken| WRITE_INTERVAL.saturating_sub(taken.elapsed()));
@@ -208,7 +208,7 @@ impl Pins {
     }
 
     /// Applies `change`, and rewrites the file if it returns true.
-    fn change(&self, change: impl FnOnce(&mut Vec<(NotedPin, u64)>) -> bool) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce(&mut Vec<(StoredPin, u64)>) -> bool) -> io::Result<()> {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = noted.clone();
         if change(&mut next) {
@@ -223,12 +223,12 @@ impl Pins {
     }
 }
 
-pub(crate) fn encode(pins: Vec<NotedPin>) -> Vec<u8> {
+pub(crate) fn encode(pins: Vec<StoredPin>) -> Vec<u8> {
     let archive = rkyv::to_bytes::<Failure>(&PinsV1 { pins }).expect("numbers and names always have an archive");
     sealed::seal(MAGIC, FORMAT, &archive)
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<NotedPin>, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<StoredPin>, String> {
     let archive = sealed::unseal(MAGIC, FORMAT, bytes).map_err(|broken| match broken {
         Broken::Damaged => "it is damaged",
         Broken::Format => "another release has written it",
@@ -241,20 +241,20 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<NotedPin>, String> {
 mod tests {
     use super::*;
 
-    fn pin(name: &str, index: u64, age_ns: u64) -> NotedPin {
-        NotedPin { group: 1, name: name.into(), index, age_ns }
+    fn pin(name: &str, index: u64, age_ns: u64) -> StoredPin {
+        StoredPin { group: 1, name: name.into(), index, age_ns }
     }
 
     #[test]
     fn pins_outlive_the_process_until_they_are_let_go() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::open(dir.path());
-        pins.note(pin("reader", 5, u64::MAX)).unwrap();
-        pins.note(pin("other", 7, u64::MAX)).unwrap();
+        pins.persist(pin("reader", 5, u64::MAX)).unwrap();
+        pins.persist(pin("other", 7, u64::MAX)).unwrap();
         // A renewal is not written: the next start merely holds more of the log.
-        pins.note(pin("reader", 9, u64::MAX)).unwrap();
+        pins.persist(pin("reader", 9, u64::MAX)).unwrap();
         assert_eq!(Pins::open(dir.path()).all(), [pin("reader", 5, u64::MAX), pin("other", 7, u64::MAX)]);
-        pins.note(pin("reader", 3, u64::MAX)).unwrap();
+        pins.persist(pin("reader", 3, u64::MAX)).unwrap();
         pins.forget(1, "other").unwrap();
         assert_eq!(Pins::open(dir.path()).all(), [pin("reader", 3, u64::MAX)]);
     }
@@ -263,8 +263,8 @@ mod tests {
     fn a_pin_that_is_not_renewed_is_forgotten_with_the_next_one() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::open(dir.path());
-        pins.note(pin("reader", 5, 0)).unwrap();
-        pins.note(pin("other", 7, u64::MAX)).unwrap();
+        pins.persist(pin("reader", 5, 0)).unwrap();
+        pins.persist(pin("other", 7, u64::MAX)).unwrap();
         assert_eq!(Pins::open(dir.path()).all(), [pin("other", 7, u64::MAX)]);
     }
 
@@ -272,7 +272,7 @@ mod tests {
     fn a_damaged_file_has_no_pins() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::open(dir.path());
-        pins.note(pin("reader", 5, u64::MAX)).unwrap();
+        pins.persist(pin("reader", 5, u64::MAX)).unwrap();
         let mut bytes = std::fs::read(dir.path().join(PINS)).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(dir.path().join(PINS), bytes).unwrap();
@@ -288,17 +288,17 @@ mod tests {
     fn a_place_is_durable_whenever_it_changes_and_belongs_to_one_group() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::open(dir.path());
-        pins.note(pin("pinned", 5, u64::MAX)).unwrap();
+        pins.persist(pin("pinned", 5, u64::MAX)).unwrap();
         for index in [7, 9, 8] {
-            pins.place([(1, uid(3), "reader", Some(index))]).unwrap();
+            pins.persist_cursors([(1, uid(3), "reader", Some(index))]).unwrap();
             let [pinned, place] = &Pins::open(dir.path()).all()[..] else { panic!("there are two") };
-            assert!(!pinned.is_place() && place.is_place() && place.index == index);
+            assert!(!pinned.is_cursor() && place.is_cursor() && place.index == index);
             assert!(place.is_of(uid(3)) && !place.is_of(uid(4)), "another group of this number has another uid");
         }
         // A release that does not know places takes it for a pin of centuries.
         let centuries = Duration::from_secs(500 * 365 * 24 * 60 * 60).as_nanos();
         assert!(u128::from(Pins::open(dir.path()).all()[1].age_ns) > centuries);
-        pins.place([(1, uid(3), "reader", None), (1, uid(3), "nobody", None)]).unwrap();
+        pins.persist_cursors([(1, uid(3), "reader", None), (1, uid(3), "nobody", None)]).unwrap();
         assert_eq!(Pins::open(dir.path()).all(), [pin("pinned", 5, u64::MAX)]);
     }
 
@@ -309,20 +309,20 @@ mod tests {
         let set = |index| {
             let tell = tell.clone();
             let reply = Box::new(move |done| tell.send(done).unwrap());
-            pins.take(Placing { group: 1, name: "reader".into(), index: Some(index), reply });
+            pins.queue_update(CursorUpdate { group: 1, name: "reader".into(), index: Some(index), reply });
         };
         set(0);
         let begin = Instant::now();
-        assert_eq!(pins.next_placings().unwrap()[0].index, Some(1), "indexes count from 1");
+        assert_eq!(pins.next_updates().unwrap()[0].index, Some(1), "indexes count from 1");
         assert!(begin.elapsed() < WRITE_INTERVAL);
         (1..=3).for_each(set);
-        assert_eq!(pins.next_placings().unwrap().len(), 3);
+        assert_eq!(pins.next_updates().unwrap().len(), 3);
         assert!(begin.elapsed() >= WRITE_INTERVAL);
         // At the end, waiting work is still done, without a pause.
         set(4);
         pins.stop();
-        assert_eq!(pins.next_placings().unwrap().len(), 1);
-        assert!(pins.next_placings().is_none() && begin.elapsed() < 2 * WRITE_INTERVAL);
+        assert_eq!(pins.next_updates().unwrap().len(), 1);
+        assert!(pins.next_updates().is_none() && begin.elapsed() < 2 * WRITE_INTERVAL);
         set(5);
         assert_eq!(told.recv(), Ok(Err("the node is stopping".into())));
     }

@@ -14,13 +14,13 @@ type Highest = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
 
 /// The table, shared by the node and its shards.
 #[derive(Default, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct PeerWatermarks {
     highest: Mutex<Highest>,
 }
 
-impl Seen {
+impl PeerWatermarks {
     /// Records that a shard received a vote that depends on this sequence number of a peer's WAL.
-    pub(crate) fn note(&self, shard: usize, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
+    pub(crate) fn record(&self, shard: usize, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
         let mut highest = self.highest();
         let all = highest.entry((shard, node)).or_default();
         let before = all.iter().position(|(of, ..)| *of == peer).map(|at| all.remove(at));
@@ -53,21 +53,21 @@ mod tests {
 
     #[test]
     fn the_highest_sequence_of_the_latest_log_is_kept() {
-        let (seen, one) = (Seen::default(), peer(0, 1));
+        let (seen, one) = (PeerWatermarks::default(), peer(0, 1));
         assert_eq!(seen.of(0, one), None);
-        seen.note(0, one, 7, 5);
-        seen.note(0, one, 7, 3);
+        seen.record(0, one, 7, 5);
+        seen.record(0, one, 7, 3);
         assert_eq!(seen.of(0, one), Some((7, 5)));
-        seen.note(0, one, 8, 2);
+        seen.record(0, one, 8, 2);
         assert_eq!(seen.of(0, one), Some((8, 2)));
         assert_eq!((seen.of(1, one), seen.of(0, (2, one.1))), (None, None));
     }
 
     #[test]
     fn a_copied_log_is_told_to_each_shard_that_has_a_part_of_it_until_that_votes() {
-        let seen = Seen::default();
-        seen.note(0, peer(0, 2), 7, 5);
-        seen.note(0, peer(2, 4), 8, 1);
+        let seen = PeerWatermarks::default();
+        seen.record(0, peer(0, 2), 7, 5);
+        seen.record(0, peer(2, 4), 8, 1);
         assert_eq!([0, 1, 2].map(|shard| seen.of(0, peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
     }
 }

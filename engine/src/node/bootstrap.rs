@@ -111,7 +111,7 @@ impl<'a> Survey<'a> {
     fn start(config: &'a Config) -> Result<Self, StartError> {
         let cluster = config.cluster_id().expect("validated");
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
-        let failed = |error| StartError::Listen { address: config.listens(), error };
+        let failed = |error| StartError::Listen { address: config.listen_address(), error };
         let inquirer = Inquirer::new(config);
         let responder = inquirer.clone();
         let listener = listen(config, None)

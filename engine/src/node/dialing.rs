@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use synod_transport::hello::{
-    Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_answer,
+    Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_reply,
 };
 use synod_transport::net::listen::{DialError, HandshakeError, dial_from, dial_tls};
 use synod_transport::net::socket::Socket;
@@ -310,7 +310,7 @@ impl Shared {
                     if let DialError::Refused { reply, .. } = &error
                         && reply.status == HelloStatus::OtherIncarnation
                     {
-                        judge_answer(reply, node, self.peers.founding(), self.peers.known(node).as_ref())?;
+                        judge_reply(reply, node, self.peers.founding(), self.peers.known(node).as_ref())?;
                     }
                     return Err(error.into());
                 }
@@ -329,7 +329,7 @@ impl Shared {
             };
             let founding = self.peers.founding();
             let met =
-                self.peers.meet(&self.me(pair.own), &said, |known| judge_answer(&answer, node, founding, known))?;
+                self.peers.meet(&self.me(pair.own), &said, |known| judge_reply(&answer, node, founding, known))?;
             self.found(pair.own, met, senders);
             if let Some(stream) = stream {
                 let said = PeerHandshake {

@@ -30,8 +30,8 @@ use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::shard::apply::job::ApplyDone;
-use crate::shard::catalog::migration::Pass;
-use crate::shard::group::Reply;
+use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::group::ProposalReply;
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::request::ShardRequest;
 use crate::shard::requests::producers::LocalShard;
@@ -73,7 +73,7 @@ pub(crate) enum Mail {
     /// All of the shard's initial members have been contacted.
     Genesis(usize, Genesis),
     /// A migration message from another shard of this node.
-    Migration(Box<Pass>),
+    Migration(Box<MigrationMessage>),
     /// Certificates may have been revoked: close their connections.
     Revoked,
     /// Let the producers propose.
@@ -124,7 +124,7 @@ impl Posted {
             Self::Mail(mail) => mail,
             Self::Inline(InlineProposal { group, submitted_ns, reply, len, bytes }) => {
                 let entries = Entries::one(&bytes[..usize::from(len)]).expect("the entry is short");
-                let (session, handle, permit, reply) = (None, None, None, Reply::Awaited(reply));
+                let (session, handle, permit, reply) = (None, None, None, ProposalReply::Awaited(reply));
                 let request = ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply };
                 Mail::Request(Target::Group(group), request)
             }
@@ -202,7 +202,7 @@ impl Shared {
         while let Some(mail) = self.take() {
             match mail {
                 Mail::Request(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
-                    reply.refuse(Rejection::Stopping);
+                    reply.reject(Rejection::Stopping);
                 }
                 Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
                 _ => {}
@@ -473,7 +473,7 @@ mod tests {
                 panic!("it was posted")
             };
             if at % 2 == 0 {
-                let Reply::Awaited(caller) = reply else { panic!("it waits for the outcome") };
+                let ProposalReply::Awaited(caller) = reply else { panic!("it waits for the outcome") };
                 caller.complete(Ok(committed));
             }
         }

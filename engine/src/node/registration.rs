@@ -143,7 +143,7 @@ impl Shared {
             return Err(Rejection::Stopping.into());
         }
         let named = member.address;
-        let member = hosts::looked_up(member, DNS_TIMEOUT).map_err(|_| IntroduceError::NoAddress(named))?;
+        let member = hosts::resolve_member(member, DNS_TIMEOUT).map_err(|_| IntroduceError::NoAddress(named))?;
         let changed = self.introduced.change(|known| known.introduce(&self.config, member, witness));
         let (outcome, changed) = changed.map_err(|error| IntroduceError::NotKept(error.to_string()))?;
         if changed {

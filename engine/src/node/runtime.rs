@@ -36,9 +36,9 @@ use crate::platform::pin_thread;
 use crate::platform::uring::Executor;
 use crate::random::random_u128;
 use crate::shard::Shard;
-use crate::shard::apply::delivery::Feeding;
-use crate::shard::apply::stalls::Stalls;
-use crate::shard::catalog::migration::Pass;
+use crate::shard::apply::delivery::ApplyScheduler;
+use crate::shard::apply::stalls::SlowApplies;
+use crate::shard::catalog::migration::MigrationMessage;
 
 mod connections;
 mod disk;
@@ -141,12 +141,12 @@ async fn serve(
         }
     };
     if let Some(udp) = &udp {
-        shard.peers.lanes().open(udp.port(), Box::new(random_u128));
+        shard.peers.udp().open(udp.port(), Box::new(random_u128));
     }
     shard.applier.configure(if jobs.is_some() {
-        Feeding::on_threads()
+        ApplyScheduler::on_threads()
     } else {
-        Feeding::on_shard(Stalls::measured_by(coarse_ns))
+        ApplyScheduler::on_shard(SlowApplies::measured_by(coarse_ns))
     });
     let number = shard.cx.shard;
     senders[number].shard().claim_this_thread();
@@ -249,7 +249,7 @@ struct Driver {
     pins: Arc<Pins>,
     ready: Cell<Option<mpsc::Sender<Result<(), String>>>>,
     /// Queued migration messages, each with its destination shard.
-    migration_messages: RefCell<VecDeque<(usize, Pass)>>,
+    migration_messages: RefCell<VecDeque<(usize, MigrationMessage)>>,
 }
 
 impl Driver {

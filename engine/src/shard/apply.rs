@@ -9,13 +9,13 @@ pub(crate) mod stalls;
 pub(crate) mod steps;
 
 use crate::state::group_idx::GroupIdx;
-use delivery::Feeding;
+use delivery::ApplyScheduler;
 use job::ApplyJob;
 use reassembly::Reassembly;
 
 #[derive(Default)]
 pub(crate) struct Applier {
-    feeding: Feeding,
+    feeding: ApplyScheduler,
     /// Groups with slots that are chosen but not yet applied.
     chosen: Vec<GroupIdx>,
     reassembly: Reassembly,
@@ -23,11 +23,11 @@ pub(crate) struct Applier {
 
 impl Applier {
     /// Chooses between applying on the shard's thread and on apply threads, before the start.
-    pub(crate) fn configure(&mut self, feeding: Feeding) {
+    pub(crate) fn configure(&mut self, feeding: ApplyScheduler) {
         self.feeding = feeding;
     }
 
-    pub(crate) fn feeding(&self) -> &Feeding {
+    pub(crate) fn feeding(&self) -> &ApplyScheduler {
         &self.feeding
     }
 
@@ -42,7 +42,7 @@ impl Applier {
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
-        self.feeding.is_busy() || self.reassembly.gathers() > 0
+        self.feeding.is_busy() || self.reassembly.jobs() > 0
     }
 
     pub(crate) fn abandon(&mut self) {

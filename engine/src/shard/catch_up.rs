@@ -13,7 +13,7 @@ pub(crate) mod steps;
 
 use crate::checkpoint::StoreOp;
 use checkpoints::{CheckpointPolicy, Checkpoints};
-use limit::{CatchUpLimit, Rate};
+use limit::{CatchUpLimit, RateLimit};
 
 pub(crate) struct CatchUp {
     checkpoints: Checkpoints,
@@ -22,7 +22,7 @@ pub(crate) struct CatchUp {
 
 impl CatchUp {
     /// Without a `rate`, chosen values are fetched as fast as they arrive.
-    pub(crate) fn new(policy: CheckpointPolicy, rate: Option<Rate>) -> Self {
+    pub(crate) fn new(policy: CheckpointPolicy, rate: Option<RateLimit>) -> Self {
         Self { checkpoints: Checkpoints::new(policy), limit: CatchUpLimit::new(rate) }
     }
 
@@ -38,6 +38,6 @@ impl CatchUp {
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
-        self.limit.is_any()
+        self.limit.has_queued()
     }
 }

@@ -13,7 +13,7 @@ use synod_transport::frame::{FRAME_BODY_BYTES_MAX, encode_frame};
 use synod_transport::tls::Access;
 
 use super::context::Context;
-use super::peers::peer::Outgoing;
+use super::peers::peer::PeerOutbox;
 use super::request::{Notice, ReplyTo};
 use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX, ENTRY_BYTES_MAX};
 use crate::api::outcome::{GroupId, Outcome};
@@ -22,18 +22,18 @@ use crate::client::protocol::ReplyV1;
 use crate::client::roles::denial;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::large::LargePermit;
-use submissions::LANE_BYTES_MAX;
+use submissions::BULK_BYTES_MAX;
 
 /// The largest body of a client's wire frame: a full batch plus the request's other fields.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 
 /// An upload is dropped if no part has arrived for this long.
-const UPLOAD_NS: u64 = 10_000_000_000;
+const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Each connection's outbox, liveness token (see [`Asker`]) and access rights.
-    connections: HashMap<u64, (Outgoing, Arc<()>, Option<Access>)>,
+    /// Each connection's outbox, liveness token (see [`ClientLiveness`]) and access rights.
+    connections: HashMap<u64, (PeerOutbox, Arc<()>, Option<Access>)>,
     /// Connections with newly queued output.
     pub(crate) ready: Vec<u64>,
     /// Incomplete uploads, by connection.
@@ -41,15 +41,15 @@ pub(crate) struct Clients {
 }
 
 /// Identifies an upload: group, session and total size in bytes.
-pub(crate) type Uploaded = (GroupId, Option<(u64, u64)>, u32);
+pub(crate) type UploadKey = (GroupId, Option<(u64, u64)>, u32);
 
 /// A large entry that a client has partly sent.
 #[derive(Debug)]
 pub(crate) struct Upload {
-    entry: Uploaded,
+    entry: UploadKey,
     bytes: Vec<u8>,
     permit: LargePermit,
-    heard_ns: u64,
+    last_part_ns: u64,
 }
 
 impl Clients {
@@ -60,7 +60,7 @@ impl Clients {
         }
         self.connections.insert(
             connection,
-            (Outgoing::with_limits(CLIENT_OUTBOX_BYTES_MAX, LANE_BYTES_MAX), Arc::default(), access),
+            (PeerOutbox::with_limits(CLIENT_OUTBOX_BYTES_MAX, BULK_BYTES_MAX), Arc::default(), access),
         );
         true
     }
@@ -70,30 +70,38 @@ impl Clients {
         self.connections.remove(&connection).is_some()
     }
 
-    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut Outgoing> {
+    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
         self.connections.get_mut(&connection).map(|(outbox, ..)| outbox)
     }
 
     /// A token that shows whether the connection is still open.
-    pub(crate) fn asker(&self, connection: u64) -> Asker {
-        Asker(Some(self.connections.get(&connection).map_or_else(Weak::new, |(_, open, _)| Arc::downgrade(open))))
+    pub(crate) fn liveness(&self, connection: u64) -> ClientLiveness {
+        ClientLiveness(Some(
+            self.connections.get(&connection).map_or_else(Weak::new, |(_, open, _)| Arc::downgrade(open)),
+        ))
     }
 }
 
 /// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Asker(pub(super) Option<Weak<()>>);
+pub(crate) struct ClientLiveness(pub(super) Option<Weak<()>>);
 
-impl Asker {
+impl ClientLiveness {
     /// Whether the client has disconnected.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub(crate) fn is_disconnected(&self) -> bool {
         self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
     }
 }
 
 impl Clients {
     /// If the client lacks the required role, sends an error and returns true.
-    pub(crate) fn denies(&mut self, connection: u64, request: u64, needs: Access, cx: &mut Context) -> bool {
+    pub(crate) fn reject_unauthorized(
+        &mut self,
+        connection: u64,
+        request: u64,
+        needs: Access,
+        cx: &mut Context,
+    ) -> bool {
         let has = self.connections.get(&connection).and_then(|(.., access)| *access);
         let Some(text) = denial(has, needs) else { return false };
         self.reply(connection, request, &ReplyV1::Failed { text }, cx);
@@ -103,7 +111,7 @@ impl Clients {
     /// Drops uploads that have timed out.
     pub(crate) fn expire_uploads(&mut self, cx: &Context) {
         let now_ns = cx.now_ns;
-        self.uploads.retain(|_, upload| upload.heard_ns + UPLOAD_NS > now_ns);
+        self.uploads.retain(|_, upload| upload.last_part_ns + UPLOAD_TIMEOUT_NS > now_ns);
     }
 
     pub(crate) fn reply_append(&mut self, connection: u64, request: u64, outcome: Outcome, cx: &mut Context) {
@@ -116,7 +124,7 @@ impl Clients {
             Response::V1(reply) => self.reply(connection, request, &reply, cx),
             Response::Log(reply) => self.send_reply(connection, request, &reply.encode(), cx),
             Response::Submit(response) => {
-                if let Some(short) = self.queue_answers(connection, request, response, cx.now_us()) {
+                if let Some(short) = self.queue_responses(connection, request, response, cx.now_us()) {
                     self.send_reply(connection, request, &short.encode(), cx);
                 }
             }
@@ -149,7 +157,7 @@ impl Clients {
     }
 
     /// Sends a response to the caller.
-    pub(crate) fn answer<T>(&mut self, to: ReplyTo<T>, answer: T, cx: &mut Context)
+    pub(crate) fn send_response<T>(&mut self, to: ReplyTo<T>, answer: T, cx: &mut Context)
     where
         ReplyV1: From<T>,
     {
@@ -163,15 +171,15 @@ impl Clients {
         self.uploads.remove(&connection);
     }
 
-    pub(crate) fn begin_upload(&mut self, connection: u64, entry: Uploaded, permit: LargePermit, now_ns: u64) {
-        self.uploads.insert(connection, Upload { entry, bytes: Vec::new(), permit, heard_ns: now_ns });
+    pub(crate) fn begin_upload(&mut self, connection: u64, entry: UploadKey, permit: LargePermit, now_ns: u64) {
+        self.uploads.insert(connection, Upload { entry, bytes: Vec::new(), permit, last_part_ns: now_ns });
     }
 
     /// Appends a part to the connection's upload. Returns the entry after its last part, and responds to every other part.
     pub(crate) fn extend_upload(
         &mut self,
         (connection, request): (u64, u64),
-        entry: Uploaded,
+        entry: UploadKey,
         offset: usize,
         bytes: &[u8],
         cx: &mut Context,
@@ -183,7 +191,7 @@ impl Clients {
             return None;
         };
         upload.bytes.extend_from_slice(bytes);
-        upload.heard_ns = cx.now_ns;
+        upload.last_part_ns = cx.now_ns;
         if upload.bytes.len() < entry.2 as usize {
             self.reply(connection, request, &ReplyV1::Done, cx);
             return None;

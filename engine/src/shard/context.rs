@@ -13,14 +13,14 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::{Placement, ShardMap};
 use crate::config::Config;
 use crate::metrics::Phases;
-use counters::Measures;
+use counters::ShardCounters;
 use events::OnEvent;
 use timeouts::Timeouts;
 
 pub(crate) struct Context {
     pub(crate) notices: Vec<Notice>,
     pub(crate) phases: Phases,
-    pub(crate) measures: Measures,
+    pub(crate) measures: ShardCounters,
     pub(crate) now_ns: u64,
     pub(crate) started: bool,
     pub(crate) node: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Context {
     fatal: Option<String>,
     pub(crate) stopping: bool,
     /// The embedder's event listener.
-    pub(crate) events: Option<OnEvent>,
+    pub(crate) listener: Option<OnEvent>,
     pub(crate) timeouts: Timeouts,
     /// The node's config, with the nodes that were registered since the start.
     pub(crate) config: Config,
@@ -58,9 +58,9 @@ impl Context {
             random: seed | 1,
             fatal: None,
             notices: Vec::new(),
-            events: None,
+            listener: None,
             phases: Phases::default(),
-            measures: Measures::default(),
+            measures: ShardCounters::default(),
         }
     }
 }
@@ -70,7 +70,7 @@ impl Context {
         self.now_ns / 1000
     }
 
-    pub(crate) fn draw(&mut self, range: std::ops::Range<u64>) -> u64 {
+    pub(crate) fn random_in(&mut self, range: std::ops::Range<u64>) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;

@@ -11,21 +11,21 @@ use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::apply::delivery::GroupDelivery;
-use super::catalog::placement::Placed;
+use super::catalog::placement::ReplicaPlacement;
 use super::catch_up::checkpoints::GroupCheckpoints;
-use super::catch_up::divergence::Agreement;
-use super::catch_up::install::Lacking;
-use super::catch_up::limit::Asking;
-use super::leadership::announcements::Announcing;
+use super::catch_up::divergence::DivergenceCheck;
+use super::catch_up::install::MissingEntries;
+use super::catch_up::limit::LearnState;
+use super::leadership::announcements::CommitAnnouncer;
 use super::leadership::elections::GroupElection;
 use super::leadership::leases::GroupLease;
 use super::leadership::membership::PendingChange;
+use super::leadership::transfer::LeaderTransfer;
 use super::leadership::transfer::Preference;
-use super::leadership::transfer::Transfer;
 use super::reads::GroupReads;
 use super::storage::records::GroupRecords;
 use super::storage::retention::GroupRetention;
-use super::writes::forwarding::serving::{Forwarded, Watched};
+use super::writes::forwarding::serving::{ForwardedAttempt, WatchedBatch};
 use super::writes::large::LargeEntry;
 use super::writes::proposals::GroupProposals;
 use crate::api::batch::Entries;
@@ -40,7 +40,7 @@ use crate::state::payload::Payload;
 use crate::state::sessions::command::is_session;
 
 /// Where to deliver a proposal's outcome.
-pub(crate) enum Reply {
+pub(crate) enum ProposalReply {
     /// A producer on this shard, by number. The run's tag identifies the proposal.
     Local(u32),
     /// A client's request: connection and request id.
@@ -54,14 +54,14 @@ pub(crate) enum Reply {
     /// A caller that waits for the state machine's responses to several entries.
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
     /// A submitter, on any node, that forwarded the proposal to this leader.
-    Forwarded(Box<Forwarded>),
+    Forwarded(Box<ForwardedAttempt>),
     /// A submitter that waits for the responses of this replica's state machine.
-    Watched(Box<Watched>),
+    Watched(Box<WatchedBatch>),
 }
 
-impl Reply {
+impl ProposalReply {
     /// Reports a rejection to a proposer outside the shard.
-    pub(crate) fn refuse(self, rejection: Rejection) {
+    pub(crate) fn reject(self, rejection: Rejection) {
         match self {
             Self::Awaited(caller) => caller.complete(Err(rejection.into())),
             Self::Callback(reply) => reply(Err(rejection.into())),
@@ -75,8 +75,8 @@ impl Reply {
 }
 
 /// Consecutive entries of one proposer within a batch.
-pub(crate) struct Run {
-    pub(crate) reply: Reply,
+pub(crate) struct ProposalRun {
+    pub(crate) reply: ProposalReply,
     pub(crate) tag: u64,
     pub(crate) count: u32,
     pub(crate) submitted_ns: u64,
@@ -85,13 +85,13 @@ pub(crate) struct Run {
 }
 
 /// The runs of a batch. With many groups, most batches have only one.
-pub(crate) type Runs = SmallVec<[Run; 1]>;
+pub(crate) type ProposalRuns = SmallVec<[ProposalRun; 1]>;
 
 /// A batch that still accepts entries.
 #[derive(Default)]
 pub(crate) struct OpenBatch {
     pub(crate) entries: Entries,
-    pub(crate) runs: Runs,
+    pub(crate) runs: ProposalRuns,
     /// Session id and sequence number. A session's batch holds no other entries.
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) opened_ns: u64,
@@ -112,15 +112,15 @@ impl OpenBatch {
 
     /// Whether a part of the batch's large entry has already been proposed.
     pub(crate) fn has_begun(&self) -> bool {
-        self.large.as_deref().is_some_and(LargeEntry::has_begun)
+        self.large.as_deref().is_some_and(LargeEntry::is_partly_proposed)
     }
 }
 
 /// A batch that this leader has proposed but not yet applied.
-pub(crate) struct Pending {
+pub(crate) struct InFlightBatch {
     pub(crate) slot: Slot,
     pub(crate) origin: Ballot,
-    pub(crate) runs: Runs,
+    pub(crate) runs: ProposalRuns,
     pub(crate) entries: u32,
     pub(crate) bytes: usize,
     pub(crate) acks: usize,
@@ -131,39 +131,39 @@ pub(crate) struct Pending {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GroupKind {
     /// A static group, declared in the config.
-    Configured,
+    Static,
     /// A catalog: the replicated list of dynamic groups.
-    Directory,
+    Catalog,
     /// A dynamic group, created by the command in this slot of its catalog.
-    Made(Slot),
+    Dynamic(Slot),
     /// A vacant entry in `Shard::groups`.
-    Gone,
+    Vacant,
 }
 
 impl GroupKind {
     /// The kind of a group created in this catalog slot; slot 0 means a static group.
-    pub(crate) fn of(made: Slot) -> Self {
-        if made == Slot::ZERO { Self::Configured } else { Self::Made(made) }
+    pub(crate) fn from_creation_slot(made: Slot) -> Self {
+        if made == Slot::ZERO { Self::Static } else { Self::Dynamic(made) }
     }
 
     /// The prefix of the group's session ids, so that a group re-created under the same id rejects its predecessor's
     /// sessions. A session id is the slot that opened it, with the group's creation slot in the upper bits.
-    pub(crate) fn session_mark(self) -> u64 {
+    pub(crate) fn session_id_prefix(self) -> u64 {
         match self {
-            Self::Made(slot) => (slot.0 & ((1 << 22) - 1)) << 40,
-            Self::Configured | Self::Directory | Self::Gone => 0,
+            Self::Dynamic(slot) => (slot.0 & ((1 << 22) - 1)) << 40,
+            Self::Static | Self::Catalog | Self::Vacant => 0,
         }
     }
 
     /// Whether this is a user group: static or dynamic.
-    pub(crate) fn is_visible(self) -> bool {
-        matches!(self, Self::Configured | Self::Made(_))
+    pub(crate) fn is_user_group(self) -> bool {
+        matches!(self, Self::Static | Self::Dynamic(_))
     }
 }
 
 /// A group's immutable identifiers.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupNames {
+pub(crate) struct GroupIds {
     /// The group's number, or a catalog's reserved id.
     pub(crate) id: GroupId,
     pub(crate) uid: u128,
@@ -178,19 +178,19 @@ pub(crate) struct GroupNames {
 pub(crate) struct Group {
     // Used by proposals.
     /// The leadership transfer in progress.
-    pub(crate) transfer: Option<Transfer>,
+    pub(crate) transfer: Option<LeaderTransfer>,
     pub(crate) proposals: GroupProposals,
 
     // Used by every event.
-    pub(crate) names: GroupNames,
+    pub(crate) ids: GroupIds,
     pub(crate) kind: GroupKind,
     /// The group is being dropped and rejects proposals.
-    pub(crate) ending: bool,
+    pub(crate) dropping: bool,
     /// Frozen for migration to another shard: the group neither sends nor receives.
-    pub(crate) still: bool,
+    pub(crate) frozen: bool,
     pub(crate) records: GroupRecords,
     pub(crate) election: GroupElection,
-    pub(crate) announcing: Announcing,
+    pub(crate) announcing: CommitAnnouncer,
     pub(crate) replica: Replica<Payload>,
 
     // Used when applying.
@@ -198,37 +198,37 @@ pub(crate) struct Group {
     pub(crate) delivery: GroupDelivery,
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
-    pub(crate) agreement: Agreement,
+    pub(crate) agreement: DivergenceCheck,
     pub(crate) reads: GroupReads,
     pub(crate) checkpoints: GroupCheckpoints,
 
     // Rarely used.
     /// Entries that peers have trimmed and this replica lacks.
-    pub(crate) lacking: Lacking,
+    pub(crate) missing: MissingEntries,
     /// The state of the replica's catch-up requests.
-    pub(crate) asking: Asking,
+    pub(crate) catch_up: LearnState,
     /// The membership change in progress.
     pub(crate) change: Option<Box<PendingChange>>,
     pub(crate) retention: GroupRetention,
     pub(crate) lease: GroupLease,
     pub(crate) preference: Preference,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
-    pub(crate) arrival: u64,
+    pub(crate) migration: u64,
     /// The replica's [incarnation](crate::state::placements) on this node.
-    pub(crate) stay: u64,
+    pub(crate) incarnation: u64,
     /// The group's placement; `None` if it is on all nodes.
-    pub(crate) placed: Option<Box<Placed>>,
+    pub(crate) placed: Option<Box<ReplicaPlacement>>,
 }
 
-/// A group's unfinished work: see [`Group::under_way`].
+/// A group's unfinished work: see [`Group::pending_work`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct UnderWay {
+pub(crate) struct PendingWork {
     /// Proposals without a reported outcome.
     pub(crate) proposals: bool,
     /// Waiting readers.
     pub(crate) reads: bool,
     /// A membership change or a leadership transfer.
-    pub(crate) orders: bool,
+    pub(crate) admin_commands: bool,
     /// Records not yet durable, entries not yet applied, or a checkpoint in progress.
     pub(crate) state: bool,
 }
@@ -238,9 +238,9 @@ impl Group {
     /// that an idle shard has none.
     ///
     /// The pattern names every field, so that a new field must be classified here. Work that callers wait for must also
-    /// be failed in [`Shard::retire`](super::Shard::retire) and when the group is [frozen](super::moving), and be
+    /// be failed in [`Shard::remove_group`](super::Shard::retire) and when the group is [frozen](super::moving), and be
     /// driven by `Shard::tick`.
-    pub(crate) fn under_way(&self) -> UnderWay {
+    pub(crate) fn pending_work(&self) -> PendingWork {
         // Exhaustive, so that a new field must be considered here.
         let Self {
             transfer,
@@ -251,12 +251,12 @@ impl Group {
             checkpoints,
             change,
             // Identity, and replicated state.
-            names: _,
+            ids: _,
             kind: _,
-            ending: _,
-            still: _,
-            arrival: _,
-            stay: _,
+            dropping: _,
+            frozen: _,
+            migration: _,
+            incarnation: _,
             placed: _,
             replica: _,
             apply: _,
@@ -268,19 +268,19 @@ impl Group {
             lease: _,
             preference: _,
             agreement: _,
-            lacking: _,
-            asking: _,
+            missing: _,
+            catch_up: _,
         } = self;
-        UnderWay {
+        PendingWork {
             proposals: !proposals.is_empty(),
             reads: !reads.is_empty(),
-            orders: change.is_some() || transfer.is_some(),
-            state: !records.are_durable() || delivery.is_in_progress() || checkpoints.is_under_way(),
+            admin_commands: change.is_some() || transfer.is_some(),
+            state: !records.are_durable() || delivery.is_in_progress() || checkpoints.is_in_progress(),
         }
     }
 
     pub(crate) fn new(
-        names: GroupNames,
+        names: GroupIds,
         replica: Replica<Payload>,
         apply: ApplyState,
         (indexes, gone): (Indexes, Slot),
@@ -289,41 +289,41 @@ impl Group {
         restored: u64,
     ) -> Self {
         Self {
-            names,
-            kind: GroupKind::Configured,
-            ending: false,
-            still: false,
+            ids: names,
+            kind: GroupKind::Static,
+            dropping: false,
+            frozen: false,
             transfer: None,
             proposals: GroupProposals::new(machine.as_deref()),
             election: GroupElection::default(),
-            announcing: Announcing::default(),
+            announcing: CommitAnnouncer::default(),
             records: GroupRecords::new(replica.log().last(), machine.as_deref()),
             delivery: GroupDelivery::new(machine, apply.next_index, restored),
             replica,
             apply,
             indexes,
-            agreement: Agreement::default(),
+            agreement: DivergenceCheck::default(),
             reads: GroupReads::default(),
             checkpoints,
-            lacking: Lacking::default(),
-            asking: Asking::default(),
+            missing: MissingEntries::default(),
+            catch_up: LearnState::default(),
             change: None,
             retention: GroupRetention::new(gone),
             lease: GroupLease::default(),
             preference: Preference::default(),
-            arrival: 0,
-            stay: 0,
+            migration: 0,
+            incarnation: 0,
             placed: None,
         }
     }
 
     /// The group's summary, encoded as a record header and body.
-    pub(crate) fn summary(&self) -> (RecordHeader, Vec<u8>) {
-        self.votes().encode(self.names.uid)
+    pub(crate) fn summary_record(&self) -> (RecordHeader, Vec<u8>) {
+        self.to_summary().encode(self.ids.uid)
     }
 
     /// The group's summary: promise, commit index, apply state and unchosen slots.
-    pub(crate) fn votes(&self) -> Summary {
+    pub(crate) fn to_summary(&self) -> Summary {
         let log = self.replica.log();
         let accepted = (log.chosen().0 + 1..=log.last().0)
             .map(Slot)
@@ -331,16 +331,16 @@ impl Group {
         Summary {
             promised: if is(Bug::SummariesForgetPromises) { Ballot::ZERO } else { self.replica.promised() },
             chosen: log.chosen(),
-            apply: self.apply.settled(),
-            arrival: self.arrival,
-            stay: self.stay,
+            apply: self.apply.at_entry_boundary(),
+            arrival: self.migration,
+            stay: self.incarnation,
             accepted: accepted.collect(),
         }
     }
 
     /// Whether the group is placed on specific nodes, according to this node's catalog or the group's own log.
     pub(crate) fn is_placed(&self) -> bool {
-        self.placed.is_some() || self.apply.directory.followed() > 0
+        self.placed.is_some() || self.apply.catalog.followed() > 0
     }
 
     /// The first index that is still readable on this node.
@@ -385,16 +385,16 @@ impl Group {
 
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
     /// maps to no existing session.
-    pub(crate) fn session_here(&self, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
+    pub(crate) fn convert_session_id(&self, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
         session.map(|(id, sequence)| {
-            let mark = if is_session(id) { self.kind.session_mark() } else { 0 };
+            let mark = if is_session(id) { self.kind.session_id_prefix() } else { 0 };
             (id ^ mark, sequence)
         })
     }
 
     /// Whether this index holds a tombstone: its group was deleted, has left, or has yet to arrive.
-    pub(crate) fn is_gone(&self) -> bool {
-        matches!(self.kind, GroupKind::Gone)
+    pub(crate) fn is_vacant(&self) -> bool {
+        matches!(self.kind, GroupKind::Vacant)
     }
 
     /// The epoch at which this node accepts proposals for the group.
@@ -405,6 +405,6 @@ impl Group {
     /// Whether neither the log nor a checkpoint has the group's first entries. As leader, this replica could not bring
     /// a lagging follower up to date and might never commit, whereas another replica could.
     pub(crate) fn lacks_state(&self) -> bool {
-        self.checkpoints.lacks
+        self.checkpoints.needs_fetch
     }
 }

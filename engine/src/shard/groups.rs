@@ -13,11 +13,11 @@ use rustc_hash::FxHashMap;
 
 use super::context::Context;
 use super::group::{Group, GroupKind};
-use crate::api::groups::directory_number;
+use crate::api::groups::catalog_number;
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
-use crate::state::directory::GroupDirectory;
+use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Assignment;
 use prefetch::GROUPS_MIN;
@@ -49,7 +49,7 @@ impl Groups {
             shard_map,
             shard,
         };
-        table.indexes().for_each(|at| table.enter(at));
+        table.indexes().for_each(|idx| table.enter(idx));
         table
     }
 
@@ -75,8 +75,8 @@ impl Groups {
     }
 
     /// The users' groups: no catalogs and no tombstones.
-    pub(crate) fn visible(&self) -> impl Iterator<Item = &Group> {
-        self.all.iter().filter(|group| group.kind.is_visible())
+    pub(crate) fn user_groups(&self) -> impl Iterator<Item = &Group> {
+        self.all.iter().filter(|group| group.kind.is_user_group())
     }
 
     /// The users' group with this number.
@@ -89,7 +89,7 @@ impl Groups {
 
     /// Like [`Self::find`], but `id` may also address a catalog.
     pub(crate) fn find_group_or_catalog(&self, id: GroupId) -> Option<GroupIdx> {
-        directory_number(id).map_or_else(|| self.find(id), |number| self.catalog(number))
+        catalog_number(id).map_or_else(|| self.find(id), |number| self.catalog(number))
     }
 
     pub(crate) fn find_uid(&self, uid: u128) -> Option<GroupIdx> {
@@ -98,8 +98,8 @@ impl Groups {
 
     /// Like [`Self::find_uid`], without hashing if the result of an `earlier` lookup still holds.
     pub(crate) fn find_uid_again(&self, uid: u128, earlier: Option<GroupIdx>) -> Option<GroupIdx> {
-        let holds = |group: &Group| group.names.uid == uid && !group.still && group.kind != GroupKind::Gone;
-        let earlier = earlier.filter(|at| holds(&self[*at]));
+        let holds = |group: &Group| group.ids.uid == uid && !group.frozen && group.kind != GroupKind::Vacant;
+        let earlier = earlier.filter(|idx| holds(&self[*idx]));
         debug_assert!(earlier.is_none() || earlier == self.find_uid(uid));
         earlier.or_else(|| self.find_uid(uid))
     }
@@ -114,50 +114,53 @@ impl Groups {
 
     /// The users' groups with the lowest numbers above `after`, in order: as many as fit into one response.
     pub(crate) fn page_after(&self, after: GroupId) -> Vec<GroupIdx> {
-        let is_after = |at: &GroupIdx| self[*at].names.id > after;
+        let is_after = |idx: &GroupIdx| self[*idx].ids.id > after;
         let begin = usize::try_from(after / self.shard_map.shards).unwrap_or(usize::MAX);
         let dense = self.by_number.iter().skip(begin).flatten().copied().filter(is_after).take(GROUPS_TOLD_MAX);
         let mut page: Vec<GroupIdx> = dense.chain(self.others.values().copied().filter(is_after)).collect();
-        page.sort_unstable_by_key(|at| self[*at].names.id);
+        page.sort_unstable_by_key(|idx| self[*idx].ids.id);
         page.truncate(GROUPS_TOLD_MAX);
         page
     }
 
     /// Adds a group, or a tombstone that reserves the index for a group that migrates here.
     pub(crate) fn push(&mut self, group: Group) -> GroupIdx {
-        let at = GroupIdx::new(self.all.len());
+        let idx = GroupIdx::new(self.all.len());
         self.all.push(group);
-        self.enter(at);
-        at
+        self.enter(idx);
+        idx
     }
 
-    pub(crate) fn replace_tombstone(&mut self, at: GroupIdx, group: Group) {
-        assert!(self[at].kind == GroupKind::Gone && self[at].names.uid == group.names.uid, "the index was reserved");
-        self[at] = group;
-        self.enter(at);
+    pub(crate) fn replace_tombstone(&mut self, idx: GroupIdx, group: Group) {
+        assert!(self[idx].kind == GroupKind::Vacant && self[idx].ids.uid == group.ids.uid, "the index was reserved");
+        self[idx] = group;
+        self.enter(idx);
     }
 
-    pub(crate) fn remove(&mut self, at: GroupIdx, tombstone: Group) {
-        assert!(self[at].kind.is_visible() && tombstone.kind == GroupKind::Gone, "only a users' group is removed");
-        let (id, uid) = (self[at].names.id, self[at].names.uid);
-        if self.find(id) == Some(at) {
+    pub(crate) fn remove(&mut self, idx: GroupIdx, tombstone: Group) {
+        assert!(
+            self[idx].kind.is_user_group() && tombstone.kind == GroupKind::Vacant,
+            "only a users' group is removed"
+        );
+        let (id, uid) = (self[idx].ids.id, self[idx].ids.uid);
+        if self.find(id) == Some(idx) {
             match self.dense_position(id) {
                 Some(position) => self.by_number[position] = None,
                 None => drop(self.others.remove(&id)),
             }
         }
         self.by_uid.remove(&uid);
-        self[at] = tombstone;
+        self[idx] = tombstone;
     }
 
     /// Freezes a group while it migrates to another shard, or thaws it.
-    pub(crate) fn set_frozen(&mut self, at: GroupIdx, frozen: bool) {
-        self[at].still = frozen;
-        let uid = self[at].names.uid;
+    pub(crate) fn set_frozen(&mut self, idx: GroupIdx, frozen: bool) {
+        self[idx].frozen = frozen;
+        let uid = self[idx].ids.uid;
         if frozen {
             self.by_uid.remove(&uid);
         } else {
-            self.by_uid.insert(uid, at);
+            self.by_uid.insert(uid, idx);
         }
     }
 
@@ -166,18 +169,18 @@ impl Groups {
         self.all.clear();
     }
 
-    pub(crate) fn enter(&mut self, at: GroupIdx) {
-        let Group { kind, ref names, .. } = self.all[at.position()];
+    pub(crate) fn enter(&mut self, idx: GroupIdx) {
+        let Group { kind, ids: ref names, .. } = self.all[idx.position()];
         match (kind, self.dense_position(names.id)) {
-            (GroupKind::Gone, _) => return,
-            (GroupKind::Directory, _) => drop(self.catalogs.insert(names.home, at)),
-            (_, None) => drop(self.others.insert(names.id, at)),
+            (GroupKind::Vacant, _) => return,
+            (GroupKind::Catalog, _) => drop(self.catalogs.insert(names.home, idx)),
+            (_, None) => drop(self.others.insert(names.id, idx)),
             (_, Some(position)) => {
                 self.by_number.resize(self.by_number.len().max(position + 1), None);
-                self.by_number[position] = Some(at);
+                self.by_number[position] = Some(idx);
             }
         }
-        self.by_uid.insert(names.uid, at);
+        self.by_uid.insert(names.uid, idx);
     }
 
     /// The position in `by_number`, for a static group whose home is this shard.
@@ -190,14 +193,14 @@ impl Groups {
 impl Index<GroupIdx> for Groups {
     type Output = Group;
 
-    fn index(&self, at: GroupIdx) -> &Group {
-        &self.all[at.position()]
+    fn index(&self, idx: GroupIdx) -> &Group {
+        &self.all[idx.position()]
     }
 }
 
 impl IndexMut<GroupIdx> for Groups {
-    fn index_mut(&mut self, at: GroupIdx) -> &mut Group {
-        &mut self.all[at.position()]
+    fn index_mut(&mut self, idx: GroupIdx) -> &mut Group {
+        &mut self.all[idx.position()]
     }
 }
 
@@ -207,23 +210,23 @@ const SWEEP_NS: u64 = 250_000;
 impl Groups {
     /// The group's assignment to nodes in the local catalog, if it has one.
     pub(crate) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
-        self.directory_of(group).and_then(|(_, directory)| directory.assignment(group))
+        self.catalog_of(group).and_then(|(_, directory)| directory.assignment(group))
     }
 
     /// The nodes that the group is assigned to.
-    pub(crate) fn holders_of(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn assigned_nodes(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
         self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
     }
 
     /// The epoch at which this shard leads the group, if it does.
-    pub(crate) fn leads_at(&self, group: GroupId) -> Option<u64> {
+    pub(crate) fn leader_epoch(&self, group: GroupId) -> Option<u64> {
         Some(self[self.find(group)?].epoch_of()?.number())
     }
 
     /// The index and state of a group's catalog, if the catalog is on this shard.
-    pub(crate) fn directory_of(&self, id: GroupId) -> Option<(GroupIdx, &GroupDirectory)> {
-        let place = self.catalog(self.shard_map.directory(id))?;
-        Some((place, &self[place].apply.directory))
+    pub(crate) fn catalog_of(&self, id: GroupId) -> Option<(GroupIdx, &CatalogState)> {
+        let place = self.catalog(self.shard_map.catalog(id))?;
+        Some((place, &self[place].apply.catalog))
     }
 
     /// The time of the next sweep over all groups: after `every_ns`, or later if many groups would keep an idle shard
@@ -232,7 +235,7 @@ impl Groups {
         cx.now_ns + every_ns.max(SWEEP_NS * self.len() as u64)
     }
 
-    pub(crate) fn present(&self) -> impl Iterator<Item = GroupIdx> {
-        self.indexes().filter(|at| !self[*at].is_gone())
+    pub(crate) fn live_groups(&self) -> impl Iterator<Item = GroupIdx> {
+        self.indexes().filter(|idx| !self[*idx].is_vacant())
     }
 }

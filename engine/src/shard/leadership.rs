@@ -18,24 +18,24 @@ use super::context::events::Event;
 use super::group::Group;
 use crate::api::outcome::Epoch;
 use crate::state::group_idx::GroupIdx;
-use announcements::UNSETTLED_MAX;
+use announcements::ACTIVE_GROUPS_MAX;
 use elections::Elections;
-use leases::Drift;
+use leases::ClockDrift;
 use refusals::Refusals;
-use transfer::Transfers;
+use transfer::LeaderTransfers;
 
 pub(crate) struct Leadership {
     elections: Elections,
     /// Groups that are not [quiescent](announcements): those checked on every maintenance tick, and those with a
     /// deadline.
-    beating: Vec<GroupIdx>,
+    active_groups: Vec<GroupIdx>,
     lingering: VecDeque<(u64, GroupIdx)>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
-    unsettled_max: usize,
+    active_groups_max: usize,
     /// Groups with a membership change in progress.
-    changing: Vec<GroupIdx>,
-    transfers: Transfers,
-    drift: Drift,
+    reconfiguring: Vec<GroupIdx>,
+    transfers: LeaderTransfers,
+    drift: ClockDrift,
     /// No promise is sent before this time: a lease granted before the restart may still be valid.
     promises_from_ns: u64,
     refusals: Refusals,
@@ -45,13 +45,13 @@ impl Leadership {
     pub(crate) fn new(clock_drift_percent: u64) -> Self {
         Self {
             elections: Elections::default(),
-            transfers: Transfers::default(),
-            beating: Vec::new(),
+            transfers: LeaderTransfers::default(),
+            active_groups: Vec::new(),
             lingering: VecDeque::new(),
-            unsettled_max: UNSETTLED_MAX,
-            changing: Vec::new(),
+            active_groups_max: ACTIVE_GROUPS_MAX,
+            reconfiguring: Vec::new(),
             promises_from_ns: 0,
-            drift: Drift::of_percent(clock_drift_percent),
+            drift: ClockDrift::of_percent(clock_drift_percent),
             refusals: Refusals::default(),
         }
     }
@@ -69,10 +69,10 @@ impl Leadership {
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_leaving()
-            || !self.beating.is_empty()
+            || !self.active_groups.is_empty()
             || self.elections.is_any_due()
-            || !self.changing.is_empty()
-            || self.transfers.is_any()
+            || !self.reconfiguring.is_empty()
+            || self.transfers.is_busy()
     }
 
     #[cfg(feature = "simulation")]
@@ -88,24 +88,24 @@ impl Leadership {
     /// Treats any number of groups that are not quiescent as many.
     #[cfg(feature = "simulation")]
     pub(crate) fn crowd(&mut self) {
-        self.unsettled_max = 0;
+        self.active_groups_max = 0;
     }
 }
 
 /// Reports a leader change to the listener, if there is one.
-pub(crate) fn tell_leader(group: &mut Group, cx: &mut Context) {
-    let Some(listener) = &cx.events else { return };
+pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
+    let Some(listener) = &cx.listener else { return };
     // Fast path: no change.
-    if group.election.told_leader == group.replica.leader() {
+    if group.election.reported_leader == group.replica.leader() {
         return;
     }
     let epoch = leading_ballot(group, cx);
-    if group.election.told_leader == epoch || !group.kind.is_visible() {
+    if group.election.reported_leader == epoch || !group.kind.is_user_group() {
         return;
     }
     let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member)?.node));
-    listener(&Event::LeaderChanged { group: group.names.id, leader, epoch: epoch.map(Epoch) });
-    group.election.told_leader = epoch;
+    listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
+    group.election.reported_leader = epoch;
     cx.measures.leader_changes += u64::from(leader.is_some());
 }
 
@@ -117,14 +117,14 @@ fn leading_ballot(group: &Group, cx: &Context) -> Option<Ballot> {
     if own { replica.epoch() } else { Some(ballot) }
 }
 
-fn tell_configuration(group: &Group, cx: &Context) {
-    let Some(listener) = &cx.events else { return };
+fn report_configuration(group: &Group, cx: &Context) {
+    let Some(listener) = &cx.listener else { return };
     let configuration = group.replica.configuration();
-    if !group.kind.is_visible() {
+    if !group.kind.is_user_group() {
         return;
     }
     listener(&Event::ConfigurationChanged {
-        group: group.names.id,
+        group: group.ids.id,
         version: configuration.version,
         voters: configuration.voters.iter().map(|voter| voter.node).collect(),
         votes: group.replica.votes(),

@@ -22,14 +22,14 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardMap;
 use crate::codec::wire;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
-use crate::data_dir::seen::Seen;
+use crate::data_dir::seen::PeerWatermarks;
 use crate::state::compact;
 use crate::state::payload::Payload;
-use counterparts::Nodes;
-use grants::Granted;
+use counterparts::NodeTable;
+use grants::IssuedGrant;
 use peer::{Peer, RecordChunk};
-use registry::Introduced;
-use udp_heartbeats::Lanes;
+use registry::NodeRegistry;
+use udp_heartbeats::UdpHeartbeats;
 
 /// The failure detector's timeouts, before [scaling](super::timeouts).
 ///
@@ -43,10 +43,10 @@ const PEER_BROKEN_NS: u64 = 100_000_000;
 /// The peers of a shard. Dereferences to the slice of all, in which a peer keeps its index.
 pub(crate) struct Peers {
     all: Vec<Peer>,
-    nodes: Nodes,
-    lanes: Lanes,
-    introduced: Introduced,
-    seen: Arc<Seen>,
+    nodes: NodeTable,
+    udp: UdpHeartbeats,
+    registry: NodeRegistry,
+    seen: Arc<PeerWatermarks>,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
@@ -55,19 +55,19 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(nodes: &[NodeId], seen: Arc<Seen>, seed: u64, cx: &Context) -> Self {
+    pub(crate) fn new(nodes: &[NodeId], seen: Arc<PeerWatermarks>, seed: u64, cx: &Context) -> Self {
         let mut peers = Self {
             all: Vec::new(),
-            nodes: Nodes::default(),
-            lanes: Lanes::default(),
-            introduced: Introduced::nobody(cx.node, nodes),
+            nodes: NodeTable::default(),
+            udp: UdpHeartbeats::default(),
+            registry: NodeRegistry::new(cx.node, nodes),
             seen,
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
             shard: cx.shard,
             shards: cx.shards,
         };
-        nodes.iter().for_each(|node| peers.add_node(*node, Granted::starting_at(seed)));
+        nodes.iter().for_each(|node| peers.add_node(*node, IssuedGrant::starting_at(seed)));
         peers
     }
 }
@@ -89,34 +89,34 @@ impl std::ops::DerefMut for Peers {
 impl Peers {
     /// Notifies all replicas that a peer is unreachable.
     pub(crate) fn pause_peer(&self, peer: usize, groups: &mut Groups) {
-        for at in groups.indexes() {
-            let member = self.address(&groups[at], peer);
-            groups[at].replica.disconnected(member);
+        for idx in groups.indexes() {
+            let member = self.member_id_of(&groups[idx], peer);
+            groups[idx].replica.disconnected(member);
         }
     }
 
     /// Marks a peer as up.
-    pub(crate) fn peer_lives(&mut self, at: usize, cx: &Context) {
-        let peer = &mut self.all[at];
+    pub(crate) fn mark_peer_up(&mut self, idx: usize, cx: &Context) {
+        let peer = &mut self.all[idx];
         let node = peer.node;
-        let was_down = std::mem::take(&mut peer.lost) || !peer.met;
+        let was_down = std::mem::take(&mut peer.lost) || !peer.has_connected;
         if was_down && self.peers_on(node).all(|peer| !peer.lost) {
-            cx.tell_event(Event::PeerConnected { shard: self.shard, node });
+            cx.emit_event(Event::PeerConnected { shard: self.shard, node });
         }
     }
 
-    pub(crate) fn push_frame(&mut self, peer: usize, kind: u8, body: &[u8], cx: &Context) {
+    pub(crate) fn push_wire_frame(&mut self, peer: usize, kind: u8, body: &[u8], cx: &Context) {
         let now_us = cx.now_us();
         let peer = &mut self.all[peer];
         if peer.connection.is_some() {
-            peer.stuck |= peer.outbox.push_control(encode_frame(kind, 0, body), now_us).is_err();
+            peer.send_stalled |= peer.outbox.push_control(encode_frame(kind, 0, body), now_us).is_err();
         }
     }
 
     pub(crate) fn send_message(&mut self, group: &Group, to: MemberId, message: &Message<Payload>, cx: &Context) {
-        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let (uid, now_us) = (group.ids.uid, cx.now_us());
         if let Some(peer) =
-            self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.shares(group, *peer))
+            self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.peer_has_replica(group, *peer))
         {
             self.all[peer].push_control(|out| wire::append_message(out, uid, message), now_us);
         }
@@ -124,39 +124,39 @@ impl Peers {
 
     /// Whether the peer supports forwarding (releases after 3b0b169). `None` until its first heartbeat on the
     /// connection.
-    pub(crate) fn is_upgraded(&self, peer: usize) -> Option<bool> {
+    pub(crate) fn supports_forwarding(&self, peer: usize) -> Option<bool> {
         let of = &self.all[peer];
-        let is_upgraded = of.fitness.takes_forwarding();
-        (is_upgraded || of.is_up() && of.beat_sent_ns > 0).then_some(is_upgraded)
+        let is_upgraded = of.fitness.supports_forwarding();
+        (is_upgraded || of.is_up() && of.heartbeat_sent_ns > 0).then_some(is_upgraded)
     }
 
-    pub(crate) fn peer_with(&self, connection: u64) -> Option<usize> {
+    pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {
         self.all.iter().position(|peer| peer.connection == Some(connection))
     }
 
     /// Records that a peer's votes depend on its WAL up to frame `log_end`: that WAL must never come back shorter.
-    pub(crate) fn note_log_end(&mut self, peer: usize, log_end: u64) {
+    pub(crate) fn record_peer_log_end(&mut self, peer: usize, log_end: u64) {
         let peer = &mut self.all[peer];
         if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
             peer.log_end = log_end;
-            self.seen.note(self.shard, (peer.node, shard), peer.log, log_end);
+            self.seen.record(self.shard, (peer.node, shard), peer.log, log_end);
         }
     }
 
-    pub(crate) fn tell(&mut self, peer: usize, message: &PlacementMessage, cx: &Context) {
-        self.push_frame(peer, PLACEMENT, &compact::encode(message), cx);
+    pub(crate) fn send_placement(&mut self, peer: usize, message: &PlacementMessage, cx: &Context) {
+        self.push_wire_frame(peer, PLACEMENT, &compact::encode(message), cx);
     }
 
-    pub(crate) fn tell_all(&mut self, message: &PlacementMessage, cx: &Context) {
-        (0..self.all.len()).for_each(|peer| self.tell(peer, message, cx));
+    pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage, cx: &Context) {
+        (0..self.all.len()).for_each(|peer| self.send_placement(peer, message, cx));
     }
 
     /// Records whether this shard needs a node, and notifies that node and the driver of a change.
-    pub(crate) fn need(&mut self, place: usize, needed: bool, cx: &Context) {
+    pub(crate) fn set_needed(&mut self, place: usize, needed: bool, cx: &Context) {
         for peer in self.nodes.peers(place).to_vec() {
             if std::mem::replace(&mut self.all[peer].needed, needed) != needed {
                 self.needed_changes.push((self.all[peer].node, needed));
-                self.tell(peer, &PlacementMessage::Needs(needed), cx);
+                self.send_placement(peer, &PlacementMessage::Needs(needed), cx);
             }
         }
     }
@@ -177,12 +177,12 @@ impl Peers {
         self.peers_on(node).next().map_or(0, |peer| peer.boot)
     }
 
-    pub(crate) fn nodes(&self) -> &Nodes {
+    pub(crate) fn nodes(&self) -> &NodeTable {
         &self.nodes
     }
 
-    pub(crate) fn lanes(&mut self) -> &mut Lanes {
-        &mut self.lanes
+    pub(crate) fn udp(&mut self) -> &mut UdpHeartbeats {
+        &mut self.udp
     }
 
     /// The nodes that the driver must start or stop dialing.

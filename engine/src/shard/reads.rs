@@ -6,16 +6,16 @@ pub(crate) mod read_index;
 pub(crate) mod steps;
 
 use super::request::ReadRequest;
-use crate::shard::reads::read_index::PointRead;
+use crate::shard::reads::read_index::IndexRead;
 use entries::WaitingReads;
-use interest::Interest;
-use read_index::Points;
+use interest::HintSubscriptions;
+use read_index::IndexReads;
 
 #[derive(Default)]
 pub(crate) struct Reads {
-    interest: Interest,
+    interest: HintSubscriptions,
     tailing: WaitingReads,
-    points: Points,
+    read_index: IndexReads,
 }
 
 /// The reads that wait in a group.
@@ -23,12 +23,12 @@ pub(crate) struct Reads {
 pub(crate) struct GroupReads {
     waiters: Vec<ReadRequest>,
     /// Linearizable reads that wait for leadership confirmation or for their read index.
-    points: Vec<PointRead>,
+    index_reads: Vec<IndexRead>,
 }
 
 impl GroupReads {
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiters.is_empty() && self.points.is_empty()
+        self.waiters.is_empty() && self.index_reads.is_empty()
     }
 }
 
@@ -39,12 +39,12 @@ impl Reads {
 
     /// Whether reads wait, which need the shard's clock for their timeouts.
     pub(crate) fn is_busy(&self) -> bool {
-        self.points.waiting() > 0 || !self.tailing.waiting.is_empty()
+        self.read_index.waiting() > 0 || !self.tailing.waiting.is_empty()
     }
 
     /// For the census: reads that wait for a read index, and for entries.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn sizes(&self) -> [usize; 2] {
-        [self.points.waiting(), self.tailing.waiters]
+        [self.read_index.waiting(), self.tailing.waiters]
     }
 }

@@ -6,14 +6,14 @@
 
 use synod_core::Slot;
 
-use super::catalog::migration::Pass;
+use super::catalog::migration::MigrationMessage;
 use super::catch_up::checkpoints::CheckpointReply;
-use super::clients::Asker;
-use super::group::Reply;
-use super::reads::read_index::PointReply;
-use super::storage::pins::PlaceStep;
+use super::clients::ClientLiveness;
+use super::group::ProposalReply;
+use super::reads::read_index::IndexReadReply;
+use super::storage::pins::CursorStep;
 use super::writes::forwarding::submission::Submission;
-use super::writes::sessions::Ask;
+use super::writes::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::limits::*;
@@ -57,12 +57,12 @@ pub(crate) enum ShardRequest {
         submitted_ns: u64,
         /// A large entry's share of the memory budget.
         permit: Option<LargePermit>,
-        reply: Reply,
+        reply: ProposalReply,
     },
     /// Forward entries to the group's leader.
     Submit(Submission),
     /// Open or close a session, or set the log's retention.
-    Session { ask: Ask, submitted_ns: u64, reply: Reply },
+    Session { ask: SessionRequest, submitted_ns: u64, reply: ProposalReply },
     /// Read committed entries.
     Read {
         from_index: u64,
@@ -70,13 +70,13 @@ pub(crate) enum ShardRequest {
         wait_ns: u64,
         /// Whether to reassemble a large entry, or only report its number of parts.
         whole: bool,
-        asker: Asker,
+        asker: ClientLiveness,
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
     },
     /// Read one part of the large entry at an index.
     ReadPart { index: u64, part: u32, reply: ReplyTo<ReplyV1> },
     /// Get a read index, and optionally query the state machine at that index.
-    ReadPoint { consistency: Consistency, wait_ns: u64, asker: Asker, reply: PointReply },
+    ReadPoint { consistency: Consistency, wait_ns: u64, asker: ClientLiveness, reply: IndexReadReply },
     /// Transfer leadership to a node.
     Transfer { to: NodeId, timeout_ns: u64, reply: ReplyTo<Result<(), TransferError>> },
     /// Step down as leader.
@@ -108,7 +108,7 @@ pub(crate) enum ShardRequest {
     /// Pin the log for a reader: the first index to keep, and for how many nanoseconds. `None` unpins.
     Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), String>> },
     /// Perform one step of setting a reader's cursor. Responds with the group's uid.
-    PlaceReader { name: String, step: PlaceStep, reply: Callback<Result<u128, String>> },
+    PlaceReader { name: String, step: CursorStep, reply: Callback<Result<u128, String>> },
     /// Inspect the shard's logs and their readers, or run an admin command.
     Log { asked: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
@@ -136,13 +136,13 @@ impl ShardRequest {
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// A peer sent node registrations that this node has not persisted yet.
-    Heard(Vec<Introduction>),
+    Registrations(Vec<Introduction>),
     /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
     /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
     Forward(u64, u64, ClientRequest),
     /// Deliver a migration message to another shard of this node.
-    Pass(usize, Pass),
+    Migration(usize, MigrationMessage),
 }
 
 /// A request to read a group's committed entries.
@@ -153,41 +153,41 @@ pub(crate) struct ReadRequest {
     pub(crate) wait_until_ns: u64,
     /// Whether a large entry is returned whole, or only reported.
     pub(crate) whole: bool,
-    pub(crate) asker: Asker,
+    pub(crate) client: ClientLiveness,
     pub(crate) reply: ReplyTo<Result<CommittedEntries, ReadError>>,
 }
 
 /// Why a disk read was issued.
-pub(crate) enum Purpose {
+pub(crate) enum ReadPurpose {
     /// Chosen values for a lagging replica.
     Learn { group: GroupIdx, peer: u16 },
     /// Entries for a reader. `firsts` has the index of each slot's first entry.
     Entries { group: GroupIdx, request: ReadRequest, firsts: Vec<u64> },
     /// Entries for the group's state machine.
-    Machine { group: GroupIdx, slots: Vec<(Slot, u64)> },
+    StateMachine { group: GroupIdx, slots: Vec<(Slot, u64)> },
     /// Parts of a large entry being reassembled.
-    Gather { group: GroupIdx, number: u64 },
+    Reassembly { group: GroupIdx, number: u64 },
     /// Records of a group that is migrating to another shard.
-    Leave { group: GroupIdx },
+    Migration { group: GroupIdx },
     /// Live records of the oldest segment, for compaction.
-    Clean,
+    Compaction,
     /// The apply state at the start of a group's log, for a lagging replica.
-    Begin { group: GroupIdx, peer: u16 },
+    BaseState { group: GroupIdx, peer: u16 },
     /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
     Part { group: GroupIdx, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
 }
 
-impl Purpose {
+impl ReadPurpose {
     pub(crate) fn group(&self) -> Option<GroupIdx> {
         match self {
             Self::Learn { group, .. }
             | Self::Entries { group, .. }
-            | Self::Machine { group, .. }
-            | Self::Gather { group, .. }
+            | Self::StateMachine { group, .. }
+            | Self::Reassembly { group, .. }
             | Self::Part { group, .. }
-            | Self::Leave { group }
-            | Self::Begin { group, .. } => Some(*group),
-            Self::Clean => None,
+            | Self::Migration { group }
+            | Self::BaseState { group, .. } => Some(*group),
+            Self::Compaction => None,
         }
     }
 }

@@ -12,15 +12,15 @@ pub(crate) mod translation;
 use super::Shard;
 use super::clients::Clients;
 use super::context::Context;
-use super::group::{Reply, Run};
+use super::group::{ProposalReply, ProposalRun};
 use super::groups::Groups;
 use super::leadership::membership::membership;
 use super::peers::Peers;
-use super::reads::read_index::PointRead;
+use super::reads::read_index::IndexRead;
 use super::request::{ReadRequest, ShardRequest};
 use super::storage::pins::pause_trimming;
 use super::writes::Writes;
-use crate::api::groups::told_at_once;
+use crate::api::groups::page_after;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::client::log_requests::LogRequest;
 
@@ -32,92 +32,106 @@ impl Shard {
     /// On `Introduce`, which the driver handles.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
         if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
-            self.writes.refill().note_proposal();
+            self.writes.refill().on_proposal();
         }
         let request = if self.applier.feeding().has_threads() { self.defer(group, request) } else { Some(request) };
-        request.into_iter().for_each(|request| self.carry_out(group, request));
+        request.into_iter().for_each(|request| self.dispatch(group, request));
     }
 
-    pub(crate) fn carry_out(&mut self, group: GroupId, request: ShardRequest) {
+    pub(crate) fn dispatch(&mut self, group: GroupId, request: ShardRequest) {
         let until = |wait_ns| self.cx.now_ns.saturating_add(wait_ns);
         match request {
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
                 let (count, number) = (entries.len() as u32, handle.map(|(number, _)| number));
-                let run = Run { reply, tag: 0, count, submitted_ns, handle: number };
+                let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: number };
                 let refused = match self.groups.find(group) {
-                    None => Err((run, self.catalog.not_here(group, &self.cx, &self.groups, &self.peers))),
-                    Some(at) => match handle {
-                        Some((handle, epoch)) if !self.writes.handle_is_open(handle, at, epoch, &self.groups) => {
+                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
+                    Some(idx) => match handle {
+                        Some((handle, epoch)) if !self.writes.proposer_is_open(handle, idx, epoch, &self.groups) => {
                             Err((run, Rejection::HandleClosed))
                         }
-                        _ => self.propose_any(at, entries, session, run, permit).inspect_err(|_| {
-                            number.into_iter().for_each(|handle| self.writes.close_handle(handle));
+                        _ => self.propose_any(idx, entries, session, run, permit).inspect_err(|_| {
+                            number.into_iter().for_each(|handle| self.writes.close_proposer(handle));
                         }),
                     },
                 };
-                refuse(refused, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
+                report_rejection(
+                    refused,
+                    &mut self.cx,
+                    &self.groups,
+                    &mut self.clients,
+                    &mut self.peers,
+                    &mut self.writes,
+                );
             }
             ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx),
             ShardRequest::Session { ask, submitted_ns, reply } => {
-                let run = Run { reply, tag: 0, count: 0, submitted_ns, handle: None };
+                let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
                 let refused = match self.groups.find(group) {
-                    None => Err((run, self.catalog.not_here(group, &self.cx, &self.groups, &self.peers))),
-                    Some(at) => self.ask(at, ask, run),
+                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
+                    Some(idx) => self.propose_session_request(idx, ask, run),
                 };
-                refuse(refused, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
+                report_rejection(
+                    refused,
+                    &mut self.cx,
+                    &self.groups,
+                    &mut self.clients,
+                    &mut self.peers,
+                    &mut self.writes,
+                );
             }
             ShardRequest::Read { from_index, bytes_max, wait_ns, whole, asker, reply } => {
                 let wait_until_ns = until(wait_ns);
-                self.read(group, ReadRequest { from_index, bytes_max, wait_until_ns, whole, asker, reply });
+                self.read(group, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client: asker, reply });
             }
             ShardRequest::ReadPart { index, part, reply } => self.read_part(group, index, part, reply),
             ShardRequest::ReadPoint { consistency, wait_ns, asker, reply } => {
-                self.read_point(group, PointRead::new(consistency, until(wait_ns), asker, reply));
+                self.start_index_read(group, IndexRead::new(consistency, until(wait_ns), asker, reply));
             }
             ShardRequest::Transfer { to, timeout_ns, reply } => self.transfer(group, to, timeout_ns, reply),
             ShardRequest::Resign { reply } => reply(self.resign(group)),
             ShardRequest::Info { after, reply } => {
-                let infos = self.infos(group, after);
-                self.clients.answer(reply, infos, &mut self.cx);
+                let infos = self.group_infos(group, after);
+                self.clients.send_response(reply, infos, &mut self.cx);
             }
-            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|at| self.groups[at].epoch_of())),
+            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|idx| self.groups[idx].epoch_of())),
             ShardRequest::Membership { reply } => {
                 let membership = self
                     .groups
                     .find_group_or_catalog(group)
-                    .map(|at| membership(&self.groups[at], &self.cx, &self.peers))
-                    .ok_or_else(|| self.catalog.not_here(group, &self.cx, &self.groups, &self.peers));
-                self.clients.answer(reply, membership, &mut self.cx);
+                    .map(|idx| membership(&self.groups[idx], &self.cx, &self.peers))
+                    .ok_or_else(|| self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers));
+                self.clients.send_response(reply, membership, &mut self.cx);
             }
             ShardRequest::ChangeMembership { version, change, wait_ns, reply } => {
                 self.change_membership(group, version, change, until(wait_ns), reply);
             }
             ShardRequest::Introduce { .. } => unreachable!("handled by the driver"),
             ShardRequest::Introductions { reply } => {
-                let list = self.peers.introductions();
-                self.clients.answer(reply, list, &mut self.cx);
+                let list = self.peers.registrations();
+                self.clients.send_response(reply, list, &mut self.cx);
             }
             ShardRequest::ChangeGroups { change, wait_ns, reply } => self.change_groups(change, until(wait_ns), reply),
             ShardRequest::Groups { after, reply } => {
-                let made = self.made_groups();
-                self.clients.answer(
+                let made = self.dynamic_groups();
+                self.clients.send_response(
                     reply,
-                    if let Some(after) = after { told_at_once(made, after) } else { made },
+                    if let Some(after) = after { page_after(made, after) } else { made },
                     &mut self.cx,
                 );
             }
-            ShardRequest::Place { order, wait_ns, reply } => self.place(&order, until(wait_ns), reply),
+            ShardRequest::Place { order, wait_ns, reply } => self.execute_placement(&order, until(wait_ns), reply),
             ShardRequest::Layout { from, count, reply } => reply(self.layout(group, from, count)),
             ShardRequest::Metrics { each_group, reply } => reply(self.metrics(each_group)),
             ShardRequest::Checkpoint { reply } => {
                 self.catch_up.request_checkpoint(group, reply, &self.cx, &mut self.groups)
             }
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),
-            ShardRequest::PlaceReader { name, step, reply } => reply(self.place_reader(group, name, step)),
+            ShardRequest::PlaceReader { name, step, reply } => reply(self.update_cursor(group, name, step)),
             ShardRequest::Log { asked: LogRequest::Admin { request, .. }, reply } => {
                 self.on_admin(group, request, Box::new(|response| reply(Ok(response))));
             }
-            ShardRequest::Log { asked, reply } => reply(self.tell_of_logs(&asked)),
+            ShardRequest::Log { asked, reply } => reply(self.handle_log_query(&asked)),
             ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, until(wait_ns), reply),
             ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(until(wait_ns), reply),
             ShardRequest::PauseTrimming { paused, reply } => reply(pause_trimming(group, paused, &mut self.groups)),
@@ -126,8 +140,8 @@ impl Shard {
 }
 
 /// Reports a rejection, if any, to the proposer.
-fn refuse(
-    proposed: Result<(), (Run, Rejection)>,
+fn report_rejection(
+    proposed: Result<(), (ProposalRun, Rejection)>,
     cx: &mut Context,
     groups: &Groups,
     clients: &mut Clients,
@@ -139,13 +153,13 @@ fn refuse(
     }
     match proposed {
         Ok(()) => {}
-        Err((Run { reply: Reply::Client(connection, request), .. }, rejection)) => {
+        Err((ProposalRun { reply: ProposalReply::Client(connection, request), .. }, rejection)) => {
             clients.reply_append(connection, request, Err(rejection.into()), cx);
         }
-        Err((Run { reply: Reply::Forwarded(forwarded), .. }, rejection)) => {
-            writes.judge_attempt(*forwarded, Err(rejection.into()), cx, groups, peers);
+        Err((ProposalRun { reply: ProposalReply::Forwarded(forwarded), .. }, rejection)) => {
+            writes.finish_attempt(*forwarded, Err(rejection.into()), cx, groups, peers);
         }
-        Err((run, rejection)) => run.reply.refuse(rejection),
+        Err((run, rejection)) => run.reply.reject(rejection),
     }
 }
 

@@ -31,47 +31,47 @@ use synod_wal::writer::Writer;
 use super::context::Context;
 use super::groups::Groups;
 use crate::state::group_idx::GroupIdx;
-use cache::Memory;
-use compaction::Cleaning;
+use cache::MemoryLimits;
+use compaction::Compaction;
 use disk_reads::DiskReads;
 use formats::FormatGuard;
-use frames::Frames;
+use frames::WalFrames;
 use retention::Retention;
-use space::Space;
-use spare_segments::Stock;
+use space::SpaceUsage;
+use spare_segments::SpareSegments;
 use summaries::SummaryQueue;
 use synod_wal::ops::DiskDone;
 use synod_wal::writer::{WalError, WalEvent};
-use trim_requests::TrimOrder;
+use trim_requests::TrimRequest;
 use wal_end::OwnLog;
 
 pub(crate) struct Storage {
     writer: Writer,
     index: Index,
-    frames: Frames,
+    frames: WalFrames,
     disk_ops: Vec<DiskOp>,
     /// The values of each submitted WAL frame that may still be in memory, oldest frame first: (group, last slot).
     cached: VecDeque<Vec<(GroupIdx, Slot)>>,
-    memory: Memory,
+    memory: MemoryLimits,
     retention: Retention,
-    space: Space,
+    space: SpaceUsage,
     summaries: SummaryQueue,
-    cleaning: Cleaning,
-    stock: Stock,
+    compaction: Compaction,
+    spares: SpareSegments,
     /// The WAL has opened a new segment since the last maintenance tick.
     rolled: bool,
     own_log: OwnLog,
     formats: FormatGuard,
-    trim_orders: Vec<TrimOrder>,
+    trim_requests: Vec<TrimRequest>,
     disk_reads: DiskReads,
     /// The full cache size applies until this time.
-    cache_wanted_until_ns: u64,
+    full_cache_until_ns: u64,
 }
 
 impl Storage {
-    pub(crate) fn new(writer: Writer, index: Index, memory: Memory, retention: Retention) -> Self {
+    pub(crate) fn new(writer: Writer, index: Index, memory: MemoryLimits, retention: Retention) -> Self {
         Self {
-            frames: Frames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
+            frames: WalFrames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
             own_log: OwnLog::ending_at(writer.durable_through()),
             writer,
             index,
@@ -80,14 +80,14 @@ impl Storage {
             disk_ops: Vec::new(),
             disk_reads: DiskReads::default(),
             cached: VecDeque::new(),
-            cache_wanted_until_ns: 0,
-            space: Space::default(),
+            full_cache_until_ns: 0,
+            space: SpaceUsage::default(),
             summaries: SummaryQueue::default(),
-            cleaning: Cleaning::default(),
-            stock: Stock::default(),
+            compaction: Compaction::default(),
+            spares: SpareSegments::default(),
             rolled: false,
             formats: FormatGuard::default(),
-            trim_orders: Vec::new(),
+            trim_requests: Vec::new(),
         }
     }
 }
@@ -99,10 +99,10 @@ impl Storage {
     }
 
     /// Removes every reference to a group's records. They stay in their segments until those are reclaimed.
-    pub(crate) fn forget_records(&mut self, at: GroupIdx, uid: u128) {
-        self.cleaning.forget(at);
-        self.cached.iter_mut().for_each(|values| values.retain(|(other, _)| *other != at));
-        self.frames.forget_group(at);
+    pub(crate) fn forget_records(&mut self, idx: GroupIdx, uid: u128) {
+        self.compaction.remove_group(idx);
+        self.cached.iter_mut().for_each(|values| values.retain(|(other, _)| *other != idx));
+        self.frames.remove_group(idx);
         self.index.remove(uid);
     }
 
@@ -114,11 +114,11 @@ impl Storage {
         &self.index
     }
 
-    pub(crate) fn frames(&self) -> &Frames {
+    pub(crate) fn frames(&self) -> &WalFrames {
         &self.frames
     }
 
-    pub(crate) fn memory(&self) -> &Memory {
+    pub(crate) fn memory(&self) -> &MemoryLimits {
         &self.memory
     }
 
@@ -134,7 +134,7 @@ impl Storage {
 
     /// Whether a peer has seen votes that this WAL has lost. Its replicas must not vote again.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.own_log.suspect
+        self.own_log.lost_votes
     }
 
     /// The sequence number of the last frame that recovery found.
@@ -154,16 +154,16 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) -> Result<Vec<WalEvent>, WalError> {
-        let (mut events, was_starved) = (Vec::new(), self.writer.starved().is_some());
+        let (mut events, was_starved) = (Vec::new(), self.writer.out_of_space().is_some());
         self.writer.on_done(done, &mut self.disk_ops, &mut events)?;
-        self.note_starved(was_starved, cx, groups);
+        self.report_disk_full(was_starved, cx, groups);
         Ok(events)
     }
 
     /// Begins a new segment with the summaries that are due.
     pub(crate) fn on_rolled(&mut self, groups: &Groups) {
         let filled = self.writer.segments().rev().nth(1).map_or(0, |segment| segment.bytes_used);
-        self.cleaning.segment_filled(filled, self.writer.bytes_live());
+        self.compaction.on_segment_filled(filled, self.writer.bytes_live());
         self.schedule_summaries(groups);
         self.rolled = true;
         self.fence_segment(groups);
@@ -172,15 +172,15 @@ impl Storage {
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
         self.writer.open_generation().is_none()
-            || self.writer.starved().is_some()
+            || self.writer.out_of_space().is_some()
             || !self.frames.is_idle()
-            || !self.disk_reads.under_way.is_empty()
-            || !self.trim_orders.is_empty()
+            || !self.disk_reads.in_flight.is_empty()
+            || !self.trim_requests.is_empty()
             || self.own_log.votes_from_ns.is_some()
-            || self.cleaning.is_any()
+            || self.compaction.is_active()
     }
 
     pub(crate) fn abandon(&mut self) {
-        self.disk_reads.under_way.clear();
+        self.disk_reads.in_flight.clear();
     }
 }

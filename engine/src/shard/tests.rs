@@ -11,19 +11,19 @@ use synod_wal::recover::SegmentSource;
 
 use super::Shard;
 use super::context::events::Event;
-use super::leadership::elections::{QUORUM_LOST_NS, SILENT_AGAIN_NS};
-use super::leadership::heartbeats::BEAT_NS;
+use super::leadership::elections::{QUORUM_LOST_NS, QUORUM_RECHECK_NS};
 use super::leadership::heartbeats::HEARTBEAT_NS;
+use super::leadership::heartbeats::MAINTENANCE_TICK_NS;
 use super::leadership::membership::membership;
 use super::peers::peer::PeerHello;
-use super::peers::udp_heartbeats::Way;
+use super::peers::udp_heartbeats::HeartbeatPath;
 use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
 use super::request::Notice;
-use super::storage::cache::Memory;
+use super::storage::cache::MemoryLimits;
 use super::storage::spare_segments::SPARE_EVERY_NS;
 use super::storage::wal_end::VOTE_WAIT_NS;
 use crate::api::limits::*;
-use crate::api::shard_map::{Names, Placement, ShardOf};
+use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::wire;
@@ -32,9 +32,9 @@ use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat, LANE};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::metrics::Datagrams;
-use crate::start::assemble::{ShardPlace, assemble};
+use crate::start::assemble::{ShardSpec, assemble};
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::Cutting;
+use crate::state::large::SplitLimits;
 
 /// An empty data directory.
 struct Nothing;
@@ -77,18 +77,18 @@ fn assembled(groups: u64) -> Shard {
     let dir = tempfile::tempdir().unwrap();
     let files = SystemFiles::open(dir.path().join("checkpoints")).unwrap();
     let mut store = Store::open(Box::new(files), 7).unwrap();
-    let place = ShardPlace {
+    let place = ShardSpec {
         shard: 0,
         log: 1,
-        names: Names::all(1),
+        names: ReplicaIds::all(1),
         placement: Arc::new(Placement::new(config.shard_map(), [])),
         groups: (1..=config.groups).collect(),
         moved: Vec::new(),
         segment_bytes: 4 * MIB,
-        memory: Memory::new(1 << 20),
-        cutting: Cutting::default(),
+        memory: MemoryLimits::new(1 << 20),
+        split_limits: SplitLimits::default(),
         seed: 1,
-        founders: vec![(0, vec![(1, 1), (2, 2), (3, 3)])],
+        initial_members: vec![(0, vec![(1, 1), (2, 2), (3, 3)])],
         seen: Arc::default(),
         pull_bytes: 1 << 20,
     };
@@ -104,7 +104,7 @@ fn meet(shard: &mut Shard, node: u64, seen: u64) {
             shard: ShardOf { shard: 0, shards: 1 },
             boot: 1,
             log: u128::from(node),
-            names: Names::all(u128::from(node)),
+            replica_ids: ReplicaIds::all(u128::from(node)),
             seen,
             lost: None,
         },
@@ -170,14 +170,14 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
     let mut shard = started();
     let heard = Arc::new(Mutex::new(Vec::new()));
     let tell = Arc::clone(&heard);
-    shard.cx.events = Some(Arc::new(move |event: &Event| tell.lock().unwrap().push(event.clone())));
+    shard.cx.listener = Some(Arc::new(move |event: &Event| tell.lock().unwrap().push(event.clone())));
     shard.cx.started = true;
     meet(&mut shard, 2, 0);
     shard.cx.now_ns += PEER_LOST_NS + 1;
     shard.tick();
     let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
     for _ in 0..2 {
-        shard.on_heartbeat(0, &heartbeat.encode(), Way::Connection).unwrap();
+        shard.on_heartbeat(0, &heartbeat.encode(), HeartbeatPath::Connection).unwrap();
     }
     let (connected, lost) = (Event::PeerConnected { shard: 0, node: 2 }, Event::PeerLost { shard: 0, node: 2 });
     assert_eq!(*heard.lock().unwrap(), [connected.clone(), lost, connected]);
@@ -191,7 +191,7 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
         shard: ShardOf { shard: 0, shards: 1 },
         boot: 1,
         log,
-        names: Names::all(log),
+        replica_ids: ReplicaIds::all(log),
         seen: 0,
         lost: None,
     };
@@ -246,24 +246,24 @@ fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
 fn a_heartbeat_that_was_overtaken_does_not_say_how_the_disk_is() {
     let mut shard = started();
     meet(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(20, false), Way::Datagram).unwrap();
-    shard.on_heartbeat(0, &heartbeat(10, true), Way::Connection).unwrap();
+    shard.on_heartbeat(0, &heartbeat(20, false), HeartbeatPath::Datagram).unwrap();
+    shard.on_heartbeat(0, &heartbeat(10, true), HeartbeatPath::Connection).unwrap();
     assert!(!shard.peers[0].disk_full);
-    shard.on_heartbeat(0, &heartbeat(30, true), Way::Connection).unwrap();
+    shard.on_heartbeat(0, &heartbeat(30, true), HeartbeatPath::Connection).unwrap();
     assert!(shard.peers[0].disk_full);
     // A new connection may come from a host whose clock has restarted.
     meet(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
+    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
     assert!(!shard.peers[0].disk_full);
 }
 
 /// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
 fn with_lane(own_token: u128) -> Shard {
     let mut shard = started();
-    shard.peers.lanes().open(7, Box::new(move || own_token));
+    shard.peers.udp().open(7, Box::new(move || own_token));
     meet(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
-    shard.peers.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
+    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
+    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
     shard
 }
 
@@ -295,14 +295,14 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
         shard.cx.now_ns += HEARTBEAT_NS;
         shard.send_heartbeats();
         by_connection.extend(sent(&mut shard));
-        let parcels = std::mem::take(&mut shard.peers.lanes().outgoing);
+        let parcels = std::mem::take(&mut shard.peers.udp().outgoing);
         let [parcel] = &parcels[..] else { panic!("a heartbeat to node 2: {parcels:?}") };
         let asked = Datagram::decode(&parcel.bytes).unwrap();
         assert_eq!((parcel.port, asked.token, asked.sequence, asked.kind), (8, 5, sequence, HEARTBEAT));
         by_datagram += 1;
         let answer = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: asked.body };
         assert!(shard.on_datagram(&answer.encode()) && !shard.on_datagram(&answer.encode()));
-        assert_eq!(shard.peers[0].answered_ns, shard.cx.now_ns);
+        assert_eq!(shard.peers[0].acked_ns, shard.cx.now_ns);
     }
     // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
     assert_eq!((by_datagram, by_connection), (30, vec![HEARTBEAT; 3]));
@@ -316,25 +316,25 @@ fn a_datagram_counts_only_while_its_connection_lasts() {
     let beat = heartbeat(2, false);
     let datagram = |sequence| Datagram { kind: HEARTBEAT, sequence, token: 9, body: &beat }.encode();
     assert!(shard.on_datagram(&datagram(1)));
-    assert_eq!(shard.peers.lanes().outgoing.len(), 1, "it is answered by datagram");
+    assert_eq!(shard.peers.udp().outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
-    let heard = shard.peers[0].beat_ns;
+    let heard = shard.peers[0].heartbeat_ns;
     shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[0].beat_ns, shard.peers.lanes().outgoing.len()), (heard, 1));
+    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp().outgoing.len()), (heard, 1));
 }
 
 #[test]
 fn a_shard_without_a_socket_takes_no_notice_of_offers() {
     let mut shard = started();
     meet(&mut shard, 2, 0);
-    shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
-    shard.peers.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
+    shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
+    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
     shard.cx.now_ns += HEARTBEAT_NS;
     shard.send_heartbeats();
     assert_eq!(sent(&mut shard), [HEARTBEAT_ACK, HEARTBEAT]);
-    assert!(shard.peers.lanes().outgoing.is_empty());
-    assert!(shard.peers.on_lane_offer(0, b"no offer", &shard.cx).is_err());
+    assert!(shard.peers.udp().outgoing.is_empty());
+    assert!(shard.peers.on_udp_offer(0, b"no offer", &shard.cx).is_err());
 }
 
 /// A leader whose connections hang cannot commit, even if its datagrams arrive.
@@ -373,7 +373,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
     // Nodes 1 and 3 are in the config, which takes precedence.
     let of =
         [introduction(1, 7, true), introduction(0xfff, 8, true), introduction(3, 9, true), introduction(4, 10, false)];
-    shard.introduce(of.into());
+    shard.set_registrations(of.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4]);
     let witnesses = |shard: &Shard| shard.cx.config.witnesses.clone();
     assert_eq!(witnesses(&shard), [0xfff]);
@@ -382,7 +382,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
         [4, 0xfff],
         "the founders vote"
     );
-    assert_eq!(shard.peers.introductions(), of);
+    assert_eq!(shard.peers.registrations(), of);
     assert_eq!(
         preferred(&shard),
         [2, 3, 4],
@@ -390,7 +390,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
     );
     // Nodes may change their role, but keep their position in the peer list.
     let of = [introduction(5, 11, false), introduction(4, 12, true), introduction(0xfff, 8, false)];
-    shard.introduce(of.into());
+    shard.set_registrations(of.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4, 5]);
     assert_eq!(witnesses(&shard), [4]);
     let address = |node| shard.cx.config.members.iter().find(|member| member.node == node).unwrap().address;
@@ -400,14 +400,15 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
 #[test]
 fn as_many_nodes_as_can_be_introduced_are_peers() {
     let mut shard = started();
-    shard.introduce((4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect());
+    shard
+        .set_registrations((4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect());
     assert_eq!(shard.peers.len(), 2 + INTRODUCED_MAX);
     shard.cx.started = true;
     shard.cx.now_ns += QUORUM_LOST_NS + 1;
     shard.tick();
     assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
     meet(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
-    shard.cx.now_ns += SILENT_AGAIN_NS + BEAT_NS;
+    shard.cx.now_ns += QUORUM_RECHECK_NS + MAINTENANCE_TICK_NS;
     shard.tick();
     assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
 }
@@ -419,8 +420,8 @@ fn what_a_peer_tells_of_introduced_nodes_is_passed_on_when_it_is_new() {
     let mut hear = |body: &[u8]| {
         shard.on_peer_frame(2, INTRODUCTIONS, body);
         let notices = std::mem::take(&mut shard.cx.notices);
-        if let [Notice::Heard(list)] = &notices[..] {
-            shard.introduce(list.clone());
+        if let [Notice::Registrations(list)] = &notices[..] {
+            shard.set_registrations(list.clone());
         }
         format!("{notices:?}")
     };

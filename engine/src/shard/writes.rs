@@ -16,34 +16,34 @@ pub(crate) mod steps;
 use super::context::Context;
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::Cutting;
 use crate::state::large::LargeBudget;
+use crate::state::large::SplitLimits;
 use admission::Admission;
-use deferred::Deferred;
+use deferred::DeferredRequests;
 use forwarding::Forwarding;
-use large::Large;
+use large::LargeEntries;
 use proposals::Proposals;
 use refill::Refill;
 use sessions::Expiry;
 
 pub(crate) struct Writes {
     proposals: Proposals,
-    deferred: Deferred,
+    deferred: DeferredRequests,
     forwarding: Forwarding,
-    large: Large,
+    large: LargeEntries,
     admission: Admission,
     /// Tracks when each group's idle sessions expire.
     expiry: Expiry,
 }
 
 impl Writes {
-    pub(crate) fn new(admission: Admission, cutting: Cutting, expiry: Expiry) -> Self {
+    pub(crate) fn new(admission: Admission, cutting: SplitLimits, expiry: Expiry) -> Self {
         Self {
             admission,
-            large: Large::new(cutting),
+            large: LargeEntries::new(cutting),
             expiry,
             proposals: Proposals::default(),
-            deferred: Deferred::default(),
+            deferred: DeferredRequests::default(),
             forwarding: Forwarding::default(),
         }
     }
@@ -101,25 +101,25 @@ impl Writes {
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
-        let Proposals { dirty, slots, holding, .. } = &self.proposals;
+        let Proposals { dirty, slots, deferring: holding, .. } = &self.proposals;
         !dirty.is_empty()
             || *slots > 0
             || !holding.is_empty()
             || self.large.waiting() > 0
-            || self.deferred.is_any()
+            || self.deferred.has_requests()
             || self.forwarding.is_busy()
     }
 
     pub(crate) fn abandon(&mut self) {
         self.proposals.completions.clear();
-        self.proposals.holding.clear();
-        self.deferred = Deferred::default();
+        self.proposals.deferring.clear();
+        self.deferred = DeferredRequests::default();
         self.forwarding.fail_all();
     }
 
     /// For the census: bytes in submissions, queued large entries, closed handles.
     #[cfg(feature = "simulation")]
     pub(crate) fn sizes(&self) -> [usize; 3] {
-        [self.forwarding.bytes(), self.large.waiting(), self.proposals.closed_handles.len()]
+        [self.forwarding.bytes(), self.large.waiting(), self.proposals.closed_proposers.len()]
     }
 }

@@ -21,7 +21,7 @@ impl SimShard {
             drawn = drawn.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
             drawn.max(1)
         };
-        self.shard.peers.lanes().open(port, Box::new(draw_token));
+        self.shard.peers.udp().open(port, Box::new(draw_token));
     }
 
     /// A datagram has arrived at the shard's socket. Returns whether it was useful.
@@ -31,7 +31,7 @@ impl SimShard {
 
     /// Datagrams to send, since the last call.
     pub fn take_datagrams(&mut self) -> Vec<SimDatagram> {
-        let outgoing = self.shard.peers.lanes().outgoing.drain(..);
+        let outgoing = self.shard.peers.udp().outgoing.drain(..);
         outgoing
             .map(|parcel| SimDatagram { connection: parcel.connection, port: parcel.port, bytes: parcel.bytes })
             .collect()

@@ -6,10 +6,10 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, GroupId};
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::api::submit::{RequestId, SubmitError};
-use crate::shard::apply::delivery::Feeding;
+use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::apply::job::ApplyJob;
-use crate::shard::clients::Asker;
-use crate::shard::reads::read_index::PointReply;
+use crate::shard::clients::ClientLiveness;
+use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
@@ -26,7 +26,7 @@ impl SimJob {
 impl SimShard {
     /// Before the start: machines run in jobs. So many bytes may wait for each, and four times as many for all.
     pub fn use_apply_threads(&mut self, queue_bytes: usize) {
-        self.shard.applier.configure(Feeding::on_threads_within(queue_bytes, 4 * queue_bytes));
+        self.shard.applier.configure(ApplyScheduler::on_threads_within(queue_bytes, 4 * queue_bytes));
     }
 
     /// The jobs since the last call. They may run in any order.
@@ -36,7 +36,7 @@ impl SimShard {
 
     /// Runs a job of this shard, and returns its machine.
     pub fn run_job(&mut self, job: SimJob) {
-        self.shard.on_applied_job(job.0.run());
+        self.shard.on_apply_done(job.0.run());
     }
 
     /// Like [`Handle::submit`](crate::Handle::submit), or with an id like [`Handle::submit_once`](crate::Handle::submit_once).
@@ -60,7 +60,10 @@ impl SimShard {
         wait_ns: u64,
         look: impl FnOnce(Result<(ReadPoint, Option<&dyn StateMachine>), ReadError>) + Send + 'static,
     ) {
-        let reply = PointReply::Query(Box::new(look));
-        self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
+        let reply = IndexReadReply::Query(Box::new(look));
+        self.shard.on_request(
+            group,
+            ShardRequest::ReadPoint { consistency, wait_ns, asker: ClientLiveness::default(), reply },
+        );
     }
 }

@@ -12,63 +12,63 @@ use crate::api::groups::directory_group;
 use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
-use crate::api::shard_map::{Names, Placement};
+use crate::api::shard_map::{Placement, ReplicaIds};
 use crate::checkpoint::Kept;
 use crate::checkpoint::store::Store;
 use crate::config::Config;
-use crate::data_dir::meta::{MovedGroup, made_guests};
+use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::data_dir::peers::Genesis;
-use crate::data_dir::seen::Seen;
-use crate::shard::catalog::dynamic_groups::Maker;
+use crate::data_dir::seen::PeerWatermarks;
+use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
-use crate::shard::catch_up::limit::Rate;
-use crate::shard::group::{Group, GroupKind, GroupNames};
+use crate::shard::catch_up::limit::RateLimit;
+use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::leadership::elections::early_tries;
-use crate::shard::storage::cache::Memory;
+use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::Recoverer;
 use crate::shard::writes::admission::Admission;
 use crate::shard::writes::sessions::Expiry;
-use crate::shard::{Parts, Shard};
-use crate::state::directory::GroupDirectory;
-use crate::state::large::Cutting;
+use crate::shard::{Shard, ShardParts};
+use crate::state::catalog::CatalogState;
+use crate::state::large::SplitLimits;
 use crate::state::placements::replica_in;
 
 /// The identity and settings of the shard to build.
 #[derive(Clone, Debug)]
-pub(crate) struct ShardPlace {
+pub(crate) struct ShardSpec {
     pub(crate) shard: usize,
     /// The WAL's id. A WAL with a different id is foreign.
     pub(crate) log: u128,
     /// The replica ids of the shard's groups.
-    pub(crate) names: Names,
+    pub(crate) names: ReplicaIds,
     /// Maps each group to its shard.
     pub(crate) placement: Arc<Placement>,
     /// The static groups on this shard, sorted.
     pub(crate) groups: Vec<GroupId>,
     /// All migrated groups of the node.
-    pub(crate) moved: Vec<MovedGroup>,
+    pub(crate) moved: Vec<MigratedGroup>,
     pub(crate) segment_bytes: u64,
     /// The memory budget for values.
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryLimits,
     /// How large entries are split.
-    pub(crate) cutting: Cutting,
+    pub(crate) split_limits: SplitLimits,
     /// Seeds the randomized timeouts.
     pub(crate) seed: u64,
     /// The initial members of each of the cluster's original shards, if known and if that shard has groups here.
-    pub(crate) founders: Vec<(usize, Genesis)>,
+    pub(crate) initial_members: Vec<(usize, Genesis)>,
     /// Tracks the highest WAL sequence number seen from each peer.
-    pub(crate) seen: Arc<Seen>,
+    pub(crate) seen: Arc<PeerWatermarks>,
     /// Bytes of a checkpoint to request from a peer at a time.
     pub(crate) pull_bytes: u32,
 }
 
-impl ShardPlace {
+impl ShardSpec {
     /// The migration record of a group on this shard, if it ever migrated.
-    fn moved_here(&self, id: GroupId, kind: GroupKind) -> Option<&MovedGroup> {
+    fn moved_here(&self, id: GroupId, kind: GroupKind) -> Option<&MigratedGroup> {
         let made = match kind {
-            GroupKind::Configured => Slot::ZERO,
-            GroupKind::Made(slot) => slot,
-            GroupKind::Directory | GroupKind::Gone => return None,
+            GroupKind::Static => Slot::ZERO,
+            GroupKind::Dynamic(slot) => slot,
+            GroupKind::Catalog | GroupKind::Vacant => return None,
         };
         self.moved.iter().find(|moved| (moved.group, moved.made()) == (id, made))
     }
@@ -114,7 +114,7 @@ fn restore(
 /// The reason why the node cannot vote with this WAL, and the remedy.
 pub(crate) fn assemble(
     config: &Config,
-    place: &ShardPlace,
+    place: &ShardSpec,
     source: &mut dyn SegmentSource,
     store: &mut Store,
     machines: Option<&MachineFactory>,
@@ -152,13 +152,13 @@ pub(crate) fn assemble(
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
     // A witness runs no state machines.
     let factory = machines.filter(|_| !config.is_witness(config.node)).cloned();
-    let maker = Maker { names: place.names.clone(), machines: factory, peers: peers.len() };
+    let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
     let mut groups = Vec::new();
     let absent = recoverer.absent(config);
-    let mut add = |recoverer: &mut Recoverer, names: GroupNames, kind: GroupKind, genesis: Option<Configuration>| {
-        let GroupNames { id, uid, home } = names;
+    let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
+        let GroupIds { id, uid, home } = names;
 
-        let stay = recoverer.stay(uid);
+        let stay = recoverer.incarnation(uid);
         if absent.contains(&uid) && !is_any(AnyBug::MovedReplicasComeBack) {
             // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
             // one.
@@ -167,108 +167,108 @@ pub(crate) fn assemble(
             {
                 machine.dropped();
             }
-            return Ok(GroupDirectory::default());
+            return Ok(CatalogState::default());
         }
         let (state, recovered) =
             recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
-        let directory = recovered.apply.directory.clone();
-        let replica = maker.replica(replica_in(maker.name(uid, home), stay), genesis, state);
+        let directory = recovered.apply.catalog.clone();
+        let replica = maker.replica(replica_in(maker.replica_id(uid, home), stay), genesis, state);
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
         // If the WAL was replaced by an empty one, it has no record of the group's arrival.
-        let may_lack_it = moved.is_some_and(|moved| moved.anew) && recovered.arrival == 0;
-        if recovered.arrival != number && !may_lack_it && stay == 0 {
+        let may_lack_it = moved.is_some_and(|moved| moved.renewed) && recovered.migration == 0;
+        if recovered.migration != number && !may_lack_it && stay == 0 {
             return Err(AssembleError::Damaged(format!(
                 "group {id} arrived from another shard in migration {number}, but the WAL holds migration {}: the end \
                  of the WAL is damaged, or it is an older copy",
-                recovered.arrival
+                recovered.migration
             )));
         }
         let mut machine = match kind {
-            GroupKind::Made(_) if is_new => maker.new_machine(id).map_err(AssembleError::Refused)?,
-            GroupKind::Configured | GroupKind::Made(_) => maker.machine(id).map_err(AssembleError::Refused)?,
-            GroupKind::Directory | GroupKind::Gone => None,
+            GroupKind::Dynamic(_) if is_new => maker.new_machine(id).map_err(AssembleError::Refused)?,
+            GroupKind::Static | GroupKind::Dynamic(_) => maker.machine(id).map_err(AssembleError::Refused)?,
+            GroupKind::Catalog | GroupKind::Vacant => None,
         };
         let first_index = recovered.indexes.front().map_or(recovered.apply.next_index, |(_, index)| *index);
         let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
-        let (written, counted, kept_to) = (recovered.written(), recovered.counted, recovered.kept_to);
-        let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.gone));
+        let (written, counted, kept_to) = (recovered.written(), recovered.counted, recovered.copied_to);
+        let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.reclaimed_to));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
-        let preferred = if kind.is_visible() { config.preferred(id) } else { 0 };
-        let mut group = Group { kind, arrival: number, stay, ..group };
+        let preferred = if kind.is_user_group() { config.preferred(id) } else { 0 };
+        let mut group = Group { kind, migration: number, incarnation: stay, ..group };
         group.records.resume(written, counted);
         group.retention.resume(anchors, bases, kept_to);
-        let early_tries = early_tries(config.prefers(if kind == GroupKind::Directory { home } else { id }));
+        let early_tries = early_tries(config.prefers(if kind == GroupKind::Catalog { home } else { id }));
         group.preference.set_preferred(preferred);
         group.election.set_early_tries(early_tries);
         groups.push(group);
         Ok::<_, AssembleError>(directory)
     };
     for id in place.groups.iter().copied() {
-        let names = GroupNames { id, uid: config.group_uid(id), home: shard_map.home(id) };
-        add(&mut recoverer, names, GroupKind::Configured, None)?;
+        let names = GroupIds { id, uid: config.group_uid(id), home: shard_map.home(id) };
+        add(&mut recoverer, names, GroupKind::Static, None)?;
     }
-    for (moved, slot, birth) in made_guests(&place.moved, shard_map, place.shard) {
+    for (moved, slot, birth) in migrated_dynamic_groups(&place.moved, shard_map, place.shard) {
         let id = moved.group;
-        let names = GroupNames { id, uid: moved.uid(config), home: shard_map.home(id) };
-        add(&mut recoverer, names, GroupKind::Made(slot), birth.genesis())?;
+        let names = GroupIds { id, uid: moved.uid(config), home: shard_map.home(id) };
+        add(&mut recoverer, names, GroupKind::Dynamic(slot), birth.genesis())?;
     }
     let mut directories = HashMap::new();
-    for number in shard_map.directories(place.shard) {
-        let names = GroupNames { id: directory_group(number), uid: config.directory_uid(number), home: number };
-        let directory = add(&mut recoverer, names, GroupKind::Directory, None)?;
+    for number in shard_map.catalogs(place.shard) {
+        let names = GroupIds { id: directory_group(number), uid: config.catalog_uid(number), home: number };
+        let directory = add(&mut recoverer, names, GroupKind::Catalog, None)?;
         for (slot, made) in directory.iter() {
             // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.
             if place.placement.away(made.id).is_none() {
-                let names = GroupNames { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
-                add(&mut recoverer, names, GroupKind::Made(slot), made.birth.genesis())?;
+                let names = GroupIds { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
+                add(&mut recoverer, names, GroupKind::Dynamic(slot), made.initial.genesis())?;
             }
         }
         directories.insert(number, directory);
     }
     for group in &mut groups {
-        if let (GroupKind::Made(slot), Some(directory)) = (group.kind, directories.get(&group.names.home)) {
-            group.ending = directory.get(slot).is_some_and(|made| made.ending);
+        if let (GroupKind::Dynamic(slot), Some(directory)) = (group.kind, directories.get(&group.ids.home)) {
+            group.dropping = directory.get(slot).is_some_and(|made| made.dropping);
         }
     }
     // Any remaining records belong to dropped groups.
-    recoverer.forget_others();
-    let known: HashSet<u128> = groups.iter().map(|group| group.names.uid).collect();
+    recoverer.discard_unfinished();
+    let known: HashSet<u128> = groups.iter().map(|group| group.ids.uid).collect();
     // Resharding adopts whole checkpoint packs, so checkpoints of other shards' groups can be here.
     let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
-    let is_over = |uid| !known.contains(&uid) && (config.is_made_uid(uid) || elsewhere.contains(&uid));
+    let is_over = |uid| !known.contains(&uid) && (config.is_dynamic_uid(uid) || elsewhere.contains(&uid));
     store.remove_all_of(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;
     let writer_config = WriterConfig {
         segment_bytes: place.segment_bytes,
         bytes_max: config.wal_mib_max * MIB,
         ..WriterConfig::new(place.shard as u32, place.log)
     };
-    let mut shard = Shard::new(Parts {
+    let mut shard = Shard::new(ShardParts {
         config: config.clone(),
         peers,
         seen: Arc::clone(&place.seen),
         clock_drift_percent: config.clock_drift_percent,
         groups,
-        maker,
+        factory: maker,
         writer: Writer::new(writer_config, &recovery),
         index: recoverer.index,
         seed: place.seed,
         memory: place.memory,
-        cutting: place.cutting,
+        cutting: place.split_limits,
         retain_bytes: config.retain_mib * MIB,
         index_bytes_max: config.index_mib << 20,
         expiry: Expiry::new(config),
         admission: Admission::new(config.queue_ms_max * 1_000_000, config.batch_entries_max),
         checkpoints: CheckpointPolicy::new(config, place.pull_bytes),
-        catch_up_limit: (config.learn_mib_per_second > 0).then(|| Rate::new(config.learn_mib_per_second * MIB)),
+        catch_up_limit: (config.learn_mib_per_second > 0).then(|| RateLimit::new(config.learn_mib_per_second * MIB)),
         shard: place.shard,
         placement: Arc::clone(&place.placement),
-        moved: &place.moved,
+        migrated: &place.moved,
     });
-    for (first_shard, genesis) in &place.founders {
-        shard.found(*first_shard, genesis);
+    for (first_shard, genesis) in &place.initial_members {
+        shard.set_initial_members(*first_shard, genesis);
     }
     Ok((shard, recovery))
 }

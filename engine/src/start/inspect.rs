@@ -153,7 +153,7 @@ impl Inspector {
         let (mut survey, mut recoverer, mut bytes) =
             (LogSurvey { shard, ..LogSurvey::default() }, Recoverer::default(), 0);
         let scanned = self.scan(shard, &mut |place, frame, header, body| {
-            recoverer.note(place, header, body);
+            recoverer.replay_unindexed(place, header, body);
             for usage in [
                 survey.kinds.entry(record::kind_name(header)).or_default(),
                 survey.groups.entry(header.uid).or_default(),
@@ -204,7 +204,7 @@ impl Inspector {
             ..Config::new(meta.cluster, meta.node, "", Vec::new())
         };
         let directories =
-            (0..meta.first.len() as u64).map(|number| (config.directory_uid(number), directory_group(number)));
+            (0..meta.first.len() as u64).map(|number| (config.catalog_uid(number), directory_group(number)));
         let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
         let mut left: Vec<_> =
             (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();
@@ -213,7 +213,7 @@ impl Inspector {
             if survey.groups.contains_key(&uid) && survey.numbers.insert(uid, group).is_none() {
                 let (_, found, hole) = recoverer.finish_up_to_hole(uid);
                 left.extend(
-                    found.apply.directory.iter().map(|(slot, made)| (config.uid_of_group(made.id, slot), made.id)),
+                    found.apply.catalog.iter().map(|(slot, made)| (config.uid_of_group(made.id, slot), made.id)),
                 );
                 // Ignore the leftover records of a group that is now on another shard or node.
                 let moved = meta.moved.iter().find(|moved| moved.group == group);

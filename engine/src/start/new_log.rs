@@ -51,7 +51,7 @@ impl NewLog {
     fn wait_durable(&mut self) -> Result<(), String> {
         let ready = |writer: &Writer| writer.frames_in_flight() == 0 && writer.may_start_frame(0);
         while !ready(&self.writer) {
-            if let Some(error) = self.writer.starved() {
+            if let Some(error) = self.writer.out_of_space() {
                 return Err(error.to_string());
             }
             if self.disk.in_flight() == 0 {

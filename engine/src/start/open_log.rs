@@ -16,16 +16,16 @@ use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::config::Config;
-use crate::data_dir::meta::{self, Directory};
+use crate::data_dir::meta::{self, DataDir};
 use crate::data_dir::peers::{Genesis, Peers};
-use crate::data_dir::seen::Seen;
+use crate::data_dir::seen::PeerWatermarks;
 use crate::log_store::{LogPlace, LogStore};
 use crate::random::random_u128;
 use crate::shard::Shard;
-use crate::shard::storage::cache::Memory;
+use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::Recoverer;
-use crate::start::assemble::{AssembleError, ShardPlace, assemble};
-use crate::state::large::Cutting;
+use crate::start::assemble::{AssembleError, ShardSpec, assemble};
+use crate::state::large::SplitLimits;
 use crate::state::placements::replica_in;
 
 /// The inputs for opening a shard's WAL.
@@ -33,9 +33,9 @@ pub(crate) struct Opening<'a> {
     pub(crate) config: &'a Config,
     /// The cluster size, including nodes registered at run time.
     pub(crate) nodes: usize,
-    pub(crate) directory: &'a Directory,
+    pub(crate) directory: &'a DataDir,
     pub(crate) peers: &'a Peers,
-    pub(crate) seen: &'a Arc<Seen>,
+    pub(crate) seen: &'a Arc<PeerWatermarks>,
     pub(crate) logs: &'a dyn LogStore,
     pub(crate) machines: Option<&'a MachineFactory>,
     /// Maps each group to its shard.
@@ -115,17 +115,17 @@ impl Opening<'_> {
         }
         let (shard_map, meta) = (config.shard_map(), self.directory.snapshot());
         let configured = meta.groups_of(config, shard).into_iter().map(|id| (id, Slot::ZERO, None));
-        let guests = meta::made_guests(&meta.moved, shard_map, shard);
+        let guests = meta::migrated_dynamic_groups(&meta.moved, shard_map, shard);
         let guests = guests.map(|(moved, slot, birth)| (moved.group, slot, birth.genesis()));
-        let directories = shard_map.directories(shard).map(|number| (directory_group(number), Slot::ZERO, None));
+        let directories = shard_map.catalogs(shard).map(|number| (directory_group(number), Slot::ZERO, None));
         let mut left: VecDeque<(GroupId, Slot, Option<Configuration>)> =
             configured.chain(guests).chain(directories).collect();
         let absent = found.absent(config);
         while let Some((id, made, genesis)) = left.pop_front() {
             let uid = config.uid_of_group(id, made);
             let (recovered, group, _) = found.finish_up_to_hole(uid);
-            let replica = ReplicaId(names.of_named(uid).unwrap_or_else(|| names.of(shard_map.home(id))));
-            let replica = replica_in(replica, group.stay);
+            let replica = ReplicaId(names.override_of(uid).unwrap_or_else(|| names.of(shard_map.home(id))));
+            let replica = replica_in(replica, group.incarnation);
             let needs = |configuration: Configuration| {
                 let votes = configuration.member_of(replica).is_some();
                 votes && configuration.voters.len() - 1 < configuration.quorums().both()
@@ -134,8 +134,8 @@ impl Opening<'_> {
                 return Some(id);
             }
             // For a catalog, also check its dynamic groups, except those that migrated to another shard's WAL.
-            let made = group.apply.directory.iter().filter(|(_, made)| self.placement.away(made.id).is_none());
-            left.extend(made.map(|(slot, made)| (made.id, slot, made.birth.genesis())));
+            let made = group.apply.catalog.iter().filter(|(_, made)| self.placement.away(made.id).is_none());
+            left.extend(made.map(|(slot, made)| (made.id, slot, made.initial.genesis())));
         }
         None
     }
@@ -173,7 +173,7 @@ impl Opening<'_> {
         // Fail here, because recovery's errors do not include the path.
         std::fs::read_dir(&log).map_err(failed)?;
         let meta = self.directory.snapshot();
-        let place = ShardPlace {
+        let place = ShardSpec {
             shard,
             log: self.directory.log_id(shard),
             names: self.directory.names(self.config, shard),
@@ -181,10 +181,10 @@ impl Opening<'_> {
             groups: meta.groups_of(self.config, shard),
             moved: meta.moved,
             segment_bytes: self.config.segment_mib * MIB,
-            memory: Memory::new(self.config.cache_mib << 20),
-            cutting: Cutting::default(),
+            memory: MemoryLimits::new(self.config.cache_mib << 20),
+            split_limits: SplitLimits::default(),
             seed: random_u128() as u64,
-            founders: self.founders(shard),
+            initial_members: self.founders(shard),
             seen: Arc::clone(self.seen),
             pull_bytes: PULL_BYTES_MAX,
         };
@@ -226,23 +226,23 @@ mod tests {
     use super::*;
     use crate::codec::persist::Summary;
     use crate::config::{DiskBackend, Member};
-    use crate::data_dir::meta::{DirectoryLock, MetaV8};
+    use crate::data_dir::meta::{DataDirLock, MetaV8};
     use crate::data_dir::peers::Owner;
     use crate::start::repair::ShardWriter;
     use crate::state::apply::ApplyState;
 
     struct Node {
         config: Config,
-        directory: Directory,
+        directory: DataDir,
         peers: Peers,
-        _lock: DirectoryLock,
+        _lock: DataDirLock,
     }
 
     fn node(path: &Path) -> Node {
         let members = (1..=3).map(|node| Member { node, address: "127.0.0.1:1".parse().unwrap() });
         let config = Config::new(5, 1, path, members.collect());
-        Directory::init(path, &MetaV8::draw(5, 1, (1, 1), (1, 0), (false, false)), vec![1]).unwrap();
-        let (directory, _lock) = Directory::open(path, 5, 1, (1, 0, false)).unwrap();
+        DataDir::init(path, &MetaV8::generate(5, 1, (1, 1), (1, 0), (false, false)), vec![1]).unwrap();
+        let (directory, _lock) = DataDir::open(path, 5, 1, (1, 0, false)).unwrap();
         let founders = Some(directory.first());
         let owner = Owner { node: 1, incarnation: directory.incarnation(), founders, shards: 1 };
         let peers = Peers::open(path, owner).unwrap();
@@ -263,14 +263,14 @@ mod tests {
 
     /// Checks that a WAL damaged by `spoil` is rejected with `word` if the other nodes have no quorum, and replaced
     /// otherwise.
-    fn check_spoilt(spoil: impl FnOnce(&Directory), word: &str) {
+    fn check_spoilt(spoil: impl FnOnce(&DataDir), word: &str) {
         let dir = tempfile::tempdir().unwrap();
         let mut node = node(&dir.path().join("node"));
         let path = node.directory.path().to_owned();
         node.open().unwrap();
         let first = node.directory.log_id(0);
         assert!(node.directory.is_founder(0), "a new log is not renewed");
-        meta::note_opened(&path, 0).unwrap();
+        meta::mark_opened(&path, 0).unwrap();
         spoil(&node.directory);
         let third = node.config.members.pop();
         let Err(error) = node.open() else { panic!("it should say {word}") };
@@ -291,7 +291,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = node(&dir.path().join("node"));
         node.open().unwrap();
-        meta::note_opened(node.directory.path(), 0).unwrap();
+        meta::mark_opened(node.directory.path(), 0).unwrap();
         fs::remove_dir_all(meta::log_dir(node.directory.path(), 0)).unwrap();
         for _ in 0..2 {
             let Err(error) = node.open() else { panic!("its disk may only be missing") };
@@ -323,7 +323,7 @@ mod tests {
         let (header, body) = summary.encode(node.config.uid_of_group(group, Slot::ZERO));
         writer.push(&header, &body).unwrap();
         writer.finish().unwrap();
-        meta::note_opened(path, 0).unwrap();
+        meta::mark_opened(path, 0).unwrap();
         meta::mark_suspect(path, 0, "a peer has seen more").unwrap();
         let opened = node.open();
         assert_eq!(opened.is_err(), node.directory.log_id(0) == replica, "a refusal changes nothing");
@@ -346,7 +346,7 @@ mod tests {
     }
 
     /// Writes a segment without frames, under the name of the generation `named`.
-    fn write_segment(dir: &Directory, header: SegmentHeader, named: u64) {
+    fn write_segment(dir: &DataDir, header: SegmentHeader, named: u64) {
         let mut file = header.encode().to_vec();
         file.resize(header.segment_bytes as usize, 0);
         let log = meta::log_dir(dir.path(), 0);
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_damaged_log_is_begun_anew() {
-        let damage = |dir: &Directory| {
+        let damage = |dir: &DataDir| {
             let first = first_segment(dir.log_id(0));
             let previous = Some(End { generation: 2, sequence: 0, offset: 4096, crc: 0 });
             write_segment(dir, SegmentHeader { generation: 3, previous, ..first }, 2);

@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 
 use synod_core::{ReplicaId, Slot};
 
-use crate::api::groups::{directory_group, directory_number, name_of};
+use crate::api::groups::{catalog_number, directory_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::contents::whole_name;
@@ -205,8 +205,13 @@ impl Repair {
             )));
         }
         let config = Config { first_shards: Some(first_shards), ..config.clone() };
-        let mut meta =
-            MetaV8::draw(0, config.node, (config.shards, first_shards), (config.groups, config.phase_2), (false, true));
+        let mut meta = MetaV8::generate(
+            0,
+            config.node,
+            (config.shards, first_shards),
+            (config.groups, config.phase_2),
+            (false, true),
+        );
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
@@ -215,9 +220,9 @@ impl Repair {
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
                 plan_group(&survivors, &config, &meta, SourceGroup::of(directory_group(number)));
-            made.extend(SourceGroup::all_of(&after.directory));
-            let placed = after.directory.placements().into_iter().flat_map(|all| all.groups.keys());
-            dropped.extend(placed.copied().filter(|id| after.directory.is_ending(*id)));
+            made.extend(SourceGroup::all_of(&after.catalog));
+            let placed = after.catalog.placements().into_iter().flat_map(|all| all.groups.keys());
+            dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
             directories.push((planned, finding));
         }
         for survivor in &mut survivors {
@@ -425,7 +430,7 @@ impl Repair {
     fn write_rest(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         let dir = &into.dir;
         for shard in 0..into.shards {
-            meta::note_opened(dir, shard).map_err(at(dir))?;
+            meta::mark_opened(dir, shard).map_err(at(dir))?;
         }
         peers::init(dir, self.meta.incarnation, Vec::new())?;
         record::write(&self.config.dir, dir, &self.lines(into, note)).map_err(at(dir))?;
@@ -477,7 +482,7 @@ impl Repair {
         ));
         let group = |of: &GroupFinding| {
             let voters: Vec<String> = of.voters.iter().map(NodeId::to_string).collect();
-            let (kind, number) = match directory_number(of.group) {
+            let (kind, number) = match catalog_number(of.group) {
                 Some(number) => ("directory", number),
                 None => ("group", of.group),
             };
@@ -528,8 +533,8 @@ fn plan_group(
     let base = &survivors[plan.base];
     let (mut finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
     // With replica placement, no single node has all groups.
-    let directory = config.directory_uid(config.shard_map().directory(home));
-    if survivors.iter().any(|of| of.group(directory).apply.directory.placements().is_some()) {
+    let directory = config.catalog_uid(config.shard_map().catalog(home));
+    if survivors.iter().any(|of| of.group(directory).apply.catalog.placements().is_some()) {
         finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
     }
     ((subject, plan), finding, after)

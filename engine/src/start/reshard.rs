@@ -31,11 +31,11 @@ use crate::checkpoint::files::{Files, SystemFiles};
 use crate::checkpoint::packs::pack_name;
 use crate::checkpoint::sets::owner_of;
 use crate::config::Config;
-use crate::data_dir::meta::{self, Directory, MetaV8};
+use crate::data_dir::meta::{self, DataDir, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
 use crate::log_store::{LogPlace, LogStore};
-use crate::shard::storage::recovery::{Digest, Recoverer};
+use crate::shard::storage::recovery::{GroupDigest, Recoverer};
 use crate::start::new_log::NewLog;
 use copy::Copier;
 
@@ -55,13 +55,13 @@ pub struct RehomeError {
 /// A resharding in progress.
 struct Resharding<'a> {
     config: &'a Config,
-    directory: &'a Directory,
+    directory: &'a DataDir,
     now: MetaV8,
     next: MetaV8,
     /// The home of every existing group, by uid.
     home_of: HashMap<u128, u64>,
     /// The state digest of each group that has records, by uid.
-    digests: HashMap<u128, Digest>,
+    digests: HashMap<u128, GroupDigest>,
     logs: &'a dyn LogStore,
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn check_rules(meta: &MetaV8, shards: usize) -> Result<(), RehomeErro
 pub(crate) fn reshard(
     logs: &dyn LogStore,
     config: &Config,
-    directory: &Directory,
+    directory: &DataDir,
     peers: &Peers,
 ) -> Result<(), RehomeError> {
     reshard_on(logs, STEPS.len(), config, directory, peers)
@@ -117,7 +117,7 @@ fn reshard_on(
     logs: &dyn LogStore,
     steps: usize,
     config: &Config,
-    directory: &Directory,
+    directory: &DataDir,
     peers: &Peers,
 ) -> Result<(), RehomeError> {
     let now = directory.snapshot();
@@ -157,12 +157,14 @@ impl<'a> Resharding<'a> {
     fn examine(
         logs: &'a dyn LogStore,
         config: &'a Config,
-        directory: &'a Directory,
+        directory: &'a DataDir,
         peers: &Peers,
     ) -> Result<Self, String> {
         let now = directory.snapshot();
         let from = now.logs.len();
-        let waits = |shard: &usize| peers.founds() && directory.is_founder(*shard) && peers.genesis(*shard).is_none();
+        let waits = |shard: &usize| {
+            peers.is_initial_member() && directory.is_founder(*shard) && peers.genesis(*shard).is_none()
+        };
         if let Some(shard) = (0..from).find(waits) {
             return Err(format!(
                 "the groups of shard {shard} have not begun, since node(s) {:?} have never connected: start all nodes \
@@ -287,7 +289,7 @@ impl<'a> Resharding<'a> {
     fn finish_era(&self) -> Result<(), String> {
         let new = self.new_logs();
         for shard in 0..self.config.shards {
-            meta::note_opened(&new, shard).map_err(at(&new))?;
+            meta::mark_opened(&new, shard).map_err(at(&new))?;
             let dir = meta::log_dir(&new, shard);
             for dir in [dir.join("checkpoints"), dir] {
                 sealed::sync_dir(&dir).map_err(at(&dir))?;
@@ -308,7 +310,7 @@ impl<'a> Resharding<'a> {
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
             let recovery = recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
                 misplaced |= self.home_of.get(&header.uid).is_none_or(|home| shard_map.shard_of(*home) != shard);
-                recoverer.note(place, header, body);
+                recoverer.replay_unindexed(place, header, body);
             })
             .map_err(|error| error.to_string())?;
             if recovery.verdict != Verdict::Clean || recoverer.malformed.is_some() || misplaced {
@@ -371,7 +373,7 @@ fn read_log(
     if dir.try_exists().map_err(at(dir))? {
         let visit = &mut |place, _, header: &RecordHeader, body: &_| {
             if !elsewhere.contains(&header.uid) {
-                recoverer.note(place, header, body);
+                recoverer.replay_unindexed(place, header, body);
             }
         };
         let mut segments = store.segments(place).map_err(at(dir))?;
@@ -409,12 +411,12 @@ fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u12
     let mut by_uid: HashMap<u128, u64> =
         (1..=config.groups).map(|id| (config.group_uid(id), shard_map.home(id))).collect();
     for number in 0..shard_map.first_shards {
-        let uid = config.directory_uid(number);
+        let uid = config.catalog_uid(number);
         by_uid.insert(uid, number);
-        let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.directory.iter());
+        let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.catalog.iter());
         by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
-        let placements = recoverer.group(uid).and_then(|group| group.apply.directory.placements());
-        placements.iter().flat_map(|all| all.groups.keys()).try_for_each(|id| shard_map.check_with_directory(*id))?;
+        let placements = recoverer.group(uid).and_then(|group| group.apply.catalog.placements());
+        placements.iter().flat_map(|all| all.groups.keys()).try_for_each(|id| shard_map.check_with_catalog(*id))?;
     }
     let absent = recoverer.absent(config);
     by_uid.retain(|uid, _| !absent.contains(uid));

@@ -21,7 +21,7 @@ pub(crate) struct Anchor {
     pub(crate) next_index: u64,
     /// The cumulative disk bytes written for the group up to `slot`, including [`padding`].
     pub(crate) written: u64,
-    pub(crate) place: RecordPlace,
+    pub(crate) location: RecordPlace,
     /// The sequence number of the record's WAL frame.
     pub(crate) sequence: u64,
 }
@@ -44,7 +44,7 @@ impl Anchors {
     /// The first anchor at `slot` or later whose record is durable and in a newer segment than `generation`.
     pub(crate) fn first_from(&self, slot: Slot, generation: u64, durable: u64) -> Option<&Anchor> {
         let from = self.0.partition_point(|of| of.slot < slot);
-        self.0.range(from..).find(|of| of.place.generation > generation && of.sequence <= durable)
+        self.0.range(from..).find(|of| of.location.generation > generation && of.sequence <= durable)
     }
 
     /// The last anchor that satisfies the predicate.
@@ -59,7 +59,7 @@ impl Anchors {
     /// The total record size of the anchors in a range of slots.
     pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
         let from = self.0.partition_point(|of| of.slot < slots.start);
-        self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.place.bytes)).sum()
+        self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.location.bytes)).sum()
     }
 
     pub(crate) fn last(&self) -> Option<&Anchor> {
@@ -75,7 +75,7 @@ impl Anchors {
 
     /// Removes the anchors in reclaimed segments, up to and including `generation`.
     pub(crate) fn forget(&mut self, generation: u64) {
-        self.0.retain(|of| of.place.generation > generation);
+        self.0.retain(|of| of.location.generation > generation);
     }
 
     pub(crate) fn clear(&mut self) {
@@ -94,7 +94,7 @@ mod tests {
 
     fn anchor(slot: u64, generation: u64, sequence: u64) -> Anchor {
         let place = RecordPlace { generation, offset: 4096, bytes: 96 };
-        Anchor { slot: Slot(slot), next_index: slot, written: 10 * slot, place, sequence }
+        Anchor { slot: Slot(slot), next_index: slot, written: 10 * slot, location: place, sequence }
     }
 
     #[test]
@@ -110,7 +110,7 @@ mod tests {
     fn the_newest_record_after_a_slot_stands_for_it() {
         let mut anchors = Anchors::default();
         [anchor(5, 2, 7), anchor(5, 4, 12), anchor(5, 3, 9)].into_iter().for_each(|of| anchors.insert(of));
-        assert_eq!(anchors.at(Slot(5)).unwrap().place.generation, 4);
+        assert_eq!(anchors.at(Slot(5)).unwrap().location.generation, 4);
         anchors.insert(anchor(8, 5, 20));
         anchors.trim(Slot(6));
         assert_eq!((anchors.at(Slot(5)), anchors.last().unwrap().slot), (None, Slot(8)));

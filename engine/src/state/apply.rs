@@ -10,13 +10,13 @@ use synod_wal::record::body_crc;
 
 use crate::api::keep::Keep;
 use crate::marks::{Mark, mark};
+use crate::state::catalog::{CatalogCommand, CatalogState};
 use crate::state::configuration;
-use crate::state::directory::{GroupDirectory, Order};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
-use crate::state::requests::{RequestKey, Requests, Standing};
+use crate::state::requests::{RequestKey, RequestStatus, Requests};
 use crate::state::sessions::command::Command;
-use crate::state::sessions::{Judgement, NUMBER_MAX, Sessions};
+use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
 /// Flags in the encoding: the epoch is open; a request table follows at the end.
 const OPEN: u64 = 1;
@@ -42,7 +42,7 @@ pub(crate) struct ApplyState {
     /// The last chosen configuration, if any.
     pub(crate) configuration: Option<Configuration>,
     /// The catalog, if this is a catalog group. Other groups store only the placement version that they follow.
-    pub(crate) directory: GroupDirectory,
+    pub(crate) catalog: CatalogState,
     /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
     /// older releases must still be able to read.
     pub(crate) keep: Option<Keep>,
@@ -99,7 +99,7 @@ impl Default for ApplyState {
             sessions: Sessions::default(),
             requests: None,
             configuration: None,
-            directory: GroupDirectory::default(),
+            catalog: CatalogState::default(),
             keep: None,
         }
     }
@@ -150,8 +150,8 @@ impl ApplyState {
         link[8..16].copy_from_slice(&value.origin.pack().to_le_bytes());
         link[16] = u8::from(matches!(effect, Effect::Entries { .. }));
         // An older release that skips placement commands must get a different checksum.
-        link[16] |= u8::from(self.directory.placements().is_some()) << 1;
-        link[17] = self.directory.len() as u8;
+        link[16] |= u8::from(self.catalog.placements().is_some()) << 1;
+        link[17] = self.catalog.len() as u8;
         // There are at most 1024 sessions, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
         link[20..].copy_from_slice(&crc.to_le_bytes());
@@ -200,7 +200,7 @@ impl ApplyState {
     }
 
     /// The last applied slot that is not in the middle of a large entry.
-    pub(crate) fn settled_slot(&self) -> Slot {
+    pub(crate) fn entry_boundary(&self) -> Slot {
         match self.unfinished {
             Some(unfinished) if !is(Bug::HalfEntriesAreSaved) => unfinished.first.prev(),
             _ => self.slot,
@@ -209,12 +209,12 @@ impl ApplyState {
 
     /// The state rolled back to before any partly applied large entry; parts change nothing else until the last one.
     /// Only such a state is persisted, so the parts stay in the log and are replayed after a restart.
-    pub(crate) fn settled(&self) -> Self {
+    pub(crate) fn at_entry_boundary(&self) -> Self {
         match self.unfinished {
             Some(_) if is(Bug::HalfEntriesAreSaved) => Self { unfinished: None, ..self.clone() },
             Some(Unfinished { chain, .. }) => {
                 mark(Mark::SettledState);
-                Self { slot: self.settled_slot(), chain, unfinished: None, ..self.clone() }
+                Self { slot: self.entry_boundary(), chain, unfinished: None, ..self.clone() }
             }
             None => self.clone(),
         }
@@ -229,7 +229,7 @@ impl ApplyState {
         if let Some(key) = RequestKey::of(batch.client, batch.sequence) {
             return match self.requests.get_or_insert_default().append(key, slot, first_index) {
                 Ok(()) => Effect::Entries { first_index },
-                Err(Standing::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
+                Err(RequestStatus::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
                 Err(_) => Effect::OutOfSession,
             };
         }
@@ -248,21 +248,21 @@ impl ApplyState {
             }
             None => {}
         }
-        if let Some(order) = Order::of(batch.client, batch.sequence) {
-            self.directory.order(slot, order, self.configuration.as_ref());
+        if let Some(order) = CatalogCommand::of(batch.client, batch.sequence) {
+            self.catalog.apply(slot, order, self.configuration.as_ref());
             return Effect::Sessions;
         }
         match self.sessions.append(batch.client, batch.sequence, batch.entries, (slot, first_index)) {
-            Judgement::Next => Effect::Entries { first_index },
-            Judgement::Duplicate(position) => Effect::Duplicate(position),
-            Judgement::Gap => Effect::OutOfSession,
-            Judgement::Unknown => Effect::UnknownSession,
+            SequenceCheck::Next => Effect::Entries { first_index },
+            SequenceCheck::Duplicate(position) => Effect::Duplicate(position),
+            SequenceCheck::Gap => Effect::OutOfSession,
+            SequenceCheck::Unknown => Effect::UnknownSession,
         }
     }
 
     /// Looks a request up in the deduplication table.
-    pub(crate) fn standing(&self, key: RequestKey) -> Standing {
-        self.requests.as_ref().map_or(Standing::First, |requests| requests.standing(key))
+    pub(crate) fn request_status(&self, key: RequestKey) -> RequestStatus {
+        self.requests.as_ref().map_or(RequestStatus::First, |requests| requests.status(key))
     }
 
     /// The number of clients in the deduplication table.
@@ -285,7 +285,7 @@ impl ApplyState {
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
         out.extend(configuration::numbers(&configuration).flat_map(u64::to_le_bytes));
-        out.extend(self.directory.numbers().flat_map(u64::to_le_bytes));
+        out.extend(self.catalog.encode_words().flat_map(u64::to_le_bytes));
         out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
     }
 
@@ -303,7 +303,7 @@ impl ApplyState {
         }
         let sessions = Sessions::decode(slot, next_index, numbers)?;
         let configuration = Some(configuration::take(numbers)?).filter(|c| *c != Configuration::default());
-        let directory = GroupDirectory::take(slot, numbers)?;
+        let directory = CatalogState::decode_words(slot, numbers)?;
         let requests = match flags & HAS_REQUESTS {
             0 => None,
             _ => Some(Box::new(Requests::take(slot, next_index, numbers)?)),
@@ -318,7 +318,7 @@ impl ApplyState {
             sessions,
             requests,
             configuration,
-            directory,
+            catalog: directory,
             keep: None,
         })
     }
@@ -405,7 +405,7 @@ mod tests {
             let values = [value(Body::EpochStart), part(0, 3, 0, 0), other.clone(), part(2, 3, 0, 0)];
             let (state, effects) = run(&values);
             assert_eq!(effects[3], Effect::Void, "{other:?}");
-            assert_eq!((state.settled(), state.settled_slot()), (state.clone(), Slot(4)), "{other:?}");
+            assert_eq!((state.at_entry_boundary(), state.entry_boundary()), (state.clone(), Slot(4)), "{other:?}");
         }
         let lone = [value(Body::EpochStart), part(1, 3, 0, 0), part(2, 3, 0, 0)];
         assert_eq!(run(&lone).1[1..], [Effect::Void, Effect::Void]);
@@ -437,10 +437,10 @@ mod tests {
         for number in 0..2 {
             let slot = state.slot.next();
             assert_eq!(state.apply_header(slot, &part(number, 3, 2, 2)), Effect::Part);
-            assert_eq!((state.settled(), state.settled_slot()), (settled.clone(), Slot(3)));
+            assert_eq!((state.at_entry_boundary(), state.entry_boundary()), (settled.clone(), Slot(3)));
         }
         let mut bytes = Vec::new();
-        state.settled().encode(&mut bytes);
+        state.at_entry_boundary().encode(&mut bytes);
         let mut numbers = bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().unwrap()));
         let mut again = ApplyState::decode(&mut numbers).unwrap();
         // A replica that continues from there reads the parts again.
@@ -451,7 +451,7 @@ mod tests {
         let slot = state.slot.next();
         assert_eq!(state.apply_header(slot, &part(2, 3, 2, 2)), Effect::Entries { first_index: 2 });
         assert_eq!(again, state);
-        assert_eq!(state.settled_slot(), Slot(6));
+        assert_eq!(state.entry_boundary(), Slot(6));
     }
 
     #[test]

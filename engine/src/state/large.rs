@@ -38,27 +38,27 @@ impl PartOf {
 
 /// The size limits for splitting entries into parts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cutting {
+pub(crate) struct SplitLimits {
     /// Larger entries are split.
     pub(crate) entry_bytes_max: usize,
     /// The size of a part; the last one may be smaller.
     pub(crate) part_bytes: usize,
 }
 
-impl Default for Cutting {
+impl Default for SplitLimits {
     fn default() -> Self {
         Self { entry_bytes_max: ENTRY_BYTES_MAX, part_bytes: PART_BYTES_MAX }
     }
 }
 
-impl Cutting {
+impl SplitLimits {
     /// Very small parts, for a simulator.
     #[cfg(feature = "simulation")]
     pub(crate) fn into(part_bytes: usize) -> Self {
         Self { entry_bytes_max: 2 * part_bytes, part_bytes }
     }
 
-    pub(crate) fn cuts(&self, entries: &Entries) -> bool {
+    pub(crate) fn splits(&self, entries: &Entries) -> bool {
         entries.len() == 1 && entries.bytes.len() > self.entry_bytes_max
     }
 }

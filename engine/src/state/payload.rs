@@ -26,7 +26,7 @@ pub(crate) const PART_STUB: u8 = 6;
 
 /// Where the bytes of a batch are.
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum PayloadLocation {
     /// In the receive buffer that is being processed.
     Received(Range<usize>),
     /// In a batch that was just closed.
@@ -65,7 +65,7 @@ impl BatchHeader {
 #[derive(Debug)]
 struct Inner {
     header: BatchHeader,
-    place: RefCell<Place>,
+    place: RefCell<PayloadLocation>,
 }
 
 /// A shared handle to a batch.
@@ -73,7 +73,7 @@ struct Inner {
 pub(crate) struct Payload(Rc<Inner>);
 
 impl Payload {
-    pub(crate) fn new(header: BatchHeader, place: Place) -> Self {
+    pub(crate) fn new(header: BatchHeader, place: PayloadLocation) -> Self {
         Self(Rc::new(Inner { header, place: RefCell::new(place) }))
     }
 
@@ -84,7 +84,7 @@ impl Payload {
     /// The WAL frame and record that hold the batch, once it is appended.
     pub(crate) fn framed(&self) -> Option<(Rc<SharedFrame>, RecordSpan)> {
         match &*self.0.place.borrow() {
-            Place::Framed(frame, span) => Some((Rc::clone(frame), *span)),
+            PayloadLocation::Framed(frame, span) => Some((Rc::clone(frame), *span)),
             _ => None,
         }
     }
@@ -98,48 +98,48 @@ impl Payload {
 
     /// The address of the body, once it is in a WAL frame.
     pub(crate) fn framed_body(&self) -> Option<*const [u8]> {
-        let Place::Framed(frame, span) = &*self.0.place.borrow() else { return None };
+        let PayloadLocation::Framed(frame, span) = &*self.0.place.borrow() else { return None };
         Some(frame.with_bytes(|bytes| &raw const bytes[span.body_start as usize..span.body_end as usize]))
     }
 
     /// Passes the body to `f` as one or two slices. `received` is the current receive buffer.
     pub(crate) fn with_parts<R>(&self, received: &[u8], f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match &*self.0.place.borrow() {
-            Place::Received(range) => f(&[&received[range.clone()]]),
-            Place::Closed(entries) => entries.with_parts(f),
-            Place::Part(entry, range) => f(&[&entry[range.clone()]]),
-            Place::Framed(frame, span) => {
+            PayloadLocation::Received(range) => f(&[&received[range.clone()]]),
+            PayloadLocation::Closed(entries) => entries.with_parts(f),
+            PayloadLocation::Part(entry, range) => f(&[&entry[range.clone()]]),
+            PayloadLocation::Framed(frame, span) => {
                 frame.with_bytes(|bytes| f(&[&bytes[span.body_start as usize..span.body_end as usize]]))
             }
-            Place::Owned(body) => f(&[body]),
-            Place::Stub => unreachable!("nobody asks a witness for bytes"),
+            PayloadLocation::Owned(body) => f(&[body]),
+            PayloadLocation::Stub => unreachable!("nobody asks a witness for bytes"),
         }
     }
 
     /// Passes the body to `f` as one slice.
     pub(crate) fn with_body<R>(&self, f: impl FnOnce(&[u8]) -> R) -> R {
         match &*self.0.place.borrow() {
-            Place::Received(_) => unreachable!("a received batch is placed before it is used"),
-            Place::Closed(entries) => f(&entries.parts(&mut Vec::new()).concat()),
-            Place::Part(entry, range) => f(&entry[range.clone()]),
-            Place::Framed(frame, span) => {
+            PayloadLocation::Received(_) => unreachable!("a received batch is placed before it is used"),
+            PayloadLocation::Closed(entries) => f(&entries.parts(&mut Vec::new()).concat()),
+            PayloadLocation::Part(entry, range) => f(&entry[range.clone()]),
+            PayloadLocation::Framed(frame, span) => {
                 frame.with_bytes(|bytes| f(&bytes[span.body_start as usize..span.body_end as usize]))
             }
-            Place::Owned(body) => f(body),
-            Place::Stub => unreachable!("nobody asks a witness for bytes"),
+            PayloadLocation::Owned(body) => f(body),
+            PayloadLocation::Stub => unreachable!("nobody asks a witness for bytes"),
         }
     }
 
     /// Copies the batch out of its WAL frame.
     pub(crate) fn detach(&self) {
         let body = self.with_body(|body| Box::<[u8]>::from(body));
-        self.0.place.replace(Place::Owned(body));
+        self.0.place.replace(PayloadLocation::Owned(body));
     }
 
     /// Points the handle at the batch's copy in a WAL frame. Returns the closed batch's buffers for reuse.
     pub(crate) fn set_framed(&self, frame: Rc<SharedFrame>, span: RecordSpan) -> Option<Entries> {
-        match self.0.place.replace(Place::Framed(frame, span)) {
-            Place::Closed(entries) => Some(entries),
+        match self.0.place.replace(PayloadLocation::Framed(frame, span)) {
+            PayloadLocation::Closed(entries) => Some(entries),
             _ => None,
         }
     }
@@ -151,11 +151,11 @@ impl synod_core::Payload for Payload {
     }
 
     fn stub(&self) -> Self {
-        if self.is_stub() { self.clone() } else { Self::new(self.header(), Place::Stub) }
+        if self.is_stub() { self.clone() } else { Self::new(self.header(), PayloadLocation::Stub) }
     }
 
     fn is_stub(&self) -> bool {
-        matches!(&*self.0.place.borrow(), Place::Stub)
+        matches!(&*self.0.place.borrow(), PayloadLocation::Stub)
     }
 
     fn agrees(&self, other: &Self) -> bool {

@@ -39,7 +39,7 @@ pub(crate) enum Command {
     /// Marks a node as drained, so that it gets no replicas, or clears the mark.
     Drain { node: NodeId, drained: bool },
     /// Creates a group with these nodes as its initial members.
-    Make { id: GroupId, phase_2: u16, policy: Policy, nodes: Vec<NodeId> },
+    Create { id: GroupId, phase_2: u16, policy: Policy, nodes: Vec<NodeId> },
     /// Reassigns a group, if its assignment still has this version. An empty list drops the group.
     Set { id: GroupId, version: u64, policy: Policy, nodes: Vec<NodeId> },
     /// Completes a replica move: the nodes of this version are the group's voters, and have its log.
@@ -92,7 +92,7 @@ impl Piece {
 pub(crate) struct Holder {
     pub(crate) node: NodeId,
     /// The replica incarnation: the assignment version that added the node, or 0 for an initial member.
-    pub(crate) stay: u64,
+    pub(crate) incarnation: u64,
 }
 
 /// The progress of an [`Assignment`].
@@ -130,13 +130,16 @@ impl Assignment {
     }
 
     /// A node's replica incarnation, if it has a replica.
-    pub(crate) fn stay_of(&self, node: NodeId) -> Option<u64> {
-        self.holders().find(|of| of.node == node).map(|of| of.stay).or((self.stage == Stage::Everywhere).then_some(0))
+    pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
+        self.holders()
+            .find(|of| of.node == node)
+            .map(|of| of.incarnation)
+            .or((self.stage == Stage::Everywhere).then_some(0))
     }
 
     /// Sets the target voters, for the command in slot `version`.
     pub(super) fn set(&mut self, version: u64, nodes: &[NodeId]) {
-        let holder = |node: &NodeId| Holder { node: *node, stay: self.stay_of(*node).unwrap_or(version) };
+        let holder = |node: &NodeId| Holder { node: *node, incarnation: self.incarnation_of(*node).unwrap_or(version) };
         let wanted = nodes.iter().map(holder).collect();
         self.leaving = self.holders().filter(|of| !nodes.contains(&of.node)).copied().collect();
         (self.version, self.wanted) = (version, wanted);
@@ -196,7 +199,7 @@ impl Placements {
     /// Validates decoded state: whether commands up to `slot` could have produced it.
     pub(super) fn is_possible(&self, slot: u64) -> bool {
         let is_possible = |of: &Assignment| {
-            of.version <= slot && are_voters(&of.nodes()) && of.holders().all(|holder| holder.stay <= of.version)
+            of.version <= slot && are_voters(&of.nodes()) && of.holders().all(|holder| holder.incarnation <= of.version)
         };
         self.begun.len() <= PIECES_MAX * PIECE_BYTES && self.groups.values().all(is_possible)
     }

@@ -58,7 +58,7 @@ fn mix(number: u64) -> u64 {
 
 /// The result of looking a request up in the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum RequestStatus {
     /// The client is new.
     First,
     /// The request is newer than the client's last one, which is at this index.
@@ -99,25 +99,25 @@ impl Requests {
         self.by_slot.first_key_value().map(|(slot, last)| (*slot, last.first_index))
     }
 
-    pub(crate) fn standing(&self, key: RequestKey) -> Standing {
+    pub(crate) fn status(&self, key: RequestKey) -> RequestStatus {
         let Some(slot) = self.slots.get(&key.client).filter(|_| !is_any(AnyBug::RequestIdsAreIgnored)) else {
-            return Standing::First;
+            return RequestStatus::First;
         };
         let last = self.by_slot[slot];
         match key.sequence.cmp(&last.key.sequence) {
-            std::cmp::Ordering::Greater => Standing::Follows(last.first_index),
-            std::cmp::Ordering::Equal if key == last.key => Standing::Repeated(*slot, last.first_index),
-            std::cmp::Ordering::Equal => Standing::Reused,
-            std::cmp::Ordering::Less => Standing::Outdated,
+            std::cmp::Ordering::Greater => RequestStatus::Follows(last.first_index),
+            std::cmp::Ordering::Equal if key == last.key => RequestStatus::Repeated(*slot, last.first_index),
+            std::cmp::Ordering::Equal => RequestStatus::Reused,
+            std::cmp::Ordering::Less => RequestStatus::Outdated,
         }
     }
 
     /// Records the request in `slot` if it takes effect. A full table rejects new clients: evicting a client could let
     /// its request take effect twice.
-    pub(crate) fn append(&mut self, key: RequestKey, slot: Slot, first_index: u64) -> Result<(), Standing> {
-        match self.standing(key) {
-            Standing::First if self.len() < REQUEST_CLIENTS_MAX => {}
-            Standing::Follows(_) => {}
+    pub(crate) fn append(&mut self, key: RequestKey, slot: Slot, first_index: u64) -> Result<(), RequestStatus> {
+        match self.status(key) {
+            RequestStatus::First if self.len() < REQUEST_CLIENTS_MAX => {}
+            RequestStatus::Follows(_) => {}
             standing => return Err(standing),
         }
         if let Some(previous) = self.slots.insert(key.client, slot) {
@@ -172,20 +172,20 @@ mod tests {
     fn only_a_higher_sequence_takes_effect() {
         let mut requests = Requests::default();
         assert_eq!(requests.append(key(1, 5, b"a"), Slot(2), 1), Ok(()));
-        assert_eq!(requests.append(key(1, 5, b"a"), Slot(3), 2), Err(Standing::Repeated(Slot(2), 1)));
-        assert_eq!(requests.append(key(1, 5, b"b"), Slot(4), 2), Err(Standing::Reused));
-        assert_eq!(requests.append(key(1, 4, b"a"), Slot(5), 2), Err(Standing::Outdated));
+        assert_eq!(requests.append(key(1, 5, b"a"), Slot(3), 2), Err(RequestStatus::Repeated(Slot(2), 1)));
+        assert_eq!(requests.append(key(1, 5, b"b"), Slot(4), 2), Err(RequestStatus::Reused));
+        assert_eq!(requests.append(key(1, 4, b"a"), Slot(5), 2), Err(RequestStatus::Outdated));
         assert_eq!(requests.append(key(2, 0, b"a"), Slot(6), 2), Ok(()));
         assert_eq!(requests.append(key(1, 9, b"a"), Slot(7), 3), Ok(()));
         requests.forget_through(Slot(6));
-        assert_eq!((requests.len(), requests.standing(key(2, 0, b"a"))), (1, Standing::First));
+        assert_eq!((requests.len(), requests.status(key(2, 0, b"a"))), (1, RequestStatus::First));
     }
 
     #[test]
     fn a_full_table_forgets_nobody_and_serves_the_clients_that_it_has() {
         let (mut requests, full) = (Requests::default(), REQUEST_CLIENTS_MAX as u64);
         (1..=full).for_each(|at| requests.append(key(at.into(), 0, b""), Slot(at), at).unwrap());
-        assert_eq!(requests.append(key(0, 0, b""), Slot(full + 1), full + 1), Err(Standing::First));
+        assert_eq!(requests.append(key(0, 0, b""), Slot(full + 1), full + 1), Err(RequestStatus::First));
         assert_eq!(requests.append(key(1, 1, b""), Slot(full + 2), full + 1), Ok(()));
         assert_eq!(Requests::take(Slot(full + 2), full + 2, &mut requests.clone().numbers()), Some(requests));
     }

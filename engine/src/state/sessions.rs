@@ -44,7 +44,7 @@ struct Session {
 
 /// The result of checking a batch against its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Judgement {
+pub(crate) enum SequenceCheck {
     /// The batch has the next sequence number, and takes effect.
     Next,
     /// The batch already took effect, at this slot and first index if they are still cached.
@@ -121,29 +121,29 @@ impl Sessions {
         sequence: u64,
         entries: u32,
         (slot, first_index): (Slot, u64),
-    ) -> Judgement {
+    ) -> SequenceCheck {
         if is(Bug::UnknownSessionsAreNew) && !self.by_id.contains_key(&id) {
             self.by_id
                 .insert(id, Session { last: sequence.saturating_sub(1), used: slot.0, positions: VecDeque::new() });
             self.by_use.insert(slot.0, id);
         }
-        let Some(session) = self.by_id.get_mut(&id) else { return Judgement::Unknown };
+        let Some(session) = self.by_id.get_mut(&id) else { return SequenceCheck::Unknown };
         self.by_use.remove(&session.used);
         self.by_use.insert(slot.0, id);
         session.used = slot.0;
         let end = sequence.checked_add(u64::from(entries) - 1).filter(|end| sequence > 0 && *end <= NUMBER_MAX);
-        let Some(end) = end else { return Judgement::Gap };
+        let Some(end) = end else { return SequenceCheck::Gap };
         if sequence == session.last + 1 || is(Bug::SessionsTakeAll) {
             if sequence != session.last + 1 {
                 session.positions.clear();
             }
             session.last = end;
             self.remember(id, Position { entries: u64::from(entries), slot: slot.0, first_index });
-            Judgement::Next
+            SequenceCheck::Next
         } else if end <= session.last {
-            Judgement::Duplicate(session.position_of(sequence, end))
+            SequenceCheck::Duplicate(session.position_of(sequence, end))
         } else {
-            Judgement::Gap
+            SequenceCheck::Gap
         }
     }
 

@@ -158,7 +158,7 @@ fn main() -> ExitCode {
 fn plant_everywhere(bug: Option<AnyBug>) {
     use synod_wal::planted::Bug as WalBug;
     plant_any(bug);
-    synod_wal::planted::keep_shut(bug == Some(AnyBug::UnreadablePagesKeepShut));
+    synod_wal::planted::plant_fatal_unreadable_page(bug == Some(AnyBug::UnreadablePagesKeepShut));
     synod_wal::planted::plant(match bug {
         Some(AnyBug::StaleFramesCount) => Some(WalBug::StaleFramesCount),
         Some(AnyBug::BodiesAreNotChecked) => Some(WalBug::BodiesAreNotChecked),

@@ -273,7 +273,7 @@ fn a_fault_at_any_step_of_making_a_segment_costs_nothing() {
                 let write = log.disk.finish(pending[1].id, Outcome::Done).expect("it is answered");
                 if outcome == Outcome::NoSpace && !recycles {
                     log.done(failed).expect("a full disk is waited out");
-                    assert!(log.writer.starved().is_some());
+                    assert!(log.writer.out_of_space().is_some());
                     log.done(write).expect("what is open goes on");
                     assert_eq!(log.history.acknowledged, acknowledged + 1);
                 } else {
@@ -377,7 +377,7 @@ fn a_full_disk_is_met_while_a_segment_is_made_and_leaves_a_sound_log() {
         }
         assert!(number < 1000, "the disk is full by now");
     }
-    let full = log.writer.starved().expect("there is no room").to_string();
+    let full = log.writer.out_of_space().expect("there is no room").to_string();
     assert!(full.contains("the disk is full"), "{full}");
     assert_eq!(log.history.acknowledged, log.history.issued.len() as u64, "what was open was used up");
     let mut disk = log.disk;

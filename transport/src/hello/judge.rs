@@ -158,7 +158,7 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
 ///
 /// # Errors
 /// The first reason not to use the connection.
-pub fn judge_answer(
+pub fn judge_reply(
     answer: &HelloReply,
     target_node: u64,
     founding: u32,

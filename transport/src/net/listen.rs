@@ -168,14 +168,14 @@ impl Listener {
     /// # Errors
     /// When no thread can be started.
     pub fn serve(self, on_hello: impl Fn(Hello, Socket) + Send + Sync + 'static) -> io::Result<ServingListener> {
-        self.serve_told(HandshakeLimits::default(), move |hello, _, socket| on_hello(hello, socket))
+        self.serve_with(HandshakeLimits::default(), move |hello, _, socket| on_hello(hello, socket))
     }
 
     /// Like [`serve`](Self::serve), with other limits; `on_hello` also gets the hello's [`Extension`].
     ///
     /// # Errors
     /// When no thread can be started.
-    pub fn serve_told(
+    pub fn serve_with(
         self,
         limits: HandshakeLimits,
         on_hello: impl Fn(Hello, Extension<'_>, Socket) + Send + Sync + 'static,

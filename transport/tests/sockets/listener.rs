@@ -58,7 +58,7 @@ fn listener(limits: HandshakeLimits) -> (ServingListener, mpsc::Receiver<(Hello,
     let (sender, receiver) = mpsc::channel();
     let serving = Listener::bind(any_port())
         .unwrap()
-        .serve_told(limits, move |hello, _, stream| {
+        .serve_with(limits, move |hello, _, stream| {
             // The test may be over already.
             let _ = sender.send((hello, stream));
         })
@@ -241,7 +241,7 @@ fn a_stop_breaks_off_handshakes_and_waits_for_their_threads() {
 fn a_panic_of_the_owner_frees_the_place() {
     let mut serving = Listener::bind(any_port())
         .unwrap()
-        .serve_told(HandshakeLimits { timeout: PATIENCE, at_once_max: 1 }, |_, _, _| panic!("on purpose, for a test"))
+        .serve_with(HandshakeLimits { timeout: PATIENCE, at_once_max: 1 }, |_, _, _| panic!("on purpose, for a test"))
         .unwrap();
     for _ in 0..3 {
         assert!(matches!(

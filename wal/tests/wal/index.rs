@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use synod_wal::{Index, Place};
+use synod_wal::{Index, SlotLocation};
 
-fn place(generation: u64, slot: u64) -> Place {
-    Place { generation, offset: 4096 + slot * 16, bytes: 112, ballot: slot + 1 }
+fn place(generation: u64, slot: u64) -> SlotLocation {
+    SlotLocation { generation, offset: 4096 + slot * 16, bytes: 112, ballot: slot + 1 }
 }
 
 #[derive(Debug, Clone)]
@@ -31,7 +31,7 @@ proptest! {
     #[test]
     fn the_index_agrees_with_a_map(steps in prop::collection::vec(step(), 0..120)) {
         let mut index = Index::new();
-        let mut places: BTreeMap<(u128, u64), Place> = BTreeMap::new();
+        let mut places: BTreeMap<(u128, u64), SlotLocation> = BTreeMap::new();
         let mut trimmed: BTreeMap<u128, u64> = BTreeMap::new();
         for step in steps {
             match step {

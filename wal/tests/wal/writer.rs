@@ -206,7 +206,7 @@ fn a_full_disk_is_waited_out_while_there_is_a_segment_to_go_on_in() {
     // A third segment is needed, and there is no room for it.
     let Some(DiskOp::Prepare { generation: 4, recycle: None }) = log.ops.pop_front() else { panic!("{:?}", log.ops) };
     log.done(DiskDone::Prepared { generation: 4, result: Err(full_disk()) }).expect("it is waited for");
-    assert_eq!(log.writer.starved(), Some(&full_disk()));
+    assert_eq!(log.writer.out_of_space(), Some(&full_disk()));
     // The open segment and the ready one can still be used.
     log.append(&[(1, b"a")]);
     fill(&mut log);
@@ -227,7 +227,7 @@ fn a_full_disk_is_waited_out_while_there_is_a_segment_to_go_on_in() {
     assert_eq!(log.writer.open_generation(), Some(4));
     log.with_ops(|writer, ops| writer.retry_prepare(ops));
     log.drive();
-    assert_eq!(log.writer.starved(), None);
+    assert_eq!(log.writer.out_of_space(), None);
     assert!(!log.writer.is_poisoned());
 }
 
@@ -241,7 +241,7 @@ fn a_segment_for_which_there_was_no_room_gets_the_file_of_a_later_one() {
     assert!(matches!(log.ops.back(), Some(DiskOp::Prepare { generation: 1, recycle: Some(2) })), "{:?}", log.ops);
     drive_without_room(&mut log);
     assert_eq!(log.writer.open_generation(), Some(1));
-    assert!(log.writer.starved().is_some());
+    assert!(log.writer.out_of_space().is_some());
 }
 
 /// On a quick disk two segments may be full before it is known that there is no room for a third.

@@ -48,7 +48,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Sets the group's initial configuration, unless the replica already has one.
-    pub fn found(&mut self, genesis: Configuration, out: Out<'_, P>) {
+    pub fn set_genesis(&mut self, genesis: Configuration, out: Out<'_, P>) {
         if self.configuration == Configuration::default() {
             self.activate_configuration(genesis, Slot::ZERO, out);
         }
@@ -257,7 +257,7 @@ impl<P: Payload> Replica<P> {
 
     /// Reports the chosen prefix of the sender of the next [`Message::Learned`]. Without it, a learner guesses from the
     /// size of a response whether the sender has more.
-    pub fn sender_has(&mut self, chosen: Slot) {
+    pub fn set_sender_chosen(&mut self, chosen: Slot) {
         self.sender_chosen = chosen;
     }
 
@@ -279,7 +279,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// The peer to which a catch-up request is in flight, if any.
-    pub fn asks(&self) -> Option<MemberId> {
+    pub fn learning_source(&self) -> Option<MemberId> {
         self.learning.map(|learning| learning.from)
     }
 }

@@ -12,7 +12,7 @@ use crate::value::Payload;
 
 impl<P: Payload> Replica<P> {
     /// For an established leader: how many slots are unacknowledged by this voter, or not yet chosen.
-    pub fn lags(&self, member: MemberId) -> Option<u64> {
+    pub fn lag_of(&self, member: MemberId) -> Option<u64> {
         self.epoch()?;
         let at = self.members().iter().position(|voter| *voter == member)?;
         let acknowledged = self.progress()[at].0.min(self.log().chosen());
@@ -21,7 +21,7 @@ impl<P: Payload> Replica<P> {
 
     /// Tells a voter to campaign. The caller must have stopped proposing, and must stop serving lease reads. `stays` is
     /// passed through to the voter.
-    pub fn order(&self, to: MemberId, stays: bool, out: Out<'_, P>) {
+    pub fn transfer_leadership(&self, to: MemberId, stays: bool, out: Out<'_, P>) {
         if let Some(ballot) = self.epoch()
             && !self.electorate.is_witness(to)
         {

@@ -13,7 +13,7 @@ use crate::api::outcome::Overload;
 use crate::client::tests::{client_of, serve};
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::sessions::command::Command;
-use crate::state::sessions::{Judgement, Sessions};
+use crate::state::sessions::{SequenceCheck, Sessions};
 
 const SESSION: u64 = 1;
 
@@ -48,15 +48,17 @@ impl Log {
         self.slot += 1;
         let (count, first_index) = (entries.len() as u32, self.entries.len() as u64 + 1);
         match self.sessions.append(SESSION, sequence, count, (Slot(self.slot), first_index)) {
-            Judgement::Next => {
+            SequenceCheck::Next => {
                 self.batches += 1;
                 self.entries.extend(entries.iter().map(<[u8]>::to_vec));
                 ReplyV1::Committed { slot: self.slot, first_index, count }
             }
-            Judgement::Duplicate(Some((slot, first_index))) => ReplyV1::Committed { slot: slot.0, first_index, count },
-            Judgement::Duplicate(None) => ReplyV1::Duplicate,
-            Judgement::Gap => ReplyV1::OutOfSession,
-            Judgement::Unknown => ReplyV1::SessionExpired,
+            SequenceCheck::Duplicate(Some((slot, first_index))) => {
+                ReplyV1::Committed { slot: slot.0, first_index, count }
+            }
+            SequenceCheck::Duplicate(None) => ReplyV1::Duplicate,
+            SequenceCheck::Gap => ReplyV1::OutOfSession,
+            SequenceCheck::Unknown => ReplyV1::SessionExpired,
         }
     }
 

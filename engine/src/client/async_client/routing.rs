@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Purpose};
 use super::pool::Pool;
 use super::{CallError, lock};
-use crate::api::groups::{DIRECTORY_NUMBERS, directory_group};
+use crate::api::groups::{CATALOG_IDS_START, directory_group};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::Response;
@@ -75,7 +75,7 @@ impl Router {
         deadline: Deadline,
         attempt: impl Fn(Connection) -> F,
     ) -> Result<T, CallError> {
-        if !(1..DIRECTORY_NUMBERS).contains(&group) {
+        if !(1..CATALOG_IDS_START).contains(&group) {
             return Err(CallError::no_group(group));
         }
         let (route, attempt) = (&self.route(group), &attempt);

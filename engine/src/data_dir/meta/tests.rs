@@ -22,8 +22,8 @@ fn meta() -> MetaV8 {
     }
 }
 
-fn open(path: &Path) -> Result<(Directory, DirectoryLock), DirectoryError> {
-    Directory::open(path, 5, 2, (4, 2, false))
+fn open(path: &Path) -> Result<(DataDir, DataDirLock), DirectoryError> {
+    DataDir::open(path, 5, 2, (4, 2, false))
 }
 
 #[test]
@@ -31,22 +31,22 @@ fn a_directory_is_one_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
     assert!(matches!(open(&path), Err(DirectoryError::NotInitialised(_))));
-    Directory::init(&path, &meta(), vec![1]).unwrap();
-    assert!(matches!(Directory::init(&path, &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
+    DataDir::init(&path, &meta(), vec![1]).unwrap();
+    assert!(matches!(DataDir::init(&path, &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
     let (first, lock) = open(&path).unwrap();
     assert_eq!((first.boot(), first.incarnation(), first.log_id(1)), (1, 9, 12));
     assert!(first.is_founder(0));
     assert!(matches!(open(&path), Err(DirectoryError::InUse(_))));
     drop(lock);
-    assert!(matches!(Directory::open(&path, 6, 2, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
-    assert!(matches!(Directory::open(&path, 5, 3, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
-    assert!(matches!(look_into(&path, (5, Some(2), 1), 4), Err(DirectoryError::Foreign { .. })));
-    let other = Directory::open(&path, 5, 2, (4, 0, false)).unwrap_err();
+    assert!(matches!(DataDir::open(&path, 6, 2, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
+    assert!(matches!(DataDir::open(&path, 5, 3, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
+    assert!(matches!(open_stopped(&path, (5, Some(2), 1), 4), Err(DirectoryError::Foreign { .. })));
+    let other = DataDir::open(&path, 5, 2, (4, 0, false)).unwrap_err();
     assert!(matches!(other, DirectoryError::Quorum { theirs: 2, ours: 0, .. }), "{other}");
     for groups in [3, 5] {
-        let other = Directory::open(&path, 5, 2, (groups, 2, false)).unwrap_err();
+        let other = DataDir::open(&path, 5, 2, (groups, 2, false)).unwrap_err();
         assert!(matches!(other, DirectoryError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
-        let other = look_into(&path, (5, Some(2), 2), groups).unwrap_err();
+        let other = open_stopped(&path, (5, Some(2), 2), groups).unwrap_err();
         assert!(matches!(other, DirectoryError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
     }
     assert_eq!(open(&path).unwrap().0.boot(), 2);
@@ -60,16 +60,16 @@ fn what_a_volume_brings_along_is_no_content() {
     }
     std::os::unix::fs::symlink("..2026_12_20_05_00_00.123", dir.path().join("..data")).unwrap();
     fs::write(dir.path().join("letter"), "of somebody else").unwrap();
-    assert!(matches!(Directory::init(dir.path(), &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
+    assert!(matches!(DataDir::init(dir.path(), &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
     fs::remove_file(dir.path().join("letter")).unwrap();
-    Directory::init(dir.path(), &meta(), vec![1]).unwrap();
+    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
     open(dir.path()).unwrap();
 }
 
 #[test]
 fn a_lock_that_is_about_to_go_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
-    Directory::init(dir.path(), &meta(), vec![1]).unwrap();
+    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
     let (_, lock) = open(dir.path()).unwrap();
     let ends = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(100));
@@ -82,7 +82,7 @@ fn a_lock_that_is_about_to_go_is_waited_for() {
 #[test]
 fn all_ids_of_a_new_directory_differ() {
     let (a, b) =
-        (MetaV8::draw(5, 2, (3, 3), (4, 0), (false, false)), MetaV8::draw(5, 2, (3, 3), (4, 0), (false, true)));
+        (MetaV8::generate(5, 2, (3, 3), (4, 0), (false, false)), MetaV8::generate(5, 2, (3, 3), (4, 0), (false, true)));
     let ids = |meta: &MetaV8| meta.logs.iter().map(|log| log.log).chain([meta.incarnation]).collect::<Vec<_>>();
     let all: std::collections::BTreeSet<u128> = ids(&a).into_iter().chain(ids(&b)).collect();
     assert_eq!(all.len(), 8);
@@ -92,17 +92,17 @@ fn all_ids_of_a_new_directory_differ() {
 #[test]
 fn a_replacement_founds_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    Directory::init(dir.path(), &MetaV8 { replacement: true, ..meta() }, vec![]).unwrap();
+    DataDir::init(dir.path(), &MetaV8 { replacement: true, ..meta() }, vec![]).unwrap();
     let (directory, _lock) = open(dir.path()).unwrap();
     assert!(directory.is_replacement() && !directory.is_founder(0));
 }
 
 /// Gives shard 0 a non-empty WAL with its marker files.
 fn with_a_log(path: &Path) {
-    Directory::init(path, &meta(), vec![1]).unwrap();
+    DataDir::init(path, &meta(), vec![1]).unwrap();
     fs::create_dir(path.join("shard-0")).unwrap();
     fs::write(path.join("shard-0/1"), b"old").unwrap();
-    note_opened(path, 0).unwrap();
+    mark_opened(path, 0).unwrap();
     mark_suspect(path, 0, "its votes are unsure").unwrap();
     assert_eq!(suspect_reason(path, 0).unwrap().as_deref(), Some("its votes are unsure"));
 }
@@ -154,7 +154,7 @@ fn a_new_log_is_not_set_aside_at_the_next_start() {
 #[test]
 fn a_log_that_is_gone_is_renewed_too() {
     let dir = tempfile::tempdir().unwrap();
-    Directory::init(dir.path(), &meta(), vec![1]).unwrap();
+    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
     let (directory, _lock) = open(dir.path()).unwrap();
     assert_ne!(directory.renew_replica(1).unwrap(), 12);
     assert_eq!(directory.snapshot().logs[1].aside, 0);
@@ -180,7 +180,7 @@ fn the_head_of_the_meta_file_is_golden() {
 #[test]
 fn the_format_of_an_older_release_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    Directory::init(dir.path(), &meta(), vec![1]).unwrap();
+    DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
     // The first format had zeros where the format's number is now.
     fs::write(dir.path().join(META), sealed::seal(MAGIC, 0, &[1; 64])).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -199,7 +199,7 @@ proptest! {
 fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
-    Directory::init(path, &meta(), vec![1]).unwrap();
+    DataDir::init(path, &meta(), vec![1]).unwrap();
     let marker = open(path).unwrap().0.marker();
     for (name, version) in [("machine", 3), ("machine", 2), ("other", 1)] {
         marker.require(Format::new(name, version)).unwrap();
@@ -210,7 +210,7 @@ fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     drop(lock);
     let before = fs::read(path.join(META)).unwrap();
     assert!(matches!(open(path), Err(DirectoryError::Format(_))));
-    assert!(matches!(look_into(path, (5, Some(2), 2), 4), Err(DirectoryError::Format(_))));
+    assert!(matches!(open_stopped(path, (5, Some(2), 2), 4), Err(DirectoryError::Format(_))));
     assert_eq!(fs::read(path.join(META)).unwrap(), before);
 }
 

@@ -3,7 +3,7 @@ use std::fs;
 
 use proptest::prelude::*;
 use synod_transport::hello::{
-    Hello, HelloReply, Identity, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role, judge, judge_answer,
+    Hello, HelloReply, Identity, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role, judge, judge_reply,
 };
 
 use super::*;
@@ -294,7 +294,7 @@ impl Directory {
             replica: answer.replica,
             knows: answer.target_replica,
         };
-        let judge = |known: Option<&KnownPeer>| judge_answer(answer, answer.node, digest(&self.table.founding), known);
+        let judge = |known: Option<&KnownPeer>| judge_reply(answer, answer.node, digest(&self.table.founding), known);
         self.table.contact(&self.owner, &self.me(), &said, judge).map(|(table, _)| table)
     }
 

@@ -41,7 +41,7 @@ impl Handle {
     /// default shard, and for any group while nodes have different shard counts.
     #[doc(alias = "migrate_group")]
     pub fn place_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
-        self.change_groups(GroupChange::Place(group, shard), timeout)
+        self.change_groups(GroupChange::Migrate(group, shard), timeout)
     }
 
     /// The group's current shard on this node, numbered from 0.
@@ -51,7 +51,7 @@ impl Handle {
 
     fn change_groups(&self, change: GroupChange, timeout: Duration) -> Pending<GroupOutcome> {
         let wait_ns = nanoseconds(timeout);
-        self.request_or_reject(Target::Directory(change.group()), GroupError::Unknown, |reply| {
+        self.request_or_reject(Target::Catalog(change.group()), GroupError::Unknown, |reply| {
             ShardRequest::ChangeGroups { change, wait_ns, reply: reply.into() }
         })
     }

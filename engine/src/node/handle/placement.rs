@@ -14,7 +14,7 @@ impl Handle {
     /// it on the same node as [`Handle::create_group`].
     #[doc(alias = "place_replicas")]
     pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
-        let (target, wait_ns) = (Target::Directory(order.key()), nanoseconds(timeout));
+        let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));
         self.request_or_reject(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
     }
 
@@ -35,7 +35,7 @@ impl Handle {
     }
 
     fn layout_from(&self, key: GroupId, from: GroupId, count: usize) -> Result<Layout, Rejection> {
-        let asked = self.request_or_reject(Target::Directory(key), Rejection::Stopping, |reply| ShardRequest::Layout {
+        let asked = self.request_or_reject(Target::Catalog(key), Rejection::Stopping, |reply| ShardRequest::Layout {
             from,
             count,
             reply: Box::new(|layout| reply(Ok(layout))),

@@ -9,7 +9,7 @@ use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Ou
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::node::mailbox::InlineProposal;
-use crate::shard::group::Reply;
+use crate::shard::group::ProposalReply;
 use crate::shard::request::ShardRequest;
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
@@ -31,7 +31,7 @@ impl Handle {
 
     /// Proposes entries that take effect atomically, in order, at consecutive indexes.
     pub fn propose_batch(&self, group: GroupId, entries: Entries) -> Pending<Outcome> {
-        self.propose_with(group, entries, None, None, Reply::Awaited).unwrap_or_else(refused)
+        self.propose_with(group, entries, None, None, ProposalReply::Awaited).unwrap_or_else(refused)
     }
 
     /// Proposes entries in an open session ([`Handle::open_session`], [`Session::id`](crate::Session::id)), for callers
@@ -48,7 +48,8 @@ impl Handle {
         if let Err(error) = session::check_numbers(session, sequence) {
             return answered(Err(error));
         }
-        self.propose_with(group, entries, Some((session, sequence)), None, Reply::Awaited).unwrap_or_else(refused)
+        self.propose_with(group, entries, Some((session, sequence)), None, ProposalReply::Awaited)
+            .unwrap_or_else(refused)
     }
 
     fn propose_with<T: Send + 'static>(
@@ -57,7 +58,7 @@ impl Handle {
         entries: Entries,
         session: Option<(u64, u64)>,
         handle: Option<(u64, Epoch)>,
-        reply_by: impl FnOnce(Completer<Result<T, ProposeError>>) -> Reply,
+        reply_by: impl FnOnce(Completer<Result<T, ProposeError>>) -> ProposalReply,
     ) -> Result<Pending<Result<T, ProposeError>>, Rejection> {
         if entries.is_empty() {
             return Err(Rejection::TooLarge);
@@ -79,15 +80,16 @@ impl Handle {
     /// The outcome may be unknown if the leader changes; [`Handle::submit`] retries safely in that case.
     pub fn execute(&self, group: GroupId, entry: &[u8]) -> Pending<Result<Executed, ProposeError>> {
         let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge);
-        let sent = entries
-            .and_then(|entries| self.propose_with(group, entries, None, None, |to| Reply::Executed(callback(to))));
+        let sent = entries.and_then(|entries| {
+            self.propose_with(group, entries, None, None, |to| ProposalReply::Executed(callback(to)))
+        });
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
     /// Like [`Handle::execute`], for entries that take effect atomically, in order, at consecutive indexes. Batching
     /// many small entries is much cheaper than proposing them one by one.
     pub fn execute_batch(&self, group: GroupId, entries: Entries) -> Pending<Result<ExecutedBatch, ProposeError>> {
-        let sent = self.propose_with(group, entries, None, None, |to| Reply::ExecutedBatch(callback(to)));
+        let sent = self.propose_with(group, entries, None, None, |to| ProposalReply::ExecutedBatch(callback(to)));
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
@@ -125,8 +127,13 @@ impl Proposer {
         if self.closed {
             return refused(Rejection::HandleClosed);
         }
-        let proposed =
-            self.handle.propose_with(self.group, entries, None, Some((self.number, self.epoch)), Reply::Awaited);
+        let proposed = self.handle.propose_with(
+            self.group,
+            entries,
+            None,
+            Some((self.number, self.epoch)),
+            ProposalReply::Awaited,
+        );
         self.closed = proposed.is_err();
         proposed.unwrap_or_else(refused)
     }

@@ -8,8 +8,8 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
-use crate::shard::clients::Asker;
-use crate::shard::reads::read_index::{AtPoint, PointReply};
+use crate::shard::clients::ClientLiveness;
+use crate::shard::reads::read_index::{AtReadIndex, IndexReadReply};
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {
@@ -26,7 +26,7 @@ impl Handle {
             bytes_max: READ_BYTES_MAX,
             wait_ns: nanoseconds(wait),
             whole: true,
-            asker: Asker::default(),
+            asker: ClientLiveness::default(),
             reply: reply.into(),
         });
         asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
@@ -40,7 +40,7 @@ impl Handle {
         consistency: Consistency,
         timeout: Duration,
     ) -> Pending<Result<ReadPoint, ReadError>> {
-        self.read_point(group, consistency, timeout, PointReply::Callback)
+        self.read_point(group, consistency, timeout, IndexReadReply::Callback)
     }
 
     /// Runs a closure on this node's state machine of the group, once all entries that `consistency` requires are
@@ -53,11 +53,13 @@ impl Handle {
         timeout: Duration,
         query: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Pending<Result<T, ReadError>> {
-        let read = move |answer: AtPoint<'_>| {
+        let read = move |answer: AtReadIndex<'_>| {
             let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
             machine.map(query).ok_or(ReadError::NoMachine)
         };
-        self.read_point(group, consistency, timeout, |reply| PointReply::Query(Box::new(|answer| reply(read(answer)))))
+        self.read_point(group, consistency, timeout, |reply| {
+            IndexReadReply::Query(Box::new(|answer| reply(read(answer))))
+        })
     }
 
     fn read_point<T: Send + 'static>(
@@ -65,9 +67,9 @@ impl Handle {
         group: GroupId,
         consistency: Consistency,
         timeout: Duration,
-        reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> PointReply,
+        reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> IndexReadReply,
     ) -> Pending<Result<T, ReadError>> {
-        let (wait_ns, asker) = (nanoseconds(timeout), Asker::default());
+        let (wait_ns, asker) = (nanoseconds(timeout), ClientLiveness::default());
         let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
             consistency,
             wait_ns,

@@ -8,10 +8,10 @@ use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
-use crate::data_dir::pins::{NotedPin, Placing};
+use crate::data_dir::pins::{CursorUpdate, StoredPin};
 use crate::shard::request::{Callback, ShardRequest};
-use crate::shard::storage::pins::PlaceStep;
-use crate::shard::writes::sessions::Ask;
+use crate::shard::storage::pins::CursorStep;
+use crate::shard::writes::sessions::SessionRequest;
 
 const REJECTED: &str = "the node is stopping, or overloaded";
 
@@ -31,11 +31,11 @@ impl Handle {
     /// pin holds until the node stops.
     pub fn pin(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), String> {
         let (age_ns, index) = (nanoseconds(age), index.max(1));
-        let noted = NotedPin { group, name: name.to_owned(), index, age_ns };
+        let noted = StoredPin { group, name: name.to_owned(), index, age_ns };
         let name = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
         self.pins
-            .note(noted)
+            .persist(noted)
             .map_err(|error| format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
     }
 
@@ -55,7 +55,7 @@ impl Handle {
     /// Sets a group's log retention policy on all nodes. This node must lead the group. Idempotent.
     #[doc(alias = "set_retention")]
     pub fn keep_log(&self, group: GroupId, keep: Keep) -> Pending<Outcome> {
-        self.session_request(group, Ask::Keep(keep), |committed| committed)
+        self.session_request(group, SessionRequest::Keep(keep), |committed| committed)
     }
 
     /// The state of this node's log of a group; `None` if there is no such group.
@@ -107,26 +107,27 @@ impl Handle {
     fn queue_cursor_update(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), String>> {
         let (completer, pending) = pending(Err("the node is stopping".into()));
         let reply = Box::new(|answer| completer.complete(answer));
-        self.pins.take(Placing { group, name: name.to_owned(), index, reply });
+        self.pins.queue_update(CursorUpdate { group, name: name.to_owned(), index, reply });
         pending
     }
 
     /// Persists cursor updates in batches, until the node stops.
     pub(crate) fn run_cursor_writer(&self) {
         self.delete_stale_cursors();
-        while let Some(placings) = self.pins.next_placings() {
+        while let Some(placings) = self.pins.next_updates() {
             let mut held = Vec::new();
             for placing in placings {
-                match self.step_cursor(&placing, placing.index.map_or(PlaceStep::Drop, PlaceStep::Hold)) {
+                match self.step_cursor(&placing, placing.index.map_or(CursorStep::Drop, CursorStep::Hold)) {
                     Ok(uid) => held.push((uid, placing)),
                     Err(reason) => (placing.reply)(Err(reason)),
                 }
             }
             let places = held.iter().map(|(uid, of)| (of.group, *uid, &*of.name, of.index));
-            let noted = self.pins.place(places).map_err(|error| format!("cannot persist the cursor: {error}"));
+            let noted =
+                self.pins.persist_cursors(places).map_err(|error| format!("cannot persist the cursor: {error}"));
             for (_, placing) in held {
                 let done = match placing.index {
-                    Some(index) if noted.is_ok() => self.step_cursor(&placing, PlaceStep::MoveOn(index)).map(drop),
+                    Some(index) if noted.is_ok() => self.step_cursor(&placing, CursorStep::Advance(index)).map(drop),
                     _ => noted.clone(),
                 };
                 (placing.reply)(done);
@@ -134,7 +135,7 @@ impl Handle {
         }
     }
 
-    fn step_cursor(&self, of: &Placing, step: PlaceStep) -> Result<u128, String> {
+    fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, String> {
         let (group, name) = (of.group, of.name.clone());
         self.request_blocking(group, |reply| ShardRequest::PlaceReader { name, step, reply })
     }
@@ -143,9 +144,9 @@ impl Handle {
     fn delete_stale_cursors(&self) {
         let mut places = self.pins.all();
         places.retain(|pin| {
-            pin.is_place() && self.log(pin.group).is_ok_and(|log| log.is_none_or(|log| !pin.is_of(log.uid)))
+            pin.is_cursor() && self.log(pin.group).is_ok_and(|log| log.is_none_or(|log| !pin.is_of(log.uid)))
         });
-        if let Err(error) = self.pins.place(places.iter().map(|pin| (pin.group, 0, &*pin.name, None))) {
+        if let Err(error) = self.pins.persist_cursors(places.iter().map(|pin| (pin.group, 0, &*pin.name, None))) {
             tracing::warn!(%error, "cannot delete the reader cursors of dropped groups");
         }
     }

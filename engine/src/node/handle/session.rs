@@ -12,9 +12,9 @@ use crate::api::limits::POSITIONS_MAX;
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
-use crate::shard::group::Reply;
+use crate::shard::group::ProposalReply;
 use crate::shard::request::ShardRequest;
-use crate::shard::writes::sessions::Ask;
+use crate::shard::writes::sessions::SessionRequest;
 use crate::state::sessions::NUMBER_MAX;
 use crate::state::sessions::command::is_session;
 
@@ -169,7 +169,7 @@ impl Session {
 
     /// Ends the session. Batches still in flight may be committed before that, or never.
     pub fn close(self) -> Pending<Result<(), ProposeError>> {
-        self.handle.session_request(self.group, Ask::Close(self.id), |_| ())
+        self.handle.session_request(self.group, SessionRequest::Close(self.id), |_| ())
     }
 
     /// Proposes a batch whose new attempt is already counted.
@@ -184,7 +184,7 @@ impl Session {
         let permit = self.handle.large.admit(&entries)?;
         let (unacked, session) = (Arc::clone(&self.unacked), Some((self.id, sequence)));
         self.handle.request(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
-            let reply = Reply::Callback(Box::new(move |outcome: Outcome| {
+            let reply = ProposalReply::Callback(Box::new(move |outcome: Outcome| {
                 lock(&unacked).on_outcome(sequence, &outcome);
                 reply(outcome);
             }));
@@ -217,7 +217,7 @@ impl Handle {
     /// another one: an unused session expires.
     pub fn open_session(&self, group: GroupId) -> Pending<Result<Session, ProposeError>> {
         let handle = self.clone();
-        self.session_request(group, Ask::Open, move |opened| {
+        self.session_request(group, SessionRequest::Open, move |opened| {
             let unacked = Unacked { next: 1, resumed: false, batches: VecDeque::new() };
             Session::new(handle, group, opened.slot, unacked)
         })
@@ -226,11 +226,11 @@ impl Handle {
     pub(super) fn session_request<T: Send + 'static>(
         &self,
         group: GroupId,
-        ask: Ask,
+        ask: SessionRequest,
         done: impl FnOnce(Committed) -> T + Send + 'static,
     ) -> Pending<Result<T, ProposeError>> {
         self.request_or_reject(Target::Group(group), ProposeError::Unknown, |reply| {
-            let reply = Reply::Callback(Box::new(|outcome| reply(outcome.map(done))));
+            let reply = ProposalReply::Callback(Box::new(|outcome| reply(outcome.map(done))));
             ShardRequest::Session { ask, submitted_ns: now_ns(), reply }
         })
     }

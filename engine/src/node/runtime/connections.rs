@@ -55,7 +55,7 @@ impl Driver {
         }
     }
 
-    fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::peers::peer::Outgoing) {
+    fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::peers::peer::PeerOutbox) {
         match outbox.flush_with(|slices| link.connection.try_send(slices)) {
             Ok(true) if !link.connection.has_unsent() => {}
             Ok(_) => {
@@ -211,7 +211,8 @@ impl Driver {
         link.connection.shutdown();
         link.write.set();
         let fault = self.event(|shard| {
-            let fault = shard.peers.iter_mut().find(|peer| peer.connection == Some(id)).and_then(|of| of.fault.take());
+            let fault =
+                shard.peers.iter_mut().find(|peer| peer.connection == Some(id)).and_then(|of| of.close_reason.take());
             shard.disconnected(id);
             fault
         });

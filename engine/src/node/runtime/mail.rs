@@ -40,7 +40,7 @@ impl Driver {
                 links.into_iter().for_each(|id| self.close_if_revoked(id));
             }
             Mail::Stop => {
-                self.stop_by_ns.set(now_ns() + crate::shard::STOP_NS);
+                self.stop_by_ns.set(now_ns() + crate::shard::SHUTDOWN_TIMEOUT_NS);
                 self.event(Shard::stop);
             }
             Mail::Run(_) => {
@@ -59,12 +59,12 @@ impl Driver {
 /// On a message that the driver handles itself.
 fn deliver(shard: &mut Shard, mail: Mail) {
     match mail {
-        Mail::Registrations(list) => shard.introduce(list),
+        Mail::Registrations(list) => shard.set_registrations(list),
         Mail::Store(done) => shard.on_store(*done),
-        Mail::Applied(done) => shard.on_applied_job(*done),
+        Mail::Applied(done) => shard.on_apply_done(*done),
         Mail::Failed(reason) => shard.cx.fail(reason),
-        Mail::Genesis(of, genesis) => shard.found(of, &genesis),
-        Mail::Migration(pass) => shard.on_pass(*pass),
+        Mail::Genesis(of, genesis) => shard.set_initial_members(of, &genesis),
+        Mail::Migration(pass) => shard.on_migration_message(*pass),
         Mail::Wake => shard.producers.due = true,
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
         Mail::Reply { connection, request, response } => {

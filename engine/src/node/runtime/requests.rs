@@ -7,11 +7,11 @@ use crate::api::shard_map::Target;
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::rejected;
-use crate::data_dir::pins::Placing;
+use crate::data_dir::pins::CursorUpdate;
 use crate::node::mailbox::Mail;
 use crate::node::registration::{RegistrarMessage, StatusQuery};
 use crate::shard::request::{Callback, ShardRequest};
-use crate::shard::requests::translation::Caller;
+use crate::shard::requests::translation::ClientCaller;
 
 type LogCallback = Callback<Result<LogReply, ReadError>>;
 
@@ -26,8 +26,8 @@ impl Driver {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
             }
         };
-        let caller = Caller { connection, request, back: Some(Box::new(back)) };
-        let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
+        let caller = ClientCaller { connection, request, mailbox_reply: Some(Box::new(back)) };
+        let sent = shard.translate_request(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
@@ -76,6 +76,6 @@ impl Driver {
         let reply = Box::new(|stored: Result<(), String>| {
             reply(Ok(stored.map_or_else(|text| LogReply::Failed { text }, |()| LogReply::Done)));
         });
-        self.pins.take(Placing { group, name, index, reply });
+        self.pins.queue_update(CursorUpdate { group, name, index, reply });
     }
 }

@@ -7,7 +7,7 @@ use synod_wal::ops::DiskOp;
 use super::Driver;
 use super::disk::on_disk;
 use crate::clock::now_ns;
-use crate::data_dir::pins::Placing;
+use crate::data_dir::pins::CursorUpdate;
 use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{Mail, ProposalsWake};
 use crate::node::registration::RegistrarMessage;
@@ -84,13 +84,13 @@ impl Driver {
         self.ticks.borrow_mut().need(shard.next_tick_ns());
         let notices = std::mem::take(&mut shard.cx.notices);
         for (group, name, index) in shard.catalog.take_readers() {
-            self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
+            self.pins.queue_update(CursorUpdate { group, name, index, reply: Box::new(drop) });
         }
         for (node, needed) in shard.peers.take_needed_changes() {
             (self.peers)(node, DialerEvent::Needed(shard.cx.shard, needed));
         }
         let stop_by = self.stop_by_ns.get();
-        if stop_by > 0 && (shard.may_end() || shard.cx.now_ns >= stop_by) {
+        if stop_by > 0 && (shard.is_drained() || shard.cx.now_ns >= stop_by) {
             shard.resign_all();
             shard.complete()?;
             shard.flush(now_ns());
@@ -103,8 +103,8 @@ impl Driver {
             match notice {
                 Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
                 Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
-                Notice::Pass(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
-                Notice::Heard(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
+                Notice::Migration(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
+                Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
             }
         }
         self.send_migration_messages();

@@ -13,7 +13,7 @@ use crate::clock::now_ns;
 use crate::config::hosts;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
-use crate::shard::peers::udp_heartbeats::Parcel;
+use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
 
 /// A shard's UDP socket. Datagrams go to a node's listen address, because a connection that the node dialed may come
 /// from another address of the same host.
@@ -39,7 +39,7 @@ impl HeartbeatSocket {
     }
 
     /// Sends a datagram to the node that listens at `address`. A failure counts as packet loss.
-    fn send(&self, mut address: SocketAddr, parcel: &Parcel) {
+    fn send(&self, mut address: SocketAddr, parcel: &OutgoingDatagram) {
         address.set_port(parcel.port);
         if let Err(error) = self.socket.send(&parcel.bytes, address) {
             tracing::debug!(%address, %error, "cannot send a UDP heartbeat");
@@ -50,7 +50,7 @@ impl HeartbeatSocket {
 impl Driver {
     /// Sends the shard's queued datagrams without blocking.
     pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
-        for parcel in std::mem::take(&mut shard.peers.lanes().outgoing) {
+        for parcel in std::mem::take(&mut shard.peers.udp().outgoing) {
             if let Some(udp) = &*self.udp.borrow()
                 && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)
                 && let Some(address) = shard.cx.address_of(node).and_then(hosts::known)

@@ -16,15 +16,15 @@ use synod_core::Slot;
 use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Applier;
-use super::job::{ApplyJob, Delivery, Query, failure};
+use super::job::{ApplyJob, Delivery, Query, apply_error};
 use super::queue::{ApplyQueue, OVERHEAD_BYTES};
-use super::stalls::Stalls;
+use super::stalls::SlowApplies;
 use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, Pending};
+use crate::shard::group::{Group, InFlightBatch};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -34,23 +34,23 @@ use std::sync::Arc;
 
 /// A shard's apply queues and jobs.
 #[derive(Default)]
-pub(crate) struct Feeding {
+pub(crate) struct ApplyScheduler {
     /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
     limits: Option<(usize, usize)>,
     pub(super) bytes: usize,
     /// Groups that may have work for an apply thread. May contain duplicates.
     due: Vec<GroupIdx>,
     /// Groups whose next batch did not fit in the queues.
-    starved: BTreeSet<GroupIdx>,
+    blocked: BTreeSet<GroupIdx>,
     jobs: Vec<ApplyJob>,
-    pub(super) loans: usize,
+    pub(super) jobs_in_flight: usize,
     /// The number of finished jobs.
-    pub(super) ended: u64,
-    stalls: Stalls,
+    pub(super) jobs_finished: u64,
+    stalls: SlowApplies,
 }
 
-impl Feeding {
-    pub(crate) fn on_shard(stalls: Stalls) -> Self {
+impl ApplyScheduler {
+    pub(crate) fn on_shard(stalls: SlowApplies) -> Self {
         Self { stalls, ..Self::default() }
     }
 
@@ -72,7 +72,7 @@ impl Feeding {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.loans > 0 || !self.due.is_empty() || !self.starved.is_empty()
+        self.jobs_in_flight > 0 || !self.due.is_empty() || !self.blocked.is_empty()
     }
 
     pub(crate) fn stalls(&self) -> u64 {
@@ -94,9 +94,9 @@ pub(crate) struct GroupDelivery {
     /// The state machine's queue for apply threads, allocated on first use.
     queue: Option<Box<ApplyQueue>>,
     /// The state machine's responses for waiting proposers.
-    pub(super) answers: Arc<Answers>,
+    pub(super) responses: Arc<Answers>,
     /// The first slot of the large entry being reassembled for the state machine.
-    pub(super) gathers_from: Option<Slot>,
+    pub(super) reassembling_from: Option<Slot>,
     /// In the shard's list of groups with chosen slots to apply.
     pub(super) chosen: bool,
     /// A WAL read for the state machine is in flight.
@@ -130,7 +130,7 @@ impl GroupDelivery {
     }
 
     pub(crate) fn answers(&self) -> &Answers {
-        &self.answers
+        &self.responses
     }
 
     pub(crate) fn chosen(&self) -> bool {
@@ -176,12 +176,12 @@ impl GroupDelivery {
 impl Group {
     /// Whether the group has a state machine: on the shard, in a job, or being restored.
     pub(crate) fn has_machine(&self) -> bool {
-        self.delivery.machine.is_some() || self.checkpoints.away || self.is_machine_lent()
+        self.delivery.machine.is_some() || self.checkpoints.restoring || self.is_machine_in_job()
     }
 
     /// Whether the state machine is in an apply job.
-    pub(crate) fn is_machine_lent(&self) -> bool {
-        self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_lent)
+    pub(crate) fn is_machine_in_job(&self) -> bool {
+        self.delivery.queue.as_deref().is_some_and(ApplyQueue::has_job)
     }
 
     /// Whether the state machine is in an apply job or has queued work.
@@ -197,9 +197,9 @@ impl Group {
 
 impl Group {
     /// Shrinks the backlog after the state machine has applied entries or was restored.
-    pub(crate) fn note_machine_progress(&mut self) {
+    pub(crate) fn on_machine_progress(&mut self) {
         let next_index = self.applied_next();
-        self.delivery.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
+        self.delivery.queue.iter_mut().for_each(|queue| queue.release_backlog(next_index));
     }
 
     /// The last index that the state machine has persisted.
@@ -210,66 +210,66 @@ impl Group {
 
     /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
     /// is incomplete or being reassembled.
-    pub(crate) fn spare(&self) -> Slot {
-        let settled = self.apply.settled_slot();
-        self.delivery.gathers_from.map_or(settled, |first| settled.min(first.prev()))
+    pub(crate) fn evictable_to(&self) -> Slot {
+        let settled = self.apply.entry_boundary();
+        self.delivery.reassembling_from.map_or(settled, |first| settled.min(first.prev()))
     }
 }
 
 impl Applier {
     /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
-    pub(super) fn may_hand_over(&mut self, at: GroupIdx, groups: &Groups) -> bool {
+    pub(super) fn has_apply_room(&mut self, idx: GroupIdx, groups: &Groups) -> bool {
         let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
-        let group = &groups[at];
+        let group = &groups[idx];
         let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
         let has_room = !is_full && self.feeding.bytes <= all_bytes || !group.has_machine();
         if !has_room {
             mark(Mark::ApplyQueueFull);
-            self.feeding.starved.insert(at);
+            self.feeding.blocked.insert(idx);
         }
         has_room
     }
 
     /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
-    pub(crate) fn hand_over(
+    pub(crate) fn deliver_batch(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         slot: Slot,
         first_index: u64,
         body: &[u8],
         cx: &mut Context,
         groups: &mut Groups,
     ) {
-        let needed_index = groups[at].delivery.machine_next;
-        self.deliver(at, Delivery { slot, first_index, needed_index, large: None, bytes: body }, cx, groups);
+        let needed_index = groups[idx].delivery.machine_next;
+        self.deliver(idx, Delivery { slot, first_index, needed_index, large: None, bytes: body }, cx, groups);
     }
 
     /// Delivers a reassembled large entry whose last part is in `slot`.
-    pub(super) fn hand_over_large(
+    pub(super) fn deliver_large(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         slot: Slot,
         index: u64,
         entry: Vec<u8>,
         cx: &mut Context,
         groups: &mut Groups,
     ) {
-        let (needed_index, large) = (groups[at].delivery.machine_next, Some((entry.len() as u32).to_le_bytes()));
-        self.deliver(at, Delivery { slot, first_index: index, needed_index, large, bytes: entry }, cx, groups);
+        let (needed_index, large) = (groups[idx].delivery.machine_next, Some((entry.len() as u32).to_le_bytes()));
+        self.deliver(idx, Delivery { slot, first_index: index, needed_index, large, bytes: entry }, cx, groups);
     }
 
     pub(crate) fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         delivery: Delivery<B>,
         cx: &mut Context,
         groups: &mut Groups,
     ) {
-        let group = &mut groups[at];
-        if group.delivery.machine.is_none() && !group.is_machine_lent() || cx.has_failed() {
+        let group = &mut groups[idx];
+        if group.delivery.machine.is_none() && !group.is_machine_in_job() || cx.has_failed() {
             return;
         }
-        debug_assert!(group.delivery.machine.is_none() || !group.is_machine_lent(), "a state machine has one owner");
+        debug_assert!(group.delivery.machine.is_none() || !group.is_machine_in_job(), "a state machine has one owner");
         let entries = delivery.entries();
         let next = delivery.first_index + entries.len() as u64;
         // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
@@ -280,96 +280,106 @@ impl Applier {
         group.delivery.machine_next = next;
         let is_request = group.apply.requests.as_ref().is_some_and(|requests| requests.is_at(delivery.slot));
         if is_request && delivery.needed_index == delivery.first_index {
-            group.delivery.answers.keep(delivery.first_index, entries.len());
+            group.delivery.responses.keep(delivery.first_index, entries.len());
         }
         if let (false, Some(machine)) = (self.feeding.has_threads(), &mut group.delivery.machine) {
-            let (id, batch) = (group.names.id, delivery.batch(entries, &**machine, &group.delivery.answers));
+            let (id, batch) = (group.ids.id, delivery.batch(entries, &**machine, &group.delivery.responses));
             let applied = batch.and_then(|batch| self.feeding.stalls.watch(id, || machine.apply(&batch)));
             if let Err(error) = applied {
-                cx.fail(failure(id, delivery.slot, &error));
+                cx.fail(apply_error(id, delivery.slot, &error));
             }
         } else {
             let Delivery { slot, first_index, needed_index, large, bytes } = delivery;
             let owned = Delivery { slot, first_index, needed_index, large, bytes: bytes.into() };
-            self.feeding.bytes += self.queue_of(at, groups).push(owned);
+            self.feeding.bytes += self.queue_of(idx, groups).push(owned);
         }
     }
 
     /// Returns the group's queue, and schedules a check for work at the end of the turn.
-    pub(super) fn queue_of<'a>(&mut self, at: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
-        self.feeding.due.push(at);
-        groups[at].delivery.queue.get_or_insert_default()
+    pub(super) fn queue_of<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
+        self.feeding.due.push(idx);
+        groups[idx].delivery.queue.get_or_insert_default()
     }
 
     /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
-    pub(crate) fn queue_query(&mut self, at: GroupIdx, query: Query, groups: &mut Groups) {
-        debug_assert!(self.feeding.has_threads() && groups[at].delivery.machine.is_some());
-        self.queue_of(at, groups).push_query(query);
+    pub(crate) fn queue_query(&mut self, idx: GroupIdx, query: Query, groups: &mut Groups) {
+        debug_assert!(self.feeding.has_threads() && groups[idx].delivery.machine.is_some());
+        self.queue_of(idx, groups).push_query(query);
     }
 
     /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
-    pub(crate) fn queue_checkpoint(&mut self, at: GroupIdx, state: ApplyState, groups: &mut Groups) {
-        self.queue_of(at, groups).plan_checkpoint(state);
+    pub(crate) fn queue_checkpoint(&mut self, idx: GroupIdx, state: ApplyState, groups: &mut Groups) {
+        self.queue_of(idx, groups).plan_checkpoint(state);
     }
 
     /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
-    pub(crate) fn note_unanswered(&mut self, at: GroupIdx, pending: &Pending, groups: &mut Groups) {
-        let index = groups[at].apply.next_index - 1;
-        if self.feeding.has_threads() && self.awaits_machine(&groups[at], index) {
-            self.queue_of(at, groups).note_unanswered(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
+    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, pending: &InFlightBatch, groups: &mut Groups) {
+        let index = groups[idx].apply.next_index - 1;
+        if self.feeding.has_threads() && self.awaits_machine(&groups[idx], index) {
+            self.queue_of(idx, groups).charge_backlog(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
         }
     }
 
     /// Whether an outcome must wait for the state machine to apply `index`.
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
         if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
-            group.applied_next() <= index && group.has_machine() && !group.checkpoints.lacks
+            group.applied_next() <= index && group.has_machine() && !group.checkpoints.needs_fetch
         } else {
             group.delivery.feeding && group.delivery.machine_next <= index
         }
     }
 
     /// Whether an apply thread still has work to do for the group.
-    pub(crate) fn is_applying(&self, at: GroupIdx, groups: &Groups) -> bool {
-        groups[at].is_machine_busy() || self.feeding.starved.contains(&at)
+    pub(crate) fn is_applying(&self, idx: GroupIdx, groups: &Groups) -> bool {
+        groups[idx].is_machine_busy() || self.feeding.blocked.contains(&idx)
     }
 
     /// Turns the work queued in this turn into jobs.
-    pub(crate) fn lend_machines(&mut self, groups: &mut Groups) {
-        while let Some(at) = self.feeding.due.pop() {
-            let Group { names, delivery: GroupDelivery { queue, machine, answers, machine_next, .. }, .. } =
-                &mut groups[at];
-            let job = queue.as_mut().and_then(|queue| queue.lend((at, names.id), machine, answers, *machine_next));
-            self.feeding.loans += usize::from(job.is_some());
+    pub(crate) fn start_apply_jobs(&mut self, groups: &mut Groups) {
+        while let Some(idx) = self.feeding.due.pop() {
+            let Group {
+                ids: names,
+                delivery: GroupDelivery { queue, machine, responses: answers, machine_next, .. },
+                ..
+            } = &mut groups[idx];
+            let job =
+                queue.as_mut().and_then(|queue| queue.start_job((idx, names.id), machine, answers, *machine_next));
+            self.feeding.jobs_in_flight += usize::from(job.is_some());
             self.feeding.jobs.extend(job);
-            debug_assert!(self.feeding.jobs.len() <= self.feeding.loans);
+            debug_assert!(self.feeding.jobs.len() <= self.feeding.jobs_in_flight);
         }
     }
 
     /// Resumes delivery to groups that hit a queue limit: idle state machines first, the longest idle first.
-    pub(super) fn feed_starved(&mut self, cx: &mut Context, groups: &mut Groups, peers: &Peers, storage: &mut Storage) {
-        let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
-        let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
-        starved.sort_by_key(|at| groups[*at].delivery.queue.as_deref().map(order));
-        starved.into_iter().for_each(|at| self.feed_machine(at, cx, groups, peers, storage));
-    }
-
-    /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
-    pub(crate) fn forget_queue(
+    pub(super) fn resume_blocked(
         &mut self,
-        at: GroupIdx,
         cx: &mut Context,
         groups: &mut Groups,
         peers: &Peers,
         storage: &mut Storage,
     ) {
-        self.chosen.retain(|other| *other != at);
-        self.feeding.starved.remove(&at);
-        if let Some(queue) = groups[at].delivery.queue.take() {
-            assert!(!queue.is_lent(), "a group cannot leave during an apply job");
+        let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.blocked));
+        let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
+        starved.sort_by_key(|idx| groups[*idx].delivery.queue.as_deref().map(order));
+        starved.into_iter().for_each(|idx| self.replay_to_machine(idx, cx, groups, peers, storage));
+    }
+
+    /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
+    pub(crate) fn drop_apply_queue(
+        &mut self,
+        idx: GroupIdx,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+        storage: &mut Storage,
+    ) {
+        self.chosen.retain(|other| *other != idx);
+        self.feeding.blocked.remove(&idx);
+        if let Some(queue) = groups[idx].delivery.queue.take() {
+            assert!(!queue.has_job(), "a group cannot leave during an apply job");
             assert!(queue.bytes() <= self.feeding.bytes);
             self.feeding.bytes -= queue.bytes();
-            self.feed_starved(cx, groups, peers, storage);
+            self.resume_blocked(cx, groups, peers, storage);
         }
     }
 }

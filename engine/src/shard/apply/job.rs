@@ -10,7 +10,7 @@ use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadPoint;
-use crate::shard::reads::read_index::AtPoint;
+use crate::shard::reads::read_index::AtReadIndex;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -48,27 +48,27 @@ impl<B: AsRef<[u8]>> Delivery<B> {
 }
 
 /// The fatal error for a failed apply.
-pub(super) fn failure(group: GroupId, slot: Slot, error: &MachineError) -> String {
+pub(super) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> String {
     format!("the state machine of group {group} failed at slot {slot}: {error}")
 }
 
 /// A read of the state machine, and the read index at which it runs.
-pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtPoint<'_>) + Send>);
+pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtReadIndex<'_>) + Send>);
 
 /// A snapshot of the state machine, and the formats needed to read it.
-pub(crate) type View = Result<(Box<dyn Checkpoint>, Vec<Format>), String>;
+pub(crate) type MachineSnapshot = Result<(Box<dyn Checkpoint>, Vec<Format>), String>;
 
-pub(crate) fn freeze(machine: &mut dyn StateMachine) -> View {
+pub(crate) fn take_snapshot(machine: &mut dyn StateMachine) -> MachineSnapshot {
     let formats = machine.formats_of_state();
     machine.checkpoint().map(|view| (view, formats)).map_err(|error| error.to_string())
 }
 
 /// Runs queries, then applies batches, then optionally takes a checkpoint.
 pub(crate) struct ApplyJob {
-    pub(super) at: GroupIdx,
+    pub(super) idx: GroupIdx,
     pub(super) group: GroupId,
     pub(super) machine: Box<dyn StateMachine>,
-    pub(super) answers: Arc<Answers>,
+    pub(super) responses: Arc<Answers>,
     pub(super) queries: Vec<Query>,
     pub(super) batches: Vec<Delivery<Vec<u8>>>,
     /// The apply state after the batches, if a checkpoint is due there.
@@ -77,10 +77,10 @@ pub(crate) struct ApplyJob {
 
 /// A finished job, which returns the state machine to its shard.
 pub(crate) struct ApplyDone {
-    pub(super) at: GroupIdx,
+    pub(super) idx: GroupIdx,
     pub(super) machine: Box<dyn StateMachine>,
     /// An error stops the node.
-    pub(super) result: Result<Option<(ApplyState, View)>, String>,
+    pub(super) result: Result<Option<(ApplyState, MachineSnapshot)>, String>,
 }
 
 impl ApplyJob {
@@ -93,18 +93,20 @@ impl ApplyJob {
         for (point, query) in std::mem::take(&mut self.queries) {
             query(Ok((point, Some(&*self.machine))));
         }
-        let result = self.apply().map(|()| self.checkpoint.map(|state| (state, freeze(&mut *self.machine))));
-        ApplyDone { at: self.at, machine: self.machine, result }
+        let result = self.apply().map(|()| self.checkpoint.map(|state| (state, take_snapshot(&mut *self.machine))));
+        ApplyDone { idx: self.idx, machine: self.machine, result }
     }
 
     pub(crate) fn apply(&mut self) -> Result<(), String> {
         let Some(first) = self.batches.first() else { return Ok(()) };
         let batches: Result<Vec<_>, _> =
-            self.batches.iter().map(|of| of.batch(of.entries(), &*self.machine, &self.answers)).collect();
+            self.batches.iter().map(|of| of.batch(of.entries(), &*self.machine, &self.responses)).collect();
         let applied = batches.and_then(|batches| self.machine.apply_batches(&batches));
         applied.map_err(|error| match self.batches.len() {
-            1 => failure(self.group, first.slot, &error),
-            count => format!("{}, or in the {} batches after it", failure(self.group, first.slot, &error), count - 1),
+            1 => apply_error(self.group, first.slot, &error),
+            count => {
+                format!("{}, or in the {} batches after it", apply_error(self.group, first.slot, &error), count - 1)
+            }
         })
     }
 }

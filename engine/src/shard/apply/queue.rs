@@ -21,7 +21,7 @@ use crate::state::group_idx::GroupIdx;
 pub(super) const OVERHEAD_BYTES: usize = 96;
 
 /// The job that currently owns the state machine.
-struct Loan {
+struct JobInFlight {
     /// The first index in the job, if it has batches.
     needed_index: Option<u64>,
     durable_index: u64,
@@ -35,33 +35,33 @@ pub(crate) struct ApplyQueue {
     queries: Vec<Query>,
     /// A checkpoint is taken when the state machine reaches this state.
     checkpoint: Option<ApplyState>,
-    loan: Option<Loan>,
+    job: Option<JobInFlight>,
     /// When this group's last job finished, as a position among the shard's finished jobs.
     last_job: u64,
     /// The last index and the bytes of each slot whose proposers wait for the state machine.
-    unanswered: VecDeque<(u64, usize)>,
-    unanswered_bytes: usize,
+    backlog: VecDeque<(u64, usize)>,
+    backlog_bytes: usize,
 }
 
 impl ApplyQueue {
-    pub(super) fn is_lent(&self) -> bool {
-        self.loan.is_some()
+    pub(super) fn has_job(&self) -> bool {
+        self.job.is_some()
     }
 
     /// Whether a job is in flight, or batches or queries are queued.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_lent() || !self.batches.is_empty() || !self.queries.is_empty()
+        self.has_job() || !self.batches.is_empty() || !self.queries.is_empty()
     }
 
     /// The first index that was delivered but is not applied yet.
     pub(super) fn first_unapplied(&self) -> Option<u64> {
-        let lent = self.loan.as_ref().and_then(|loan| loan.needed_index);
+        let lent = self.job.as_ref().and_then(|loan| loan.needed_index);
         lent.or(self.batches.front().map(|batch| batch.needed_index))
     }
 
     /// The state machine's durable index when the job in flight started.
     pub(crate) fn durable_index(&self) -> u64 {
-        self.loan.as_ref().map_or(0, |loan| loan.durable_index)
+        self.job.as_ref().map_or(0, |loan| loan.durable_index)
     }
 
     /// Bytes of the batches that no job has taken.
@@ -91,9 +91,9 @@ impl ApplyQueue {
 
     /// Moves the state machine into a new job, if it is on the shard and has work. `delivered_next` is the index after
     /// the queued batches.
-    pub(super) fn lend(
+    pub(super) fn start_job(
         &mut self,
-        (at, group): (GroupIdx, GroupId),
+        (idx, group): (GroupIdx, GroupId),
         home: &mut Option<Box<dyn StateMachine>>,
         answers: &Arc<Answers>,
         delivered_next: u64,
@@ -101,7 +101,7 @@ impl ApplyQueue {
         let end = self.checkpoint.as_ref().map_or(u64::MAX, |state| state.next_index);
         let takes_checkpoint = end <= delivered_next;
         let machine = home.take_if(|_| self.is_busy() || takes_checkpoint)?;
-        assert!(self.loan.is_none(), "a group has one job at a time");
+        assert!(self.job.is_none(), "a group has one job at a time");
         let count = self.batches.partition_point(|batch| batch.first_index < end);
         let batches: Vec<_> = self.batches.drain(..count).collect();
         let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
@@ -109,10 +109,11 @@ impl ApplyQueue {
         assert_eq!(self.batches.is_empty(), self.bytes == 0);
         let durable_index =
             if is_any(AnyBug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
-        self.loan = Some(Loan { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
+        self.job =
+            Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
         let (answers, queries) = (Arc::clone(answers), std::mem::take(&mut self.queries));
         let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
-        Some(ApplyJob { at, group, machine, answers, queries, batches, checkpoint })
+        Some(ApplyJob { idx, group, machine, responses: answers, queries, batches, checkpoint })
     }
 
     pub(super) fn last_job(&self) -> u64 {
@@ -120,28 +121,28 @@ impl ApplyQueue {
     }
 
     /// Records that the job finished as the shard's `number`th. Returns the bytes charged for the job.
-    pub(super) fn end_loan(&mut self, number: u64) -> usize {
+    pub(super) fn finish_job(&mut self, number: u64) -> usize {
         self.last_job = number;
-        self.loan.take().expect("a job finishes once").bytes
+        self.job.take().expect("a job finishes once").bytes
     }
 
     /// Charges `bytes` to the backlog until the state machine has applied `index`.
-    pub(crate) fn note_unanswered(&mut self, index: u64, bytes: usize) {
-        self.unanswered.push_back((index, bytes));
-        self.unanswered_bytes += bytes;
+    pub(crate) fn charge_backlog(&mut self, index: u64, bytes: usize) {
+        self.backlog.push_back((index, bytes));
+        self.backlog_bytes += bytes;
     }
 
     /// Releases the backlog below `next_index`.
-    pub(crate) fn note_answered(&mut self, next_index: u64) {
-        while let Some((_, bytes)) = self.unanswered.front().filter(|(index, _)| *index < next_index) {
-            self.unanswered_bytes -= bytes;
-            self.unanswered.pop_front();
-            debug_assert!(!self.unanswered.is_empty() || self.unanswered_bytes == 0);
+    pub(crate) fn release_backlog(&mut self, next_index: u64) {
+        while let Some((_, bytes)) = self.backlog.front().filter(|(index, _)| *index < next_index) {
+            self.backlog_bytes -= bytes;
+            self.backlog.pop_front();
+            debug_assert!(!self.backlog.is_empty() || self.backlog_bytes == 0);
         }
     }
 
     /// Whether the state machine lags so far that the leader must reject proposals.
     pub(crate) fn is_backlogged(&self) -> bool {
-        self.unanswered_bytes > GROUP_QUEUE_BYTES_MAX
+        self.backlog_bytes > GROUP_QUEUE_BYTES_MAX
     }
 }

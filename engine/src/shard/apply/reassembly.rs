@@ -14,15 +14,15 @@ use crate::shard::clients::Clients;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::{Purpose, ReadRequest};
+use crate::shard::request::{ReadPurpose, ReadRequest};
 use crate::shard::storage::Storage;
-use crate::shard::storage::records::read_back;
+use crate::shard::storage::records::split_value_record;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::PART;
 
 /// A large entry that is being reassembled.
 #[derive(Debug)]
-pub(crate) struct Gather {
+pub(crate) struct ReassemblyJob {
     pub(super) number: u64,
     pub(super) group: GroupIdx,
     index: u64,
@@ -33,16 +33,16 @@ pub(crate) struct Gather {
     pub(super) bytes: Vec<u8>,
     /// A disk read is in flight.
     pub(super) reading: bool,
-    pub(super) goal: Goal,
+    pub(super) consumer: ReassemblyConsumer,
 }
 
 /// The consumer of a reassembled entry.
-pub(crate) enum Goal {
+pub(crate) enum ReassemblyConsumer {
     Machine,
     Reader(ReadRequest),
 }
 
-impl std::fmt::Debug for Goal {
+impl std::fmt::Debug for ReassemblyConsumer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Machine => "Machine",
@@ -52,113 +52,118 @@ impl std::fmt::Debug for Goal {
 }
 
 /// The result of one reassembly step.
-pub(crate) enum Step {
-    Waits,
+pub(crate) enum ReassemblyStep {
+    Pending,
     Done,
     /// The entry was trimmed, or a checkpoint was restored over it.
-    Gone,
+    Trimmed,
     /// A part is missing from the WAL index.
-    Lost,
+    Missing,
 }
 
 /// Large entries that are being reassembled from their parts.
 #[derive(Debug, Default)]
 pub(crate) struct Reassembly {
     /// Only the first `GATHERS_MAX` make progress.
-    pub(super) gathers: VecDeque<Gather>,
-    next_gather: u64,
+    pub(super) jobs: VecDeque<ReassemblyJob>,
+    next_job: u64,
     /// The last turn stopped at [`GATHER_PARTS_PER_TURN`], so the next one has work even without an event.
-    pub(super) goes_on: bool,
+    pub(super) has_more_work: bool,
 }
 
 impl Reassembly {
     /// The number of reassemblies, running or queued.
-    pub(crate) fn gathers(&self) -> usize {
-        self.gathers.len()
+    pub(crate) fn jobs(&self) -> usize {
+        self.jobs.len()
     }
 
     /// Whether the next turn can continue a reassembly without waiting for an event.
-    pub(crate) fn goes_on(&self) -> bool {
-        self.goes_on
+    pub(crate) fn has_more_work(&self) -> bool {
+        self.has_more_work
     }
 
     pub(crate) fn abandon(&mut self) {
-        self.gathers.clear();
-        self.goes_on = false;
+        self.jobs.clear();
+        self.has_more_work = false;
     }
 }
 
 /// The payload of a WAL record, if the record is the part in `slot`.
 pub(crate) fn part_of(record: &[u8], slot: Slot) -> Option<&[u8]> {
-    let (header, body) = read_back(record)?;
+    let (header, body) = split_value_record(record)?;
     (header.flags == PART && header.numbers[0] == slot.0).then_some(body)
 }
 
 impl Applier {
     /// Starts reassembling the entry at position `place` in the group's `indexes`, for the state machine.
-    pub(super) fn gather_for_machine(&mut self, at: GroupIdx, place: usize, groups: &mut Groups) {
-        let group = &mut groups[at];
+    pub(super) fn reassemble_for_machine(&mut self, idx: GroupIdx, place: usize, groups: &mut Groups) {
+        let group = &mut groups[idx];
         assert!(!group.delivery.feeding, "a group has one replay at a time");
         group.delivery.feeding = true;
-        group.delivery.gathers_from = Some(group.indexes[place].0);
-        self.gather(at, place, Goal::Machine, groups);
+        group.delivery.reassembling_from = Some(group.indexes[place].0);
+        self.start_reassembly(idx, place, ReassemblyConsumer::Machine, groups);
     }
 
     /// Like [`Shard::reassemble_for_machine`], for a reader.
-    pub(crate) fn gather_for_reader(
+    pub(crate) fn reassemble_for_reader(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         place: usize,
         request: ReadRequest,
         cx: &mut Context,
         groups: &Groups,
         clients: &mut Clients,
     ) {
-        let readers = self.reassembly.gathers.iter().filter(|gather| matches!(gather.goal, Goal::Reader(_))).count();
+        let readers = self
+            .reassembly
+            .jobs
+            .iter()
+            .filter(|gather| matches!(gather.consumer, ReassemblyConsumer::Reader(_)))
+            .count();
         if readers >= LARGE_READS_MAX {
-            return clients.answer(request.reply, Err(ReadError::Overloaded), cx);
+            return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
         }
         mark(Mark::LargeRead);
-        self.gather(at, place, Goal::Reader(request), groups);
+        self.start_reassembly(idx, place, ReassemblyConsumer::Reader(request), groups);
     }
 
-    pub(crate) fn gather(&mut self, at: GroupIdx, place: usize, goal: Goal, groups: &Groups) {
-        let group = &groups[at];
+    pub(crate) fn start_reassembly(&mut self, idx: GroupIdx, place: usize, goal: ReassemblyConsumer, groups: &Groups) {
+        let group = &groups[idx];
         let (first, index) = group.indexes[place];
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
         debug_assert!(first < last, "a large entry has several parts");
-        let number = self.reassembly.next_gather;
-        self.reassembly.next_gather += 1;
+        let number = self.reassembly.next_job;
+        self.reassembly.next_job += 1;
         let (bytes, reading) = (Vec::new(), false);
-        self.reassembly.gathers.push_back(Gather {
+        self.reassembly.jobs.push_back(ReassemblyJob {
             number,
-            group: at,
+            group: idx,
             index,
             first,
             last,
             next: first,
             bytes,
             reading,
-            goal,
+            consumer: goal,
         });
     }
 
-    pub(super) fn step_gather(
+    pub(super) fn step_reassembly(
         &mut self,
-        gather: &mut Gather,
+        gather: &mut ReassemblyJob,
         parts: &mut usize,
         groups: &Groups,
         storage: &mut Storage,
-    ) -> Step {
+    ) -> ReassemblyStep {
         let group = &groups[gather.group];
-        let at = group.indexes.partition_point(|(slot, _)| *slot < gather.first);
-        if group.indexes.get(at) != Some(&(gather.first, gather.index)) {
-            return if gather.reading { Step::Waits } else { Step::Gone };
+        let idx = group.indexes.partition_point(|(slot, _)| *slot < gather.first);
+        if group.indexes.get(idx) != Some(&(gather.first, gather.index)) {
+            return if gather.reading { ReassemblyStep::Pending } else { ReassemblyStep::Trimmed };
         }
         while !gather.reading && gather.next <= gather.last {
             if *parts == 0 {
-                self.reassembly.goes_on = true;
-                return Step::Waits;
+                self.reassembly.has_more_work = true;
+                return ReassemblyStep::Pending;
             }
             let log = group.replica.log();
             if gather.next > log.floor() {
@@ -171,22 +176,22 @@ impl Applier {
             }
             // Slots above the floor may not be on disk yet.
             let end = gather.last.min(log.floor()).min(Slot(gather.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
-            let places = (gather.next.0..=end.0).map(|slot| storage.index().get(group.names.uid, slot));
+            let places = (gather.next.0..=end.0).map(|slot| storage.index().get(group.ids.uid, slot));
             let Some(places) = places.map(|place| Some(place?.record())).collect::<Option<Vec<RecordPlace>>>() else {
-                return Step::Lost;
+                return ReassemblyStep::Missing;
             };
             mark(Mark::LargeFromLog);
             gather.reading = true;
-            storage.read_disk(places, Purpose::Gather { group: gather.group, number: gather.number });
-            return Step::Waits;
+            storage.read_disk(places, ReadPurpose::Reassembly { group: gather.group, number: gather.number });
+            return ReassemblyStep::Pending;
         }
-        if gather.reading { Step::Waits } else { Step::Done }
+        if gather.reading { ReassemblyStep::Pending } else { ReassemblyStep::Done }
     }
 
     /// Delivers a reassembled entry.
-    pub(super) fn gathered(
+    pub(super) fn on_reassembled(
         &mut self,
-        gather: Gather,
+        gather: ReassemblyJob,
         cx: &mut Context,
         groups: &mut Groups,
         clients: &mut Clients,
@@ -194,33 +199,33 @@ impl Applier {
         storage: &mut Storage,
     ) {
         assert!(!gather.reading && gather.next > gather.last, "only complete entries are delivered");
-        let Gather { group: at, index, last, bytes, goal, .. } = gather;
-        let group = &mut groups[at];
+        let ReassemblyJob { group: idx, index, last, bytes, consumer: goal, .. } = gather;
+        let group = &mut groups[idx];
         match goal {
-            Goal::Machine => {
+            ReassemblyConsumer::Machine => {
                 mark(Mark::LargeHandedOver);
-                (group.delivery.feeding, group.delivery.gathers_from) = (false, None);
-                self.hand_over_large(at, last, index, bytes, cx, groups);
-                self.feed_machine(at, cx, groups, peers, storage);
+                (group.delivery.feeding, group.delivery.reassembling_from) = (false, None);
+                self.deliver_large(idx, last, index, bytes, cx, groups);
+                self.replay_to_machine(idx, cx, groups, peers, storage);
             }
-            Goal::Reader(request) => {
+            ReassemblyConsumer::Reader(request) => {
                 let next_index = group.apply.next_index;
                 let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
                 let answer = CommittedEntries { first_index: index, entries, next_index, parts: 0 };
-                clients.answer(request.reply, Ok(answer), cx);
+                clients.send_response(request.reply, Ok(answer), cx);
             }
         }
     }
 
     /// Cancels the reassemblies of a removed group, and releases its deferred outcomes.
-    pub(crate) fn forget_large(&mut self, at: GroupIdx, error: &ReadError, cx: &mut Context, clients: &mut Clients) {
+    pub(crate) fn forget_large(&mut self, idx: GroupIdx, error: &ReadError, cx: &mut Context, clients: &mut Clients) {
         let (of, others) =
-            std::mem::take(&mut self.reassembly.gathers).into_iter().partition(|gather| gather.group == at);
-        self.reassembly.gathers = others;
-        let of: VecDeque<Gather> = of;
+            std::mem::take(&mut self.reassembly.jobs).into_iter().partition(|gather| gather.group == idx);
+        self.reassembly.jobs = others;
+        let of: VecDeque<ReassemblyJob> = of;
         for gather in of {
-            if let Goal::Reader(request) = gather.goal {
-                clients.answer(request.reply, Err(error.clone()), cx);
+            if let ReassemblyConsumer::Reader(request) = gather.consumer {
+                clients.send_response(request.reply, Err(error.clone()), cx);
             }
         }
     }

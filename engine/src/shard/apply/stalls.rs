@@ -11,14 +11,14 @@ const REPORT_NS: u64 = 60_000_000_000;
 
 /// Counts and logs slow applies on the shard's thread.
 #[derive(Default)]
-pub(crate) struct Stalls {
+pub(crate) struct SlowApplies {
     /// A cheap real-time clock, if available. The shard's clock does not advance during a turn.
     stopwatch: Option<fn() -> u64>,
     count: u64,
     report_ns: u64,
 }
 
-impl Stalls {
+impl SlowApplies {
     pub(crate) fn measured_by(stopwatch: fn() -> u64) -> Self {
         Self { stopwatch: Some(stopwatch), ..Self::default() }
     }

@@ -24,14 +24,14 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Stage};
-use commands::Orders;
+use commands::PlacementCommands;
 
 /// The limits on replica incarnations per wire frame, and per peer.
-const STAYS_AT_ONCE: usize = 4096;
-const STAYS_MAX: usize = 1 << 20;
+const INCARNATIONS_PER_FRAME: usize = 4096;
+const INCARNATIONS_MAX: usize = 1 << 20;
 
 /// A replica's view of its group's placement.
-pub(crate) struct Placed {
+pub(crate) struct ReplicaPlacement {
     pub(super) assignment: Assignment,
     /// When to take the next step of a replica move.
     due_ns: u64,
@@ -40,12 +40,12 @@ pub(crate) struct Placed {
     /// The peers that have reached `goal`.
     caught_up: Vec<usize>,
     /// This leader is being removed, and has already attempted a leadership transfer.
-    handed_over: bool,
+    transfer_attempted: bool,
     /// The leader that is waiting for this replica to catch up.
     awaited_by: Option<usize>,
 }
 
-impl Placed {
+impl ReplicaPlacement {
     /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
     /// of them: it may be about to delete the only copy.
     pub(crate) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
@@ -59,13 +59,13 @@ impl Placed {
 
 /// A shard's pending placement work.
 #[derive(Default)]
-pub(crate) struct Placing {
-    orders: Orders,
+pub(crate) struct PlacementState {
+    commands: PlacementCommands,
     /// Groups to reconcile with their catalog: in this turn, and at the next tick.
     changed: BTreeSet<GroupId>,
-    later: BTreeSet<GroupId>,
+    deferred: BTreeSet<GroupId>,
     /// Replicas to delete, each once this WAL frame has made its removal durable.
-    leaving: BTreeMap<GroupIdx, u64>,
+    evicting: BTreeMap<GroupIdx, u64>,
     /// Groups with a replica move in progress.
     moving: BTreeSet<GroupIdx>,
     /// A local catalog has placements, so peers must support placement.
@@ -76,19 +76,19 @@ pub(crate) struct Placing {
     pub(crate) readers: Vec<(GroupId, String, Option<u64>)>,
 }
 
-impl Placing {
-    pub(crate) fn is_any(&self) -> bool {
-        self.orders.is_any() || !self.later.is_empty() || !self.moving.is_empty()
+impl PlacementState {
+    pub(crate) fn is_busy(&self) -> bool {
+        self.commands.is_busy() || !self.deferred.is_empty() || !self.moving.is_empty()
     }
 
     /// Whether a command for this group is in flight.
-    pub(super) fn has_order_for(&self, id: GroupId) -> bool {
-        self.orders.is_for(id)
+    pub(super) fn has_command_for(&self, id: GroupId) -> bool {
+        self.commands.is_for(id)
     }
 
     /// Whether a command that gives this node a replica is in flight.
-    pub(super) fn has_order_naming(&self, node: NodeId) -> bool {
-        self.orders.names(node)
+    pub(super) fn has_command_naming(&self, node: NodeId) -> bool {
+        self.commands.names_node(node)
     }
 }
 
@@ -99,32 +99,32 @@ impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let now_us = cx.now_us();
-        (peers[peer].profile, peers[peer].greeted_ns) = (None, cx.now_ns);
-        peers[peer].stays.clear();
+        (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
+        peers[peer].incarnations.clear();
         peers[peer].push_control(append_greeting, now_us);
-        let stays = groups.iter().filter(|group| group.stay > 0).map(|group| (group.names.uid, group.stay));
+        let stays = groups.iter().filter(|group| group.incarnation > 0).map(|group| (group.ids.uid, group.incarnation));
         let stays: Vec<_> = stays.collect();
         // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
-        for stays in stays.chunks(STAYS_AT_ONCE).chain(self.placing.in_use.then_some(&[][..])) {
-            peers.tell(peer, &PlacementMessage::Stays(stays.to_vec()), cx);
+        for stays in stays.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
+            peers.send_placement(peer, &PlacementMessage::Stays(stays.to_vec()), cx);
         }
-        (peers[peer].needs, peers[peer].needed_ns) = (true, cx.now_ns);
+        (peers[peer].needed_by_peer, peers[peer].needed_ns) = (true, cx.now_ns);
         if !peers[peer].needed {
-            peers.tell(peer, &PlacementMessage::Needs(false), cx);
+            peers.send_placement(peer, &PlacementMessage::Needs(false), cx);
         }
     }
 
     /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
-    pub(crate) fn look_at_placed(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        for at in groups.indexes() {
-            if groups[at].kind == GroupKind::Directory {
-                self.note_placements(at, true, cx, groups, peers);
+    pub(crate) fn schedule_all_placed(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        for idx in groups.indexes() {
+            if groups[idx].kind == GroupKind::Catalog {
+                self.schedule_placed(idx, true, cx, groups, peers);
             }
         }
     }
 
     /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
-    pub(crate) fn note_placements(
+    pub(crate) fn schedule_placed(
         &mut self,
         directory: GroupIdx,
         all: bool,
@@ -132,13 +132,13 @@ impl Catalog {
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let Some(placements) = groups[directory].apply.directory.placements() else { return };
+        let Some(placements) = groups[directory].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
         if all {
             self.placing.changed.extend(placements.groups.keys());
         }
         if !std::mem::replace(&mut self.placing.in_use, true) {
-            peers.tell_all(&PlacementMessage::Stays(Vec::new()), cx);
+            peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()), cx);
         }
     }
 }
@@ -156,5 +156,5 @@ fn profile(cx: &Context) -> Profile {
 }
 
 pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
-    peers.tell(peer, &PlacementMessage::Profile(profile(cx)), cx);
+    peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)), cx);
 }

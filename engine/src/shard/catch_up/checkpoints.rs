@@ -11,8 +11,8 @@ use synod_core::planted::{AnyBug, is_any};
 use synod_core::{RecordSeq, Slot};
 
 use super::CatchUp;
-use super::fetch::{Fetch, Fetches};
-use super::limit::Rate;
+use super::fetch::{CheckpointFetch, Fetches};
+use super::limit::RateLimit;
 use super::on_demand::may_checkpoint_ahead;
 use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
@@ -23,7 +23,7 @@ use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
-use crate::shard::apply::job::{View, freeze};
+use crate::shard::apply::job::{MachineSnapshot, take_snapshot};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -58,7 +58,7 @@ pub(crate) struct CheckpointPolicy {
     bytes: u64,
     age_ns: u64,
     /// The rate limit for fetching checkpoints.
-    fetch: Rate,
+    fetch: RateLimit,
     /// The chunk size for fetching checkpoints.
     pub(super) pull_bytes: u32,
 }
@@ -71,7 +71,7 @@ impl CheckpointPolicy {
             bytes: or_never(config.checkpoint_mib.saturating_mul(MIB)),
             age_ns: or_never(config.checkpoint_seconds.saturating_mul(1_000_000_000)),
 
-            fetch: Rate::new(config.catch_up_mib_per_second * MIB),
+            fetch: RateLimit::new(config.catch_up_mib_per_second * MIB),
             pull_bytes,
         }
     }
@@ -79,7 +79,7 @@ impl CheckpointPolicy {
 
 /// Retention for a peer that is catching up from a checkpoint.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Served {
+pub(crate) struct PeerRetention {
     /// The slot of the checkpoint being fetched; afterwards, the slot before the first that the peer requests.
     slot: Slot,
     until_ns: u64,
@@ -91,7 +91,7 @@ pub(crate) struct Served {
 pub(crate) struct GroupCheckpoints {
     // The fields used for every slot come first, in one cache line.
     /// The state machine supports checkpoints.
-    pub(crate) taken: bool,
+    pub(crate) supported: bool,
     /// Checkpoints are taken only when a replica needs one.
     pub(super) on_demand: bool,
     /// Entries and bytes applied since the last checkpoint.
@@ -103,30 +103,30 @@ pub(crate) struct GroupCheckpoints {
     pub(super) restore: Option<RecordSeq>,
 
     /// The complete, durable checkpoints, newest last.
-    pub(crate) kept: VecDeque<Kept>,
+    pub(crate) retained: VecDeque<Kept>,
     pub(super) writing: bool,
     /// The group is in the shard's `due` queue.
-    wanted: bool,
+    queued: bool,
     pub(super) waiters: Vec<CheckpointReply>,
     /// How many `waiters`, from the front, predate the checkpoint being written.
-    pub(super) asked_before: usize,
+    pub(super) covered_waiters: usize,
     taken_ns: u64,
     /// When the newest checkpoint became durable.
-    pub(super) kept_ns: u64,
+    pub(super) durable_ns: u64,
     not_before_ns: u64,
     /// By peer index.
-    pub(super) served: BTreeMap<usize, Served>,
+    pub(super) served: BTreeMap<usize, PeerRetention>,
     /// The store holds the state machine and is restoring it.
-    pub(crate) away: bool,
+    pub(crate) restoring: bool,
     /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
-    pub(crate) lacks: bool,
-    pub(super) fetch: Option<Box<Fetch>>,
+    pub(crate) needs_fetch: bool,
+    pub(super) fetch: Option<Box<CheckpointFetch>>,
 }
 
 impl std::fmt::Debug for GroupCheckpoints {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kept: Vec<u64> = self.kept.iter().map(|kept| kept.slot().0).collect();
-        let Self { writing, away, restore, lacks, fetch, .. } = self;
+        let kept: Vec<u64> = self.retained.iter().map(|kept| kept.slot().0).collect();
+        let Self { writing, restoring: away, restore, needs_fetch: lacks, fetch, .. } = self;
         write!(f, "checkpoints {kept:?} writing {writing} away {away} restore {restore:?} lacks {lacks} {fetch:?}")
     }
 }
@@ -139,7 +139,7 @@ impl GroupCheckpoints {
 
     /// Whether checkpoints are taken regularly, so that the newest covers all trimmed entries.
     pub(crate) fn is_periodic(&self) -> bool {
-        self.taken && !self.on_demand
+        self.supported && !self.on_demand
     }
 
     pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<Kept>) -> Self {
@@ -147,22 +147,22 @@ impl GroupCheckpoints {
         let on_demand = taken && machine.is_some_and(StateMachine::checkpoints_on_demand);
         // Any uniform hash will do.
         let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
-        Self { kept: newest.into_iter().collect(), taken, on_demand, scale, ..Self::default() }
+        Self { retained: newest.into_iter().collect(), supported: taken, on_demand, scale, ..Self::default() }
     }
 
     /// Whether a checkpoint is being written or restored.
-    pub(crate) fn is_under_way(&self) -> bool {
-        self.writing || self.away || self.restore.is_some()
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.writing || self.restoring || self.restore.is_some()
     }
 
     pub(crate) fn newest(&self) -> Option<&Kept> {
-        self.kept.back()
+        self.retained.back()
     }
 
     /// The checkpoint that a peer is fetching or catching up from.
     pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&Kept> {
         let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
-        self.kept.iter().find(|kept| kept.slot() == served.slot)
+        self.retained.iter().find(|kept| kept.slot() == served.slot)
     }
 
     /// The slot after which the log is retained for peers that are catching up from a checkpoint.
@@ -247,46 +247,53 @@ impl Checkpoints {
 
 impl CatchUp {
     /// Counts an applied batch towards the checkpoint thresholds.
-    pub(crate) fn note_applied(&mut self, at: GroupIdx, entries: u64, bytes: u64, cx: &Context, groups: &mut Groups) {
+    pub(crate) fn count_towards_checkpoint(
+        &mut self,
+        idx: GroupIdx,
+        entries: u64,
+        bytes: u64,
+        cx: &Context,
+        groups: &mut Groups,
+    ) {
         let policy = self.checkpoints.policy;
-        let of = &mut groups[at].checkpoints;
+        let of = &mut groups[idx].checkpoints;
         if of.is_periodic() {
             of.entries += entries;
             of.bytes += bytes;
             if of.entries >= of.scaled(policy.entries) || of.bytes >= of.scaled(policy.bytes) {
-                self.want_checkpoint(at, cx, groups);
+                self.schedule_checkpoint(idx, cx, groups);
             }
         }
     }
 
     /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
-    pub(crate) fn want_checkpoint(&mut self, at: GroupIdx, cx: &Context, groups: &mut Groups) {
+    pub(crate) fn schedule_checkpoint(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
         let now_ns = cx.now_ns;
-        let of = &mut groups[at].checkpoints;
-        if of.taken && !of.wanted && !of.writing && of.not_before_ns <= now_ns {
-            of.wanted = true;
-            self.checkpoints.due.push_back(at);
+        let of = &mut groups[idx].checkpoints;
+        if of.supported && !of.queued && !of.writing && of.not_before_ns <= now_ns {
+            of.queued = true;
+            self.checkpoints.due.push_back(idx);
         }
     }
 
     /// Replaces an unreadable checkpoint. A damaged one is deleted first, or an idle group would never take another.
     pub(crate) fn replace_checkpoint(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         slot: Slot,
         error: &FormatError,
         cx: &Context,
         groups: &mut Groups,
     ) {
-        let group = &mut groups[at];
-        tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
+        let group = &mut groups[idx];
+        tracing::error!(group = group.ids.id, %slot, %error, "a checkpoint cannot be read");
         // Several reads can fail, and a later failure must not delete the replacement that is being written.
-        let place = group.checkpoints.kept.iter().position(|kept| kept.slot() == slot);
+        let place = group.checkpoints.retained.iter().position(|kept| kept.slot() == slot);
         if let Some(place) = place.filter(|_| error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay)) {
-            group.checkpoints.kept.remove(place);
-            self.checkpoints.ops.push(StoreOp::Remove { uid: group.names.uid, slot: slot.0 });
+            group.checkpoints.retained.remove(place);
+            self.checkpoints.ops.push(StoreOp::Remove { uid: group.ids.uid, slot: slot.0 });
         }
-        self.want_checkpoint(at, cx, groups);
+        self.schedule_checkpoint(idx, cx, groups);
     }
 
     /// Takes a checkpoint at a caller's request.
@@ -297,16 +304,16 @@ impl CatchUp {
         cx: &Context,
         groups: &mut Groups,
     ) {
-        let Some(at) = groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
-        let of = &mut groups[at].checkpoints;
-        if !of.taken {
+        let Some(idx) = groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
+        let of = &mut groups[idx].checkpoints;
+        if !of.supported {
             return reply(Err(format!("the state machine of group {id} takes no checkpoints")));
         }
         if of.waiters.len() == WAITERS_MAX {
             return reply(Err("too many wait for a checkpoint of this group: try again when they have it".into()));
         }
         of.waiters.push(reply);
-        self.want_checkpoint(at, cx, groups);
+        self.schedule_checkpoint(idx, cx, groups);
     }
 
     /// Starts due checkpoints, within the concurrency limits. Called on ticks.
@@ -320,17 +327,17 @@ impl CatchUp {
     ) {
         if cx.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = groups.next_sweep_ns(SWEEP_NS, cx);
-            for at in groups.indexes() {
+            for idx in groups.indexes() {
                 let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
-                let of = &groups[at].checkpoints;
+                let of = &groups[idx].checkpoints;
                 let old =
                     of.outdated_since_ns().is_some_and(|ns| now_ns.saturating_sub(ns) >= of.scaled(policy.age_ns));
                 if old || !of.waiters.is_empty() {
-                    self.want_checkpoint(at, cx, groups);
+                    self.schedule_checkpoint(idx, cx, groups);
                 }
-                storage.expire_pins(&mut groups[at], cx);
-                self.drop_old_checkpoints(&mut groups[at], cx);
-                self.drop_unused_checkpoints(&mut groups[at], cx);
+                storage.expire_pins(&mut groups[idx], cx);
+                self.drop_old_checkpoints(&mut groups[idx], cx);
+                self.drop_unused_checkpoints(&mut groups[idx], cx);
             }
         }
         self.take_due_checkpoints(cx, groups, peers, storage, applier);
@@ -347,14 +354,14 @@ impl CatchUp {
         while self.checkpoints.writing.len() < WRITES_MAX {
             let large = self.checkpoints.writing.values().filter(|large| **large).count();
             // Small checkpoints overtake large ones. A group's first, of unknown size, may exceed the limit by one.
-            let may_begin = |at: &GroupIdx| {
-                let is_first = groups[*at].checkpoints.newest().is_none();
-                !self.may_be_large(&groups[*at]) || large < LARGE_WRITES_MAX + usize::from(is_first)
+            let may_begin = |idx: &GroupIdx| {
+                let is_first = groups[*idx].checkpoints.newest().is_none();
+                !self.may_be_large(&groups[*idx]) || large < LARGE_WRITES_MAX + usize::from(is_first)
             };
             let Some(place) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
-            let at = self.checkpoints.due.remove(place).expect("it was just found");
-            groups[at].checkpoints.wanted = false;
-            self.take_checkpoint(at, cx, groups, peers, storage, applier);
+            let idx = self.checkpoints.due.remove(place).expect("it was just found");
+            groups[idx].checkpoints.queued = false;
+            self.take_checkpoint(idx, cx, groups, peers, storage, applier);
         }
     }
 
@@ -385,12 +392,12 @@ impl CatchUp {
         self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
         let durable = storage.writer().durable_through();
         let keeps = |generation: u64, (uid, slot): (u128, u64)| {
-            let at = groups.find_uid(uid)?;
-            let group = &groups[at];
+            let idx = groups.find_uid(uid)?;
+            let group = &groups[idx];
             let begin = || {
                 group.retention.anchors().first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot)
             };
-            (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(at)
+            (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(idx)
         };
         let lacks: Vec<GroupIdx> = goes
             .into_iter()
@@ -398,56 +405,57 @@ impl CatchUp {
                 storage.index().segment_slots(generation).filter_map(move |of| keeps(generation, of))
             })
             .collect();
-        lacks.into_iter().for_each(|at| self.want_checkpoint(at, cx, groups));
+        lacks.into_iter().for_each(|idx| self.schedule_checkpoint(idx, cx, groups));
     }
 
     pub(crate) fn take_checkpoint(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         cx: &mut Context,
         groups: &mut Groups,
         peers: &Peers,
         storage: &mut Storage,
         applier: &mut Applier,
     ) {
-        let (large, is_ahead) = (self.may_be_large(&groups[at]), may_checkpoint_ahead(&groups[at], peers));
-        let group = &mut groups[at];
+        let (large, is_ahead) = (self.may_be_large(&groups[idx]), may_checkpoint_ahead(&groups[idx], peers));
+        let group = &mut groups[idx];
         let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
         // An apply thread freezes the state machine when it reaches this state, however far it lags now.
-        let gets_here =
-            applier.feeding().has_threads() && group.delivery.machine_next() < group.apply.next_index && !of.lacks;
+        let gets_here = applier.feeding().has_threads()
+            && group.delivery.machine_next() < group.apply.next_index
+            && !of.needs_fetch;
         let is_ready = group.delivery.machine_next() == group.apply.next_index || gets_here || is_ahead;
-        if !has_machine || !is_ready || group.still || of.away || of.restore.is_some() {
+        if !has_machine || !is_ready || group.frozen || of.restoring || of.restore.is_some() {
             // The group is not ready, for example because its state machine lags or is about to be restored: retry
             // later.
             mark(Mark::CheckpointPutOff);
             return;
         }
-        if of.slot() >= group.apply.settled_slot() {
+        if of.slot() >= group.apply.entry_boundary() {
             let index = of.index();
             of.waiters.drain(..).for_each(|reply| reply(Ok(index)));
             return;
         }
         of.writing = true;
-        of.asked_before = of.waiters.len();
-        self.checkpoints.writing.insert(at, large);
-        let state = group.apply.settled();
+        of.covered_waiters = of.waiters.len();
+        self.checkpoints.writing.insert(idx, large);
+        let state = group.apply.at_entry_boundary();
         match group.delivery.machine_mut().filter(|_| !applier.feeding().has_threads()) {
             Some(machine) => {
-                let view = freeze(machine);
-                self.write_view(at, state, view, cx, groups, storage);
+                let view = take_snapshot(machine);
+                self.write_view(idx, state, view, cx, groups, storage);
             }
-            None => applier.queue_checkpoint(at, state, groups),
+            None => applier.queue_checkpoint(idx, state, groups),
         }
     }
 
     /// Writes a view of the state machine, frozen at `state`, as a checkpoint.
     pub(crate) fn write_view(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         state: ApplyState,
-        view: View,
+        view: MachineSnapshot,
         cx: &mut Context,
         groups: &mut Groups,
         storage: &mut Storage,
@@ -455,50 +463,56 @@ impl CatchUp {
         let (view, formats) = match view {
             Ok(frozen) => frozen,
             Err(reason) => {
-                self.end_checkpoint(at, groups);
-                return checkpoint_failed(&mut groups[at], &reason, cx);
+                self.end_checkpoint(idx, groups);
+                return checkpoint_failed(&mut groups[idx], &reason, cx);
             }
         };
         formats.into_iter().for_each(|format| storage.require_format(format, cx));
         if storage.format_failed() {
             return;
         }
-        let group = &mut groups[at];
+        let group = &mut groups[idx];
         let ahead = group.applied_next().saturating_sub(state.next_index);
         let of = &mut group.checkpoints;
         // Entries applied after `state` count towards the next checkpoint.
         of.entries = group.apply.next_index - state.next_index;
         (of.bytes, of.taken_ns) = (0, cx.now_ns);
-        tracing::debug!(group = group.names.id, slot = %state.slot, "a checkpoint is taken");
-        self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: at, uid: group.names.uid, state, ahead, view }));
+        tracing::debug!(group = group.ids.id, slot = %state.slot, "a checkpoint is taken");
+        self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: idx, uid: group.ids.uid, state, ahead, view }));
     }
 
     /// Ends a checkpoint write that has completed, failed or been cancelled.
-    pub(super) fn end_checkpoint(&mut self, at: GroupIdx, groups: &mut Groups) {
-        self.checkpoints.writing.remove(&at);
-        groups[at].checkpoints.writing = false;
+    pub(super) fn end_checkpoint(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        self.checkpoints.writing.remove(&idx);
+        groups[idx].checkpoints.writing = false;
     }
 
     /// Registers a durable checkpoint and deletes obsolete ones.
-    pub(super) fn keep_checkpoint(&mut self, group: &mut Group, kept: Kept, cx: &mut Context, storage: &mut Storage) {
+    pub(super) fn register_checkpoint(
+        &mut self,
+        group: &mut Group,
+        kept: Kept,
+        cx: &mut Context,
+        storage: &mut Storage,
+    ) {
         if kept.is_extended {
             storage.require_format(EXTENDED_CHECKPOINTS, cx);
         }
         if kept.slot() <= group.checkpoints.slot() {
             return;
         }
-        group.checkpoints.kept.push_back(kept);
-        group.checkpoints.kept_ns = cx.now_ns;
+        group.checkpoints.retained.push_back(kept);
+        group.checkpoints.durable_ns = cx.now_ns;
         self.drop_old_checkpoints(group, cx);
     }
 
     /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
     fn drop_old_checkpoints(&mut self, group: &mut Group, cx: &Context) {
         let now_ns = cx.now_ns;
-        let (uid, of) = (group.names.uid, &mut group.checkpoints);
+        let (uid, of) = (group.ids.uid, &mut group.checkpoints);
         of.served.retain(|_, served| served.until_ns > now_ns);
-        let mut older = of.kept.len().saturating_sub(KEPT_MAX);
-        of.kept.retain(|kept| {
+        let mut older = of.retained.len().saturating_sub(KEPT_MAX);
+        of.retained.retain(|kept| {
             let stays = older == 0 || of.served.values().any(|served| served.slot == kept.slot());
             older = older.saturating_sub(1);
             if !stays {
@@ -510,14 +524,14 @@ impl CatchUp {
 
     /// Deletes a removed group's checkpoints and fails its waiters.
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, of: GroupCheckpoints) {
-        let over = of.kept.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
+        let over = of.retained.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
         self.checkpoints.ops.extend(over);
         of.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
     }
 
     /// Cleans up after a store operation whose group has been removed.
-    pub(super) fn on_store_for_nobody(&mut self, group: GroupIdx, done: StoreDone, groups: &Groups) {
-        let uid = groups[group].names.uid;
+    pub(super) fn on_store_for_removed_group(&mut self, group: GroupIdx, done: StoreDone, groups: &Groups) {
+        let uid = groups[group].ids.uid;
         let kept = match done {
             StoreDone::Written { result, .. } => {
                 self.checkpoints.writing.remove(&group);
@@ -537,9 +551,9 @@ impl CatchUp {
     }
 
     /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
-    pub(crate) fn cancel_queued_checkpoint(&mut self, at: GroupIdx, groups: &mut Groups) {
-        if groups[at].delivery.cancel_checkpoint() {
-            self.end_checkpoint(at, groups);
+    pub(crate) fn cancel_queued_checkpoint(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        if groups[idx].delivery.cancel_checkpoint() {
+            self.end_checkpoint(idx, groups);
         }
     }
 }
@@ -547,23 +561,23 @@ impl CatchUp {
 pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
     mark(Mark::CheckpointFailed);
     group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
-    tracing::error!(group = group.names.id, reason, "no checkpoint: it is tried again, and the log grows meanwhile");
+    tracing::error!(group = group.ids.id, reason, "no checkpoint: it is tried again, and the log grows meanwhile");
     let reason = format!("no checkpoint could be taken: {reason}");
     group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
 }
 
 /// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.
-pub(super) fn note_served(group: &mut Group, peer: usize, slot: Slot, cx: &Context) {
+pub(super) fn retain_for_peer(group: &mut Group, peer: usize, slot: Slot, cx: &Context) {
     let until_ns = cx.now_ns + SERVED_NS;
-    group.checkpoints.served.insert(peer, Served { slot, until_ns });
+    group.checkpoints.served.insert(peer, PeerRetention { slot, until_ns });
 }
 
 /// Handles a peer's learn request: if the peer is catching up from a checkpoint, extends the log's retention.
-pub(super) fn note_learner(group: &mut Group, peer: usize, from: Slot, cx: &Context) {
+pub(super) fn extend_peer_retention(group: &mut Group, peer: usize, from: Slot, cx: &Context) {
     let now_ns = cx.now_ns;
     let served = group.checkpoints.served.get_mut(&peer);
     if let Some(served) = served.filter(|served| served.until_ns > now_ns) {
         // During the fetch, the peer still requests slots that the checkpoint covers.
-        *served = Served { slot: served.slot.max(Slot(from.0.saturating_sub(1))), until_ns: now_ns + SERVED_NS };
+        *served = PeerRetention { slot: served.slot.max(Slot(from.0.saturating_sub(1))), until_ns: now_ns + SERVED_NS };
     }
 }

@@ -19,131 +19,142 @@ use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 
-const EVERY_SLOTS: u64 = 1024;
+const CHECKSUM_INTERVAL_SLOTS: u64 = 1024;
 /// Own checksums to retain: by the time a checksum arrives, this replica may have applied further slots.
-const KEPT: usize = 2;
+const CHECKSUMS_RETAINED: usize = 2;
 
 /// The chained checksum after a slot.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-struct Sum {
+struct SlotChecksum {
     slot: Slot,
     chain: u32,
 }
 
 /// A peer's checksum that has not been matched locally.
 #[derive(Clone, Copy, Debug)]
-struct Claim {
+struct PeerChecksum {
     peer: usize,
-    sum: Sum,
+    sum: SlotChecksum,
     /// The mismatch has been logged.
     reported: bool,
 }
 
 /// A replica's state for divergence detection.
 #[derive(Debug, Default)]
-pub(crate) struct Agreement {
+pub(crate) struct DivergenceCheck {
     /// This replica's latest checksums, newest first.
-    own: [Sum; KEPT],
+    own_checksums: [SlotChecksum; CHECKSUMS_RETAINED],
     /// Each peer's latest checksum, if it mismatches or its slot is not applied here yet.
-    claims: Vec<Claim>,
+    peer_checksums: Vec<PeerChecksum>,
     /// The last slot whose checksum was broadcast.
-    told: Slot,
+    broadcast_slot: Slot,
 }
 
-impl Agreement {
+impl DivergenceCheck {
     /// Whether the checksum after `slot` is needed.
-    pub(crate) fn wants(&self, slot: Slot) -> bool {
-        slot.0.is_multiple_of(EVERY_SLOTS) || self.claims.iter().any(|claim| claim.sum.slot == slot)
+    pub(crate) fn needs_checksum(&self, slot: Slot) -> bool {
+        slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) || self.peer_checksums.iter().any(|claim| claim.sum.slot == slot)
     }
 
     /// The number of unmatched peer checksums.
     #[cfg(feature = "simulation")]
-    pub(crate) fn claims(&self) -> usize {
-        self.claims.len()
+    pub(crate) fn peer_checksums(&self) -> usize {
+        self.peer_checksums.len()
     }
 
-    fn keep(&mut self, sum: Sum) {
-        if at_slot(&self.own, sum.slot).is_none() {
-            self.own.rotate_right(1);
-            self.own[0] = sum;
+    fn record(&mut self, sum: SlotChecksum) {
+        if at_slot(&self.own_checksums, sum.slot).is_none() {
+            self.own_checksums.rotate_right(1);
+            self.own_checksums[0] = sum;
         }
     }
 
     /// Discards matching peer checksums. Returns this replica's checksum for the highest slot with a mismatch.
-    fn compare(&mut self, applied: Slot) -> Option<Sum> {
+    fn compare(&mut self, applied: Slot) -> Option<SlotChecksum> {
         // A slot that is applied, but whose checksum is no longer retained, is too old to compare.
-        self.claims
-            .retain(|Claim { sum, .. }| at_slot(&self.own, sum.slot).map_or(sum.slot > applied, |own| own != *sum));
+        self.peer_checksums.retain(|PeerChecksum { sum, .. }| {
+            at_slot(&self.own_checksums, sum.slot).map_or(sum.slot > applied, |own| own != *sum)
+        });
         if is(Bug::ChainsAreNotCompared) {
-            self.claims.clear();
+            self.peer_checksums.clear();
         }
-        self.claims.iter().filter_map(|claim| at_slot(&self.own, claim.sum.slot)).max_by_key(|own| own.slot)
+        self.peer_checksums
+            .iter()
+            .filter_map(|claim| at_slot(&self.own_checksums, claim.sum.slot))
+            .max_by_key(|own| own.slot)
     }
 }
 
-fn at_slot(sums: &[Sum], slot: Slot) -> Option<Sum> {
+fn at_slot(sums: &[SlotChecksum], slot: Slot) -> Option<SlotChecksum> {
     sums.iter().copied().find(|sum| sum.slot == slot)
 }
 
 /// Called after each applied slot.
-pub(crate) fn note_chain(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
-    let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
-    if group.agreement.wants(sum.slot) {
-        group.agreement.keep(sum);
-        if group.replica.leads() && sum.slot.0.is_multiple_of(EVERY_SLOTS) {
-            tell_sum(group, sum, cx, peers);
+pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
+    let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
+    if group.agreement.needs_checksum(sum.slot) {
+        group.agreement.record(sum);
+        if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
+            broadcast_checksum(group, sum, cx, peers);
         }
-        compare_sums(group, cx, peers);
+        compare_checksums(group, cx, peers);
     }
 }
 
 /// Broadcasts the leader's checksum when its group quiesces.
-pub(crate) fn tell_last_chain(group: &mut Group, cx: &Context, peers: &mut Peers) {
-    let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
+pub(crate) fn broadcast_final_checksum(group: &mut Group, cx: &Context, peers: &mut Peers) {
+    let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
     if group.replica.leads() && sum.slot == group.replica.log().chosen() {
-        group.agreement.keep(sum);
-        tell_sum(group, sum, cx, peers);
+        group.agreement.record(sum);
+        broadcast_checksum(group, sum, cx, peers);
     }
 }
 
 /// Sends a checksum to the group's other replicas, at most once per slot.
-fn tell_sum(group: &mut Group, sum: Sum, cx: &Context, peers: &mut Peers) {
+fn broadcast_checksum(group: &mut Group, sum: SlotChecksum, cx: &Context, peers: &mut Peers) {
     let now_us = cx.now_us();
-    if group.agreement.told >= sum.slot {
+    if group.agreement.broadcast_slot >= sum.slot {
         return;
     }
-    group.agreement.told = sum.slot;
-    let uid = group.names.uid;
-    for peer in peers.sharers(group) {
+    group.agreement.broadcast_slot = sum.slot;
+    let uid = group.ids.uid;
+    for peer in peers.replica_peers(group) {
         peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain), now_us);
     }
 }
 
 /// Handles a peer's checksum after `slot`.
-pub(crate) fn on_applied(group: &mut Group, peer: usize, slot: Slot, chain: u32, cx: &mut Context, peers: &mut Peers) {
+pub(crate) fn on_peer_checksum(
+    group: &mut Group,
+    peer: usize,
+    slot: Slot,
+    chain: u32,
+    cx: &mut Context,
+    peers: &mut Peers,
+) {
     let agreement = &mut group.agreement;
-    let reported = agreement.claims.iter().any(|claim| claim.peer == peer && claim.reported);
-    agreement.claims.retain(|claim| claim.peer != peer);
-    agreement.claims.push(Claim { peer, sum: Sum { slot, chain }, reported });
+    let reported = agreement.peer_checksums.iter().any(|claim| claim.peer == peer && claim.reported);
+    agreement.peer_checksums.retain(|claim| claim.peer != peer);
+    agreement.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
     if group.apply.slot == slot {
-        agreement.keep(Sum { slot, chain: group.apply.chain });
+        agreement.record(SlotChecksum { slot, chain: group.apply.chain });
     }
-    compare_sums(group, cx, peers);
+    compare_checksums(group, cx, peers);
 }
 
-fn compare_sums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
+fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     if let Some(own) = group.agreement.compare(group.apply.slot) {
-        tell_sum(group, own, cx, peers);
-        judge(group, own, cx, peers);
+        broadcast_checksum(group, own, cx, peers);
+        on_divergence(group, own, cx, peers);
     }
 }
 
 /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
-fn judge(group: &mut Group, own: Sum, cx: &mut Context, peers: &Peers) {
-    let mut claims = std::mem::take(&mut group.agreement.claims);
-    let (id, configuration) = (group.names.id, group.replica.configuration());
-    let votes = |claim: &&Claim| configuration.voter(peers.address(group, claim.peer)).is_some();
-    let of_slot: Vec<&Claim> = claims.iter().filter(|claim| claim.sum.slot == own.slot).filter(votes).collect();
+fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
+    let mut claims = std::mem::take(&mut group.agreement.peer_checksums);
+    let (id, configuration) = (group.ids.id, group.replica.configuration());
+    let votes = |claim: &&PeerChecksum| configuration.voter(peers.member_id_of(group, claim.peer)).is_some();
+    let of_slot: Vec<&PeerChecksum> = claims.iter().filter(|claim| claim.sum.slot == own.slot).filter(votes).collect();
     let same = |chain| of_slot.iter().filter(|claim| claim.sum.chain == chain).count();
     let most = of_slot.iter().map(|claim| same(claim.sum.chain)).max().unwrap_or(0);
     if most * 2 > configuration.voters.len() {
@@ -158,7 +169,7 @@ fn judge(group: &mut Group, own: Sum, cx: &mut Context, peers: &Peers) {
         claim.reported = true;
         let (node, slot) = (peers[claim.peer].node, own.slot.0);
         tracing::error!(group = id, node, slot, "another node has applied something else than this one");
-        cx.tell_event(Event::ReplicasDiffer { group: id, slot, node });
+        cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
     }
-    group.agreement.claims = claims;
+    group.agreement.peer_checksums = claims;
 }

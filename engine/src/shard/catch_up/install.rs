@@ -10,22 +10,22 @@ use std::collections::BTreeSet;
 
 /// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
 /// and leaves a gap in its log.
-pub(super) const ASK_FOR_ENTRIES_NS: u64 = 5_000_000_000;
+pub(super) const ENTRY_FETCH_TIMEOUT_NS: u64 = 5_000_000_000;
 
 /// Entries that a replica lacks, and the peers that report having trimmed them.
 #[derive(Default, Debug)]
-pub(crate) struct Lacking {
+pub(crate) struct MissingEntries {
     /// The first missing index.
     pub(super) from: u64,
     /// When a peer first reported it trimmed.
     pub(super) since_ns: u64,
     /// The peers that have trimmed `from`.
-    pub(super) without: BTreeSet<usize>,
+    pub(super) trimmed_by: BTreeSet<usize>,
     /// The lowest first index among those peers' logs.
-    pub(super) nearest: u64,
+    pub(super) lowest_first_index: u64,
 }
 
-impl Lacking {
+impl MissingEntries {
     pub(crate) fn since_ns(&self) -> u64 {
         self.since_ns
     }
@@ -33,8 +33,8 @@ impl Lacking {
 
 impl CatchUp {
     /// Sends the state machine to the store to be restored, once the checkpoint's WAL record is durable.
-    pub(crate) fn restore_machines(&mut self, at: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[at];
+    pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[idx];
         let is_durable = |seq| group.records.durable() >= seq || is(Bug::CheckpointsAreInstalledEarly);
         if group.checkpoints.restore.is_some_and(is_durable)
             && !group.is_machine_busy()
@@ -42,10 +42,10 @@ impl CatchUp {
         {
             let of = &mut group.checkpoints;
             of.restore = None;
-            of.away = true;
-            let (uid, slot) = (group.names.uid, of.slot().0);
-            self.checkpoints.ops.push(StoreOp::Restore { group: at, uid, slot, machine });
-            self.cancel_queued_checkpoint(at, groups);
+            of.restoring = true;
+            let (uid, slot) = (group.ids.uid, of.slot().0);
+            self.checkpoints.ops.push(StoreOp::Restore { group: idx, uid, slot, machine });
+            self.cancel_queued_checkpoint(idx, groups);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 
 /// Whether a learner should poll rarely: no peer had more, and nobody is waiting for it.
-pub(crate) fn asks_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
+pub(crate) fn polls_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
     let configuration = group.replica.configuration();
     // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
     let is_awaited = configuration.voter_on(cx.node).is_some();
@@ -21,17 +21,17 @@ pub(crate) fn asks_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
     !group.replica.votes()
         && is_settled
         && !is_awaited
-        && usize::from(group.asking.in_vain) >= peers.nodes().len().min(VOTERS_MAX)
+        && usize::from(group.catch_up.timeouts) >= peers.nodes().len().min(VOTERS_MAX)
 }
 
 /// Sends the leader's progress to all learners.
-pub(crate) fn tell_learners(group: &Group, cx: &Context, peers: &mut Peers) {
+pub(crate) fn notify_learners(group: &Group, cx: &Context, peers: &mut Peers) {
     if !group.replica.leads() {
         return;
     }
     for peer in 0..peers.len() {
-        let to = peers.address(group, peer);
-        if to.learner_peer().is_some() && peers[peer].connection.is_some() && peers.shares(group, peer) {
+        let to = peers.member_id_of(group, peer);
+        if to.learner_peer().is_some() && peers[peer].connection.is_some() && peers.peer_has_replica(group, peer) {
             let message = group.replica.behind_message();
             peers.send_message(group, to, &message, cx);
         }

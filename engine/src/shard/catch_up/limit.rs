@@ -34,11 +34,11 @@ const BURST_NS: u64 = 50_000_000;
 /// lag, only responses reveal commits.
 const QUIET_NS: u64 = 1_000_000_000;
 /// Per-value overhead, charged against the rate limit.
-const VALUE_BYTES: u64 = 1 << 10;
+const VALUE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// The limit on requests in flight.
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// The limit on response bytes in flight, estimated from each group's previous response.
-const UNDER_WAY_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
+const IN_FLIGHT_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
 /// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
 /// cost a busy cluster more than a tenth of its throughput.
 const GAIN: (i64, i64) = (5, 4);
@@ -47,12 +47,12 @@ const SURPLUS_SLOTS_MAX: i64 = 1 << 14;
 
 /// A limit in bytes per second.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rate {
+pub(crate) struct RateLimit {
     bytes_per_second: u64,
     free_ns: u64,
 }
 
-impl Rate {
+impl RateLimit {
     /// # Panics
     /// If the rate is zero.
     pub(crate) fn new(bytes_per_second: u64) -> Self {
@@ -60,11 +60,11 @@ impl Rate {
         Self { bytes_per_second, free_ns: 0 }
     }
 
-    pub(super) fn is_free(&self, now_ns: u64) -> bool {
+    pub(super) fn has_capacity(&self, now_ns: u64) -> bool {
         self.free_ns <= now_ns
     }
 
-    pub(crate) fn take(&mut self, bytes: u64, now_ns: u64) {
+    pub(crate) fn charge(&mut self, bytes: u64, now_ns: u64) {
         let from_ns = self.free_ns.max(now_ns.saturating_sub(BURST_NS));
         self.free_ns = from_ns + bytes.saturating_mul(1_000_000_000) / self.bytes_per_second;
     }
@@ -95,8 +95,8 @@ impl Deficit {
 
 /// The state of a replica's learn requests.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Asking {
-    pub(super) turn: Turn,
+pub(crate) struct LearnState {
+    pub(super) pacing: Pacing,
     /// The group is in the queue, possibly as a stale entry.
     pub(super) queued: bool,
     /// The size of the previous response.
@@ -104,14 +104,14 @@ pub(crate) struct Asking {
     /// The size limit for the next response; zero for the default.
     pub(super) next_bytes: usize,
     /// The highest commit index in a response during this catch-up; zero before the first.
-    pub(super) known: Slot,
+    pub(super) known_chosen: Slot,
     /// Consecutive timeouts.
-    pub(super) in_vain: u8,
+    pub(super) timeouts: u8,
 }
 
-impl Asking {
+impl LearnState {
     /// Whether the last response was close to full, which suggests a large backlog.
-    fn lacks_much(&self) -> bool {
+    fn has_backlog(&self) -> bool {
         self.last_bytes >= LEARN_BYTES / 2
     }
 
@@ -119,7 +119,7 @@ impl Asking {
     /// amortize both.
     pub(crate) fn resize(&mut self, held_up: bool) {
         let asked = self.next_bytes.max(LEARN_BYTES);
-        let was_full = self.in_vain == 0 && self.last_bytes >= asked / 2;
+        let was_full = self.timeouts == 0 && self.last_bytes >= asked / 2;
         self.next_bytes = match was_full {
             true if held_up => asked / 2,
             true => (2 * asked).min(LEARN_BYTES_MAX),
@@ -127,68 +127,68 @@ impl Asking {
         };
     }
 
-    pub(crate) fn known(&self) -> Slot {
-        self.known
+    pub(crate) fn known_chosen(&self) -> Slot {
+        self.known_chosen
     }
 
     /// Counts a request that got no response.
     pub(crate) fn count_timeout(&mut self) {
-        self.in_vain = self.in_vain.saturating_add(1);
+        self.timeouts = self.timeouts.saturating_add(1);
     }
 }
 
 /// How a replica's learn requests are scheduled.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) enum Turn {
+pub(crate) enum Pacing {
     /// Requests are throttled; none is queued.
     #[default]
-    Patient,
+    Throttled,
     /// A request is queued.
-    Waits,
+    Queued,
     /// Requests skip the queue: the leader may be waiting for this replica's vote.
-    AtOnce,
+    Urgent,
 }
 
 /// A learn request that counts towards [`REQUESTS_MAX`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct UnderWay {
-    at: GroupIdx,
+pub(crate) struct InFlightLearn {
+    idx: GroupIdx,
     /// The size of the group's previous response.
     bytes: usize,
     /// The group's last record when the request ended. The request completes once that record is durable.
-    answered: Option<RecordSeq>,
+    ended_at: Option<RecordSeq>,
 }
 
 /// A shard's queued and in-flight learn requests.
 #[derive(Debug)]
 pub(crate) struct CatchUpLimit {
     /// `None` for no rate limit.
-    rate: Option<Rate>,
-    under_way: Vec<UnderWay>,
+    rate: Option<RateLimit>,
+    in_flight: Vec<InFlightLearn>,
     /// Each group in [`Pacing::Queued`], once, plus stale entries.
     pub(super) waiting: VecDeque<GroupIdx>,
     /// Bytes of the current response received so far.
-    coming_bytes: usize,
+    response_bytes: usize,
     /// The time of the last commit that did not depend on these requests.
-    stirred_ns: u64,
+    last_commit_ns: u64,
     /// Covers only groups with a large backlog.
     deficit: Deficit,
 }
 
 impl CatchUpLimit {
-    pub(crate) fn new(rate: Option<Rate>) -> Self {
+    pub(crate) fn new(rate: Option<RateLimit>) -> Self {
         Self {
             rate,
-            under_way: Vec::with_capacity(REQUESTS_MAX),
+            in_flight: Vec::with_capacity(REQUESTS_MAX),
             waiting: VecDeque::new(),
-            coming_bytes: 0,
-            stirred_ns: 0,
+            response_bytes: 0,
+            last_commit_ns: 0,
             deficit: Deficit::default(),
         }
     }
 
     /// Whether the queue is non-empty.
-    pub(crate) fn is_any(&self) -> bool {
+    pub(crate) fn has_queued(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -200,68 +200,68 @@ impl CatchUpLimit {
 
     /// The number of requests in flight.
     #[cfg(feature = "simulation")]
-    pub(crate) fn under_way(&self) -> usize {
-        self.under_way.len()
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
     /// Drops the requests of a removed group.
-    pub(crate) fn forget(&mut self, at: GroupIdx) {
-        self.waiting.retain(|of| *of != at);
-        self.under_way.retain(|of| of.at != at);
+    pub(crate) fn forget(&mut self, idx: GroupIdx) {
+        self.waiting.retain(|of| *of != idx);
+        self.in_flight.retain(|of| of.idx != idx);
     }
 
     /// Whether a group's request may be sent now.
-    pub(crate) fn has_room(&self, at: GroupIdx, now_ns: u64) -> bool {
-        let idle = self.under_way.iter().all(|of| of.at != at);
-        let bytes: usize = self.under_way.iter().map(|of| of.bytes).sum();
-        let fits = self.under_way.len() < REQUESTS_MAX && bytes < UNDER_WAY_BYTES_MAX;
-        idle && fits && !self.is_held_up(now_ns)
+    pub(crate) fn has_room(&self, idx: GroupIdx, now_ns: u64) -> bool {
+        let idle = self.in_flight.iter().all(|of| of.idx != idx);
+        let bytes: usize = self.in_flight.iter().map(|of| of.bytes).sum();
+        let fits = self.in_flight.len() < REQUESTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
+        idle && fits && !self.is_throttled(now_ns)
     }
 
     /// Whether the rate limit currently blocks requests.
-    fn is_held_up(&self, now_ns: u64) -> bool {
-        self.is_limited(now_ns) && self.rate.is_some_and(|rate| !rate.is_free(now_ns))
+    fn is_throttled(&self, now_ns: u64) -> bool {
+        self.is_limited(now_ns) && self.rate.is_some_and(|rate| !rate.has_capacity(now_ns))
     }
 
     /// Records commit activity, which keeps the rate limit in force.
-    fn stir(&mut self, now_ns: u64) {
-        self.stirred_ns = now_ns;
+    fn record_commit(&mut self, now_ns: u64) {
+        self.last_commit_ns = now_ns;
     }
 
     /// Whether the rate limit is in force.
     fn is_limited(&self, now_ns: u64) -> bool {
-        self.deficit.at(now_ns) <= 0 && now_ns < self.stirred_ns + QUIET_NS
+        self.deficit.at(now_ns) <= 0 && now_ns < self.last_commit_ns + QUIET_NS
     }
 
     /// Ends the group's in-flight request, if any. It counts towards the limits until record `last` is durable.
-    pub(crate) fn end(&mut self, at: GroupIdx, last: RecordSeq) {
-        if let Some(of) = self.under_way.iter_mut().find(|of| of.at == at) {
-            of.answered.get_or_insert(last);
+    pub(crate) fn end(&mut self, idx: GroupIdx, last: RecordSeq) {
+        if let Some(of) = self.in_flight.iter_mut().find(|of| of.idx == idx) {
+            of.ended_at.get_or_insert(last);
         }
     }
 
     /// Charges a received value against the rate limit.
-    fn pay(&mut self, bytes: usize, now_ns: u64) {
+    fn charge(&mut self, bytes: usize, now_ns: u64) {
         // Charge nothing while the limit is lifted. The debt would later block all requests, and with them the
         // responses that reveal the commit rate.
         if self.is_limited(now_ns)
             && let Some(rate) = &mut self.rate
         {
-            rate.take(bytes as u64 + VALUE_BYTES, now_ns);
+            rate.charge(bytes as u64 + VALUE_OVERHEAD_BYTES, now_ns);
         }
     }
 
     /// Adds a value to the current response. Returns the response's total size at its last value.
-    fn answer_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
-        self.coming_bytes += bytes;
-        last.then(|| std::mem::take(&mut self.coming_bytes))
+    fn count_response_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
+        self.response_bytes += bytes;
+        last.then(|| std::mem::take(&mut self.response_bytes))
     }
 }
 
 /// The catch-up information in a message.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Progress {
-    No,
+pub(crate) enum CatchUpProgress {
+    None,
     /// A chosen value: whether it ends its response, and the sender's commit index.
     Learned {
         last: bool,
@@ -273,7 +273,7 @@ pub(crate) enum Progress {
     Stalled(bool),
 }
 
-impl Progress {
+impl CatchUpProgress {
     pub(crate) fn of(message: &Message<Payload>, header: &RecordHeader) -> Self {
         match message {
             Message::Learned { slot, through, .. } => {
@@ -281,114 +281,115 @@ impl Progress {
             }
             Message::Behind { .. } => Self::Behind,
             Message::Commit { stalled, .. } => Self::Stalled(*stalled),
-            _ => Self::No,
+            _ => Self::None,
         }
     }
 }
 
 impl Group {
     /// Whether a replica's requests are throttled, which is the case if nobody is waiting for its vote.
-    fn takes_turns(&self) -> bool {
-        (self.replica.leader().is_some() || !self.replica.votes()) && self.asking.turn != Turn::AtOnce
+    fn is_learn_throttled(&self) -> bool {
+        (self.replica.leader().is_some() || !self.replica.votes()) && self.catch_up.pacing != Pacing::Urgent
     }
 
     /// Whether the group's request is still queued, so that its timeout is no peer's fault.
-    pub(crate) fn learn_waits(&self) -> bool {
-        self.asking.turn == Turn::Waits && self.election.timer() == Timer::Learn
+    pub(crate) fn is_learn_queued(&self) -> bool {
+        self.catch_up.pacing == Pacing::Queued && self.election.timer() == Timer::Learn
     }
 }
 
 impl CatchUp {
     /// Sends or queues a replica's request for chosen values.
-    pub(crate) fn ask_to_learn(
+    pub(crate) fn request_learn(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         to: MemberId,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let in_turn = groups[at].takes_turns();
-        let held_up = self.limit.is_held_up(cx.now_ns);
-        let group = &mut groups[at];
-        group.asking.resize(held_up);
-        self.limit.end(at, group.records.appended());
-        if in_turn && (self.limit.is_any() || !self.may_ask(at, cx, groups)) {
+        let in_turn = groups[idx].is_learn_throttled();
+        let held_up = self.limit.is_throttled(cx.now_ns);
+        let group = &mut groups[idx];
+        group.catch_up.resize(held_up);
+        self.limit.end(idx, group.records.appended());
+        if in_turn && (self.limit.has_queued() || !self.may_send_learn(idx, cx, groups)) {
             mark(Mark::LearnWaits);
-            let asking = &mut groups[at].asking;
-            asking.turn = Turn::Waits;
+            let asking = &mut groups[idx].catch_up;
+            asking.pacing = Pacing::Queued;
             if !std::mem::replace(&mut asking.queued, true) {
-                self.limit.waiting.push_back(at);
+                self.limit.waiting.push_back(idx);
             }
             return;
         }
-        self.send_learn_request(at, to, cx, groups, peers);
+        self.send_learn_request(idx, to, cx, groups, peers);
     }
 
     /// Removes completed requests, then returns whether the group's request may be sent.
-    pub(super) fn may_ask(&mut self, at: GroupIdx, cx: &Context, groups: &Groups) -> bool {
-        self.limit.under_way.retain_mut(|of| {
-            let group = &groups[of.at];
-            if group.replica.asks().is_none() {
-                of.answered.get_or_insert(group.records.appended());
+    pub(super) fn may_send_learn(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
+        self.limit.in_flight.retain_mut(|of| {
+            let group = &groups[of.idx];
+            if group.replica.learning_source().is_none() {
+                of.ended_at.get_or_insert(group.records.appended());
             }
-            of.answered.is_none_or(|last| group.records.durable() < last)
+            of.ended_at.is_none_or(|last| group.records.durable() < last)
         });
-        self.limit.has_room(at, cx.now_ns)
+        self.limit.has_room(idx, cx.now_ns)
     }
 
     pub(super) fn send_learn_request(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         to: MemberId,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let group = &mut groups[at];
-        if group.asking.turn == Turn::Waits {
-            group.asking.turn = Turn::Patient;
+        let group = &mut groups[idx];
+        if group.catch_up.pacing == Pacing::Queued {
+            group.catch_up.pacing = Pacing::Throttled;
         }
-        let (bytes, next, chosen) = (group.asking.last_bytes, group.asking.next_bytes, group.replica.log().chosen());
+        let (bytes, next, chosen) =
+            (group.catch_up.last_bytes, group.catch_up.next_bytes, group.replica.log().chosen());
         // A learner polls its peers, and a peer with nothing new does not respond: such polls do not count as in
         // flight.
-        let lacks = group.replica.votes() || group.asking.known > chosen;
-        if lacks && groups[at].takes_turns() {
-            self.limit.under_way.push(UnderWay { at, bytes, answered: None });
+        let lacks = group.replica.votes() || group.catch_up.known_chosen > chosen;
+        if lacks && groups[idx].is_learn_throttled() {
+            self.limit.in_flight.push(InFlightLearn { idx, bytes, ended_at: None });
         }
-        peers.send_message(&groups[at], to, &Message::LearnRequest { from: chosen.next(), bytes: next as u32 }, cx);
+        peers.send_message(&groups[idx], to, &Message::LearnRequest { from: chosen.next(), bytes: next as u32 }, cx);
     }
 
     /// Accounts for a message of `bytes`, before the replica handles it.
-    pub(crate) fn note_answer(&mut self, group: &mut Group, progress: Progress, bytes: usize, cx: &Context) {
-        let Progress::Learned { last, chosen } = progress else { return };
-        group.replica.sender_has(chosen);
-        let in_turn = group.takes_turns();
-        let asking = &mut group.asking;
-        asking.in_vain = 0;
-        let more = if asking.known == Slot::ZERO { 0 } else { chosen.0.saturating_sub(asking.known.0) };
-        asking.known = asking.known.max(chosen);
+    pub(crate) fn account_learned(&mut self, group: &mut Group, progress: CatchUpProgress, bytes: usize, cx: &Context) {
+        let CatchUpProgress::Learned { last, chosen } = progress else { return };
+        group.replica.set_sender_chosen(chosen);
+        let in_turn = group.is_learn_throttled();
+        let asking = &mut group.catch_up;
+        asking.timeouts = 0;
+        let more = if asking.known_chosen == Slot::ZERO { 0 } else { chosen.0.saturating_sub(asking.known_chosen.0) };
+        asking.known_chosen = asking.known_chosen.max(chosen);
         if more > 0 {
-            self.limit.stir(cx.now_ns);
+            self.limit.record_commit(cx.now_ns);
         }
         if in_turn {
-            self.limit.pay(bytes, cx.now_ns);
-            if asking.lacks_much() {
+            self.limit.charge(bytes, cx.now_ns);
+            if asking.has_backlog() {
                 self.limit.deficit.count(more, cx.now_ns);
             }
         }
-        if let Some(bytes) = self.limit.answer_bytes(bytes, last) {
+        if let Some(bytes) = self.limit.count_response_bytes(bytes, last) {
             asking.last_bytes = bytes;
         }
     }
 
     /// The rate limit holds only while this shard takes part in commits.
     pub(crate) fn note_live_traffic(&mut self, cx: &Context) {
-        self.limit.stir(cx.now_ns);
+        self.limit.record_commit(cx.now_ns);
     }
 
-    pub(crate) fn forget_learning(&mut self, at: GroupIdx) {
-        self.limit.forget(at);
+    pub(crate) fn forget_learning(&mut self, idx: GroupIdx) {
+        self.limit.forget(idx);
     }
 }
 
@@ -398,15 +399,15 @@ mod tests {
 
     #[test]
     fn a_rate_is_kept_on_average_and_nothing_is_saved_up() {
-        let mut rate = Rate::new(1000);
-        assert!(rate.is_free(0));
-        rate.take(500, 0);
-        assert!(!rate.is_free(499_999_999));
-        assert!(rate.is_free(500_000_000));
+        let mut rate = RateLimit::new(1000);
+        assert!(rate.has_capacity(0));
+        rate.charge(500, 0);
+        assert!(!rate.has_capacity(499_999_999));
+        assert!(rate.has_capacity(500_000_000));
         // However long the rate was free, it allows only a short burst.
-        rate.take(1000, 10_000_000_000);
-        assert!(!rate.is_free(10_949_000_000));
-        assert!(rate.is_free(10_950_000_000));
+        rate.charge(1000, 10_000_000_000);
+        assert!(!rate.has_capacity(10_949_000_000));
+        assert!(rate.has_capacity(10_950_000_000));
     }
 
     #[test]
@@ -414,9 +415,13 @@ mod tests {
         let fill = |bytes: usize| {
             let mut limit = CatchUpLimit::new(None);
             while limit.has_room(GroupIdx::new(99), 0) {
-                limit.under_way.push(UnderWay { at: GroupIdx::new(limit.under_way.len()), bytes, answered: None });
+                limit.in_flight.push(InFlightLearn {
+                    idx: GroupIdx::new(limit.in_flight.len()),
+                    bytes,
+                    ended_at: None,
+                });
             }
-            limit.under_way.len()
+            limit.in_flight.len()
         };
         assert_eq!(fill(0), REQUESTS_MAX);
         assert_eq!(fill(LEARN_BYTES), REQUESTS_MAX);
@@ -427,16 +432,16 @@ mod tests {
     #[test]
     fn a_rate_holds_only_while_more_is_learned_than_is_chosen() {
         const S: u64 = 1_000_000_000;
-        let mut limit = CatchUpLimit::new(Some(Rate::new(VALUE_BYTES)));
-        limit.stir(S);
-        limit.pay(VALUE_BYTES as usize, S);
+        let mut limit = CatchUpLimit::new(Some(RateLimit::new(VALUE_OVERHEAD_BYTES)));
+        limit.record_commit(S);
+        limit.charge(VALUE_OVERHEAD_BYTES as usize, S);
         limit.deficit.count(0, 3 * S);
         let until = |limit: &CatchUpLimit| {
             (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(GroupIdx::new(99), *now_ns))
         };
         assert!(!limit.has_room(GroupIdx::new(99), S + QUIET_NS - 1));
         assert_eq!(until(&limit), Some(S + QUIET_NS), "nothing is chosen any more");
-        limit.stir(3 * S);
+        limit.record_commit(3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS));
         limit.deficit.count(0, 3 * S);
         limit.deficit.count(2, 3 * S);
@@ -445,7 +450,7 @@ mod tests {
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "five for four is enough");
         limit.deficit.count(1, 3 * S);
         assert_eq!(until(&limit), Some(S), "six for five is not");
-        limit.pay(VALUE_BYTES as usize, S);
+        limit.charge(VALUE_OVERHEAD_BYTES as usize, S);
         limit.deficit.count(0, 3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "what had to come is no debt");
     }
@@ -454,14 +459,14 @@ mod tests {
     #[test]
     fn a_laggard_gains_however_many_slots_are_chosen_between_two_answers() {
         for slots_per_second in [2_000, 9_500, 100_000] {
-            let mut limit = CatchUpLimit::new(Some(Rate::new(1 << 20)));
+            let mut limit = CatchUpLimit::new(Some(RateLimit::new(1 << 20)));
             let (mut learned, mut reported) = (0, 0);
             for now_ns in (1..=20).map(|second| second * QUIET_NS) {
                 let chosen = slots_per_second * now_ns / QUIET_NS;
                 while limit.has_room(GroupIdx::new(0), now_ns) {
-                    limit.stir(now_ns);
+                    limit.record_commit(now_ns);
                     for _ in 0..300 {
-                        limit.pay(100, now_ns);
+                        limit.charge(100, now_ns);
                         limit.deficit.count(chosen - std::mem::replace(&mut reported, chosen), now_ns);
                         learned += 1;
                     }

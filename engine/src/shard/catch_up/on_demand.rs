@@ -8,7 +8,7 @@
 use synod_core::planted::{AnyBug, is_any};
 
 use super::CatchUp;
-use super::checkpoints::{SERVED_NS, note_served};
+use super::checkpoints::{SERVED_NS, retain_for_peer};
 use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
 use crate::marks::{Mark, mark};
@@ -23,37 +23,37 @@ impl CatchUp {
     /// Otherwise queues a new checkpoint.
     pub(super) fn demand_checkpoint(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         peer: usize,
         reaches: bool,
         cx: &Context,
         groups: &mut Groups,
     ) -> bool {
-        let group = &groups[at];
+        let group = &groups[idx];
         let of = &group.checkpoints;
-        if reaches && !(of.on_demand && of.slot() < group.retention.gone()) {
+        if reaches && !(of.on_demand && of.slot() < group.retention.reclaimed_to()) {
             return true;
         }
         if of.on_demand && !of.writing {
             mark(Mark::CheckpointDemanded);
             // Retain the log after the new checkpoint while it is being written.
-            let slot = group.apply.settled_slot();
-            note_served(&mut groups[at], peer, slot, cx);
+            let slot = group.apply.entry_boundary();
+            retain_for_peer(&mut groups[idx], peer, slot, cx);
         }
-        self.want_checkpoint(at, cx, groups);
+        self.schedule_checkpoint(idx, cx, groups);
         false
     }
 
     /// Deletes a group's on-demand checkpoints once they have been unused for [`SERVED_NS`].
     pub(super) fn drop_unused_checkpoints(&mut self, group: &mut Group, cx: &Context) {
         let of = &group.checkpoints;
-        let is_unused = !of.is_under_way() && of.served.is_empty() && of.kept_ns + SERVED_NS <= cx.now_ns;
-        if !of.on_demand || of.kept.is_empty() || !is_unused {
+        let is_unused = !of.is_in_progress() && of.served.is_empty() && of.durable_ns + SERVED_NS <= cx.now_ns;
+        if !of.on_demand || of.retained.is_empty() || !is_unused {
             return;
         }
         if group.durable_index() >= of.index() || is_any(AnyBug::CheckpointsGoBeforeTheMachineSyncs) {
-            let uid = group.names.uid;
-            let unused = group.checkpoints.kept.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
+            let uid = group.ids.uid;
+            let unused = group.checkpoints.retained.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
             self.checkpoints.ops.extend(unused);
         }
     }
@@ -74,5 +74,5 @@ pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
     group.checkpoints.on_demand
         && group.delivery.machine_next() > group.apply.next_index
         && !is_any(AnyBug::CheckpointsWaitForTheLog)
-        && peers.sharers(group).into_iter().all(|peer| peers.is_upgraded(peer) != Some(false))
+        && peers.replica_peers(group).into_iter().all(|peer| peers.supports_forwarding(peer) != Some(false))
 }

@@ -4,7 +4,7 @@ use synod_core::{Body, Slot};
 use synod_wal::ops::DiskError;
 
 use super::CatchUp;
-use super::checkpoints::note_served;
+use super::checkpoints::retain_for_peer;
 use super::fetch::{READS_MAX, send_checkpoint};
 use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{Kept, Part, StoreOp};
@@ -18,13 +18,13 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::shard::request::Purpose;
+use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
-use crate::shard::storage::records::{read_back, record_of};
-use crate::shard::storage::retention::keep_of;
+use crate::shard::storage::records::{split_record, split_value_record};
+use crate::shard::storage::retention::retention_of;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
-use crate::state::payload::{Payload, Place};
+use crate::state::payload::{Payload, PayloadLocation};
 
 pub(super) fn value_bytes(body: &Body<Payload>) -> usize {
     match body {
@@ -36,22 +36,22 @@ pub(super) fn value_bytes(body: &Body<Payload>) -> usize {
 impl CatchUp {
     pub(super) fn on_pull(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         peer: usize,
         (part, offset, bytes): (Part, u64, u32),
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let group = &groups[at];
-        let has = group.checkpoints.kept.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
+        let group = &groups[idx];
+        let has = group.checkpoints.retained.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
         if !has {
-            return offer_newest(&mut groups[at], peer, cx, peers);
+            return offer_newest(&mut groups[idx], peer, cx, peers);
         }
-        let uid = group.names.uid;
-        note_served(&mut groups[at], peer, Slot(part.slot), cx);
+        let uid = group.ids.uid;
+        retain_for_peer(&mut groups[idx], peer, Slot(part.slot), cx);
         // Ignore duplicates: the peer retries even while the store is still verifying a large file.
-        let (transfers, read) = (&mut self.checkpoints.transfers, (peer, at, part, offset));
+        let (transfers, read) = (&mut self.checkpoints.transfers, (peer, idx, part, offset));
         let is_new = bytes > 0 && !transfers.reads.values().any(|under_way| *under_way == read);
         if is_new && transfers.reads.len() < READS_MAX {
             let request = transfers.next_read;
@@ -69,28 +69,28 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let Some((peer, at, part, offset)) = self.checkpoints.transfers.reads.remove(&request) else { return };
+        let Some((peer, idx, part, offset)) = self.checkpoints.transfers.reads.remove(&request) else { return };
         match result {
             Ok(bytes) if bytes.is_empty() => {}
             Ok(bytes) => {
-                send_checkpoint(&groups[at], peer, &CheckpointMessage::Chunk { part, offset, bytes }, cx, peers);
+                send_checkpoint(&groups[idx], peer, &CheckpointMessage::Chunk { part, offset, bytes }, cx, peers);
             }
-            Err(error) => self.replace_checkpoint(at, Slot(part.slot), &error, cx, groups),
+            Err(error) => self.replace_checkpoint(idx, Slot(part.slot), &error, cx, groups),
         }
     }
 }
 
 pub(super) fn offer_newest(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
     if let Some(kept) = group.checkpoints.newest() {
-        offer(group, peer, kept.clone(), cx, peers);
+        offer_checkpoint(group, peer, kept.clone(), cx, peers);
     }
 }
 
-pub(super) fn offer(group: &mut Group, peer: usize, kept: Kept, cx: &Context, peers: &mut Peers) {
+pub(super) fn offer_checkpoint(group: &mut Group, peer: usize, kept: Kept, cx: &Context, peers: &mut Peers) {
     mark(Mark::CheckpointOffered);
     if group.checkpoints.served_to(peer, cx.now_ns).is_none() {
         // Retain the checkpoint until the peer requests it.
-        note_served(group, peer, kept.slot(), cx);
+        retain_for_peer(group, peer, kept.slot(), cx);
     }
     send_checkpoint(group, peer, &CheckpointMessage::Offer(kept), cx, peers);
 }
@@ -98,34 +98,34 @@ pub(super) fn offer(group: &mut Group, peer: usize, kept: Kept, cx: &Context, pe
 /// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
 /// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
 pub(super) fn send_state(
-    at: GroupIdx,
+    idx: GroupIdx,
     peer: u16,
     cx: &Context,
     groups: &Groups,
     peers: &mut Peers,
     storage: &mut Storage,
 ) {
-    let group = &groups[at];
-    let is_kept = keep_of(group, cx).is_some() && !peers.replica_of(&groups[at], peer as usize).is_witness();
+    let group = &groups[idx];
+    let is_kept = retention_of(group, cx).is_some() && !peers.replica_of(&groups[idx], peer as usize).is_witness();
     let begin = group
-        .anchor_at(group.retention.gone())
+        .anchor_at(group.retention.reclaimed_to())
         .filter(|anchor| is_kept && anchor.sequence <= storage.writer().durable_through());
-    match begin.map(|anchor| anchor.place) {
-        Some(place) => storage.read_disk(vec![place], Purpose::Begin { group: at, peer }),
-        None => send_newest_state(&groups[at], peer, cx, peers),
+    match begin.map(|anchor| anchor.location) {
+        Some(place) => storage.read_disk(vec![place], ReadPurpose::BaseState { group: idx, peer }),
+        None => send_newest_state(&groups[idx], peer, cx, peers),
     }
 }
 
-pub(crate) fn on_begin_read(
+pub(crate) fn on_base_state_read(
     group: &Group,
     peer: u16,
     result: Vec<Result<Vec<u8>, DiskError>>,
     cx: &Context,
     peers: &mut Peers,
 ) {
-    let uid = group.names.uid;
+    let uid = group.ids.uid;
     let record = result.into_iter().next().and_then(Result::ok);
-    let state = record.as_deref().and_then(record_of).and_then(|(header, body)| base_of(&header, body));
+    let state = record.as_deref().and_then(split_record).and_then(|(header, body)| base_of(&header, body));
     match state {
         Some((state, true)) => push_state(peer, uid, &state, cx, peers),
         _ => send_newest_state(group, peer, cx, peers),
@@ -133,7 +133,7 @@ pub(crate) fn on_begin_read(
 }
 
 fn send_newest_state(group: &Group, peer: u16, cx: &Context, peers: &mut Peers) {
-    let (uid, state) = (group.names.uid, group.apply.settled());
+    let (uid, state) = (group.ids.uid, group.apply.at_entry_boundary());
     push_state(peer, uid, &state, cx, peers);
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn on_learn_read(
     cx: &Context,
     peers: &mut Peers,
 ) {
-    let uid = group.names.uid;
+    let uid = group.ids.uid;
     let mut values = Vec::new();
     for record in result {
         let record = match record {
@@ -161,9 +161,9 @@ pub(crate) fn on_learn_read(
                 break;
             }
         };
-        let Some((header, body)) = read_back(&record).filter(|(header, _)| header.uid == uid) else { break };
-        let Ok(value) = value_with(&header, body, Place::Owned(body.into())) else { break };
-        values.push((Slot(header.numbers[0]), peers.kept_by(group, peer, &value)));
+        let Some((header, body)) = split_value_record(&record).filter(|(header, _)| header.uid == uid) else { break };
+        let Ok(value) = value_with(&header, body, PayloadLocation::Owned(body.into())) else { break };
+        values.push((Slot(header.numbers[0]), peers.value_for_peer(group, peer, &value)));
     }
     let Some(through) = values.last().map(|(slot, _)| *slot) else { return };
     let mut records = Vec::new();

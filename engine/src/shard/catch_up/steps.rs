@@ -4,14 +4,14 @@ use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
-use super::checkpoints::{checkpoint_failed, note_learner};
-use super::fetch::{Fetch, SILENT_NS, TRIES_MAX, fetch_failed};
-use super::install::ASK_FOR_ENTRIES_NS;
-use super::install::Lacking;
-use super::learners::asks_rarely;
-use super::limit::{Asking, Progress, Turn};
+use super::checkpoints::{checkpoint_failed, extend_peer_retention};
+use super::fetch::{CheckpointFetch, FETCH_TIMEOUT_NS, RETRIES_MAX, fetch_failed};
+use super::install::ENTRY_FETCH_TIMEOUT_NS;
+use super::install::MissingEntries;
+use super::learners::polls_rarely;
+use super::limit::{CatchUpProgress, LearnState, Pacing};
 use super::on_demand::offer_demanded_checkpoint;
-use super::serve::{offer, offer_newest, send_state, value_bytes};
+use super::serve::{offer_checkpoint, offer_newest, send_state, value_bytes};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::checkpoint::{Kept, Part, StoreDone, StoreOp};
@@ -19,61 +19,61 @@ use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
-use crate::shard::catalog::placement::Placed;
+use crate::shard::catalog::placement::ReplicaPlacement;
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;
-use crate::shard::request::Purpose;
+use crate::shard::request::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// Responds to a replica that needs trimmed slots: offers a checkpoint, or sends just the apply state.
-    fn offer_or_state(&mut self, at: GroupIdx, peer: u16, from: u64) {
+    fn offer_checkpoint_or_state(&mut self, idx: GroupIdx, peer: u16, from: u64) {
         if self.cx.is_witness() {
             return; // Nothing that a witness has would help.
         }
-        let of = &self.groups[at].checkpoints;
-        if !of.taken || self.peers.replica_of(&self.groups[at], peer as usize).is_witness() {
-            return send_state(at, peer, &self.cx, &self.groups, &mut self.peers, &mut self.storage);
+        let of = &self.groups[idx].checkpoints;
+        if !of.supported || self.peers.replica_of(&self.groups[idx], peer as usize).is_witness() {
+            return send_state(idx, peer, &self.cx, &self.groups, &mut self.peers, &mut self.storage);
         }
-        if !self.catch_up.demand_checkpoint(at, peer as usize, of.slot().0 >= from, &self.cx, &mut self.groups) {
+        if !self.catch_up.demand_checkpoint(idx, peer as usize, of.slot().0 >= from, &self.cx, &mut self.groups) {
             return;
         }
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
-        let group = &self.groups[at];
+        let group = &self.groups[idx];
         let served = group.checkpoints.served_to(peer as usize, self.cx.now_ns);
-        match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.gone()).cloned() {
-            Some(kept) => offer(&mut self.groups[at], peer as usize, kept, &self.cx, &mut self.peers),
-            None => offer_newest(&mut self.groups[at], peer as usize, &self.cx, &mut self.peers),
+        match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.reclaimed_to()).cloned() {
+            Some(kept) => offer_checkpoint(&mut self.groups[idx], peer as usize, kept, &self.cx, &mut self.peers),
+            None => offer_newest(&mut self.groups[idx], peer as usize, &self.cx, &mut self.peers),
         }
     }
 
-    pub(crate) fn on_checkpoint_message(&mut self, at: GroupIdx, peer: usize, message: CheckpointMessage) {
-        if self.cx.is_witness() || self.peers.replica_of(&self.groups[at], peer).is_witness() {
+    pub(crate) fn on_checkpoint_message(&mut self, idx: GroupIdx, peer: usize, message: CheckpointMessage) {
+        if self.cx.is_witness() || self.peers.replica_of(&self.groups[idx], peer).is_witness() {
             return; // A witness has no checkpoints and needs none.
         }
         match message {
-            CheckpointMessage::Offer(offer) => self.on_offer(at, peer, offer),
+            CheckpointMessage::Offer(offer) => self.on_offer(idx, peer, offer),
             CheckpointMessage::Want { index } => {
-                let reaches = self.groups[at].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
-                if self.catch_up.demand_checkpoint(at, peer, reaches, &self.cx, &mut self.groups) {
-                    offer_newest(&mut self.groups[at], peer, &self.cx, &mut self.peers);
+                let reaches = self.groups[idx].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
+                if self.catch_up.demand_checkpoint(idx, peer, reaches, &self.cx, &mut self.groups) {
+                    offer_newest(&mut self.groups[idx], peer, &self.cx, &mut self.peers);
                 }
             }
             CheckpointMessage::Pull { part, offset, bytes } => {
-                self.catch_up.on_pull(at, peer, (part, offset, bytes), &self.cx, &mut self.groups, &mut self.peers)
+                self.catch_up.on_pull(idx, peer, (part, offset, bytes), &self.cx, &mut self.groups, &mut self.peers)
             }
             CheckpointMessage::Chunk { part, offset, bytes } => {
-                self.catch_up.on_chunk(at, peer, (part, offset, bytes), &self.cx, &mut self.groups)
+                self.catch_up.on_chunk(idx, peer, (part, offset, bytes), &self.cx, &mut self.groups)
             }
         }
     }
 
-    fn on_offer(&mut self, at: GroupIdx, peer: usize, offer: Kept) {
+    fn on_offer(&mut self, idx: GroupIdx, peer: usize, offer: Kept) {
         let now_ns = self.cx.now_ns;
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[idx];
         let behind = group.replica.can_install(offer.slot());
-        let lacks = group.checkpoints.lacks && offer.index() + 1 >= group.first_index();
+        let lacks = group.checkpoints.needs_fetch && offer.index() + 1 >= group.first_index();
         if !behind && !lacks {
             return;
         }
@@ -82,22 +82,22 @@ impl Shard {
         let durable = group.restored_index();
         let needs = group.delivery.machine_next() <= offer.index()
             || durable < offer.index() && !is_any(AnyBug::AppliedCountsAsDurable);
-        if !group.checkpoints.taken || !needs {
+        if !group.checkpoints.supported || !needs {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
-            return self.install(at, peer, offer.state);
+            return self.on_peer_state(idx, peer, offer.state);
         }
-        if group.checkpoints.away || group.checkpoints.restore.is_some() {
+        if group.checkpoints.restoring || group.checkpoints.restore.is_some() {
             return;
         }
-        let part = Part { uid: group.names.uid, slot: offer.slot().0, id: offer.id };
+        let part = Part { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
         if let Some(fetch) = &mut group.checkpoints.fetch {
-            let silent = now_ns > fetch.heard_ns + SILENT_NS && !fetch.finishing;
+            let silent = now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && !fetch.finishing;
             let same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
             if silent && same && fetch.peer != peer {
                 // Resume from another peer that has the same checkpoint.
                 mark(Mark::FetchGoesOnElsewhere);
-                (fetch.peer, fetch.asked, fetch.heard_ns, fetch.tries) = (peer, fetch.appended, now_ns, 0);
-            } else if silent && fetch.tries >= TRIES_MAX {
+                (fetch.peer, fetch.requested, fetch.progress_ns, fetch.retries) = (peer, fetch.appended, now_ns, 0);
+            } else if silent && fetch.retries >= RETRIES_MAX {
                 mark(Mark::FetchGivenUp);
                 let silent_peer = fetch.peer;
                 group.checkpoints.fetch = None;
@@ -112,51 +112,51 @@ impl Shard {
         if group.checkpoints.fetch.is_none() {
             mark(Mark::FetchBegins);
             tracing::info!(
-                group = group.names.id,
+                group = group.ids.id,
                 from = self.peers[peer].node,
                 slot = part.slot,
                 bytes = offer.bytes,
                 "the log no longer has what is missing here: a checkpoint is fetched"
             );
-            group.checkpoints.fetch = Some(Box::new(Fetch {
+            group.checkpoints.fetch = Some(Box::new(CheckpointFetch {
                 peer,
                 offer,
                 part,
                 begun: false,
-                asked: 0,
+                requested: 0,
                 appended: 0,
                 stored: 0,
                 finishing: false,
-                heard_ns: now_ns,
-                tries: 0,
-                again_ns: now_ns + SILENT_NS,
+                progress_ns: now_ns,
+                retries: 0,
+                retry_ns: now_ns + FETCH_TIMEOUT_NS,
             }));
-            if !self.catch_up.checkpoints.transfers.fetching.contains(&at) {
-                self.catch_up.checkpoints.transfers.fetching.push(at);
+            if !self.catch_up.checkpoints.transfers.fetching.contains(&idx) {
+                self.catch_up.checkpoints.transfers.fetching.push(idx);
             }
-            self.catch_up.checkpoints.ops.push(StoreOp::Begin { group: at, part });
+            self.catch_up.checkpoints.ops.push(StoreOp::Begin { group: idx, part });
         }
-        self.catch_up.pull(&mut self.groups[at], &self.cx, &mut self.peers);
+        self.catch_up.request_chunks(&mut self.groups[idx], &self.cx, &mut self.peers);
     }
 
-    fn on_fetch_finished(&mut self, at: GroupIdx, part: Part, result: Result<Kept, String>) {
-        if self.groups[at].fetch_of(part).is_none() {
+    fn on_fetch_finished(&mut self, idx: GroupIdx, part: Part, result: Result<Kept, String>) {
+        if self.groups[idx].fetch_of(part).is_none() {
             return;
         }
         match result {
             Ok(kept) => {
                 mark(Mark::FetchFinished);
-                self.groups[at].checkpoints.fetch = None;
-                self.take_over(at, kept);
+                self.groups[idx].checkpoints.fetch = None;
+                self.install_checkpoint(idx, kept);
             }
-            Err(reason) => fetch_failed(at, &reason, &mut self.groups, &self.peers),
+            Err(reason) => fetch_failed(idx, &reason, &mut self.groups, &self.peers),
         }
     }
 
     /// Installs a complete, durable checkpoint from a peer: records it in the WAL, then restores the state machine.
-    fn take_over(&mut self, at: GroupIdx, kept: Kept) {
-        self.catch_up.keep_checkpoint(&mut self.groups[at], kept, &mut self.cx, &mut self.storage);
-        let group = &mut self.groups[at];
+    fn install_checkpoint(&mut self, idx: GroupIdx, kept: Kept) {
+        self.catch_up.register_checkpoint(&mut self.groups[idx], kept, &mut self.cx, &mut self.storage);
+        let group = &mut self.groups[idx];
         // Always restore from the newest checkpoint, which may be one fetched just before a crash.
         let Some(newest) = group.checkpoints.newest() else { return };
         let (state, index) = (newest.state.clone(), newest.index());
@@ -165,82 +165,82 @@ impl Shard {
         let needed = group.delivery.machine_next() <= index;
         if installs {
             if !needed {
-                return self.install_state(at, state);
+                return self.install_state(idx, state);
             }
-            self.install_state(at, state);
+            self.install_state(idx, state);
         }
         if needed {
-            let group = &mut self.groups[at];
+            let group = &mut self.groups[idx];
             group.checkpoints.restore = Some(group.records.appended());
-            self.catch_up.restore_machines(at, &mut self.groups);
+            self.catch_up.restore_state_machine(idx, &mut self.groups);
         }
     }
 
     /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
-    pub(crate) fn take_over_own(&mut self) {
-        for at in self.groups.indexes() {
-            let group = &self.groups[at];
+    pub(crate) fn install_local_checkpoints(&mut self) {
+        for idx in self.groups.indexes() {
+            let group = &self.groups[idx];
             if let Some(kept) = group.checkpoints.newest()
                 && group.delivery.machine_next() > kept.index()
                 && group.replica.can_install(kept.slot())
             {
                 mark(Mark::CheckpointBeforeLog);
                 let state = kept.state.clone();
-                self.install_state(at, state);
+                self.install_state(idx, state);
             }
         }
     }
 
-    fn on_restored(&mut self, at: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
-        let group = &mut self.groups[at];
-        group.checkpoints.away = false;
+    fn on_restored(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
+        let group = &mut self.groups[idx];
+        group.checkpoints.restoring = false;
         group.delivery.return_machine(machine, result.as_ref().ok().copied());
         match result {
             Ok(index) => {
                 mark(Mark::MachineRestored);
 
-                group.checkpoints.lacks = false;
-                tracing::info!(group = group.names.id, index, "the state machine is restored from a checkpoint");
-                let group = group.names.id;
-                self.storage.require_formats_of_state(&self.groups[at], &mut self.cx);
-                self.groups[at].note_machine_progress();
-                self.cx.tell_event(Event::CheckpointInstalled { group, index });
-                self.applier.feed_machine(at, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+                group.checkpoints.needs_fetch = false;
+                tracing::info!(group = group.ids.id, index, "the state machine is restored from a checkpoint");
+                let group = group.ids.id;
+                self.storage.require_formats_of_state(&self.groups[idx], &mut self.cx);
+                self.groups[idx].on_machine_progress();
+                self.cx.emit_event(Event::CheckpointInstalled { group, index });
+                self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             Err(reason) => {
                 self.cx.fail(format!(
                     "the state machine of group {} cannot be restored from a checkpoint: {reason}",
-                    group.names.id
+                    group.ids.id
                 ));
             }
         }
     }
 
     /// Updates the throttling state after the replica has handled a message.
-    pub(crate) fn note_progress(&mut self, at: GroupIdx, from: MemberId, progress: Progress) {
-        let group = &mut self.groups[at];
-        let turn = &mut group.asking.turn;
+    pub(crate) fn update_catch_up(&mut self, idx: GroupIdx, from: MemberId, progress: CatchUpProgress) {
+        let group = &mut self.groups[idx];
+        let turn = &mut group.catch_up.pacing;
         match progress {
-            Progress::No => {}
-            Progress::Behind => self.ask_who_tells(at, from),
-            Progress::Learned { .. } if group.replica.asks().is_none() => {
+            CatchUpProgress::None => {}
+            CatchUpProgress::Behind => self.on_peer_progress(idx, from),
+            CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => {
                 // The replica has caught up.
-                let queued = group.asking.queued;
-                group.asking = Asking { queued, ..Asking::default() };
+                let queued = group.catch_up.queued;
+                group.catch_up = LearnState { queued, ..LearnState::default() };
             }
-            Progress::Learned { .. } => {}
-            Progress::Stalled(stalled) => {
+            CatchUpProgress::Learned { .. } => {}
+            CatchUpProgress::Stalled(stalled) => {
                 let leads = group.replica.leader().is_some_and(|ballot| ballot.member == from);
                 match *turn {
-                    Turn::Patient | Turn::Waits if leads && stalled && !is(Bug::LaggardsNeverHurry) => {
-                        let waits = std::mem::replace(turn, Turn::AtOnce) == Turn::Waits;
-                        if let Some(to) = group.replica.asks().filter(|_| waits) {
+                    Pacing::Throttled | Pacing::Queued if leads && stalled && !is(Bug::LaggardsNeverHurry) => {
+                        let waits = std::mem::replace(turn, Pacing::Urgent) == Pacing::Queued;
+                        if let Some(to) = group.replica.learning_source().filter(|_| waits) {
                             mark(Mark::LearnHurries);
-                            self.catch_up.send_learn_request(at, to, &self.cx, &mut self.groups, &mut self.peers);
-                            self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+                            self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
+                            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                         }
                     }
-                    Turn::AtOnce if leads && !stalled => *turn = Turn::Patient,
+                    Pacing::Urgent if leads && !stalled => *turn = Pacing::Throttled,
                     _ => {}
                 }
             }
@@ -248,21 +248,21 @@ impl Shard {
     }
 
     /// Sends queued requests as the limits allow. Called when time has passed or a WAL frame has become durable.
-    pub(crate) fn send_requests(&mut self) {
-        while let Some(at) = self.catch_up.limit.waiting.front().copied() {
-            let group = &self.groups[at];
-            let asked = group.replica.asks().filter(|_| group.asking.turn == Turn::Waits);
-            if asked.is_some() && !self.catch_up.may_ask(at, &self.cx, &self.groups) {
+    pub(crate) fn send_queued_learns(&mut self) {
+        while let Some(idx) = self.catch_up.limit.waiting.front().copied() {
+            let group = &self.groups[idx];
+            let asked = group.replica.learning_source().filter(|_| group.catch_up.pacing == Pacing::Queued);
+            if asked.is_some() && !self.catch_up.may_send_learn(idx, &self.cx, &self.groups) {
                 return;
             }
             self.catch_up.limit.waiting.pop_front();
-            let asking = &mut self.groups[at].asking;
+            let asking = &mut self.groups[idx].catch_up;
             asking.queued = false;
             if let Some(to) = asked {
-                self.catch_up.send_learn_request(at, to, &self.cx, &mut self.groups, &mut self.peers);
-                self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
-            } else if asking.turn == Turn::Waits {
-                asking.turn = Turn::Patient;
+                self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
+                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+            } else if asking.pacing == Pacing::Queued {
+                asking.pacing = Pacing::Throttled;
             }
         }
     }
@@ -281,13 +281,13 @@ impl Shard {
                     &mut self.catch_up,
                 );
             }
-            StoreDone::Noted { group, result } => return self.catalog.on_noted(group, result, &mut self.cx),
+            StoreDone::Noted { group, result } => return self.catalog.on_meta_written(group, result, &mut self.cx),
             done => done,
         };
         if let Some(group) = done.group()
-            && self.groups[group].is_gone()
+            && self.groups[group].is_vacant()
         {
-            return self.catch_up.on_store_for_nobody(group, done, &self.groups);
+            return self.catch_up.on_store_for_removed_group(group, done, &self.groups);
         }
         match done {
             StoreDone::Written { group, result } => {
@@ -297,15 +297,20 @@ impl Shard {
                         mark(Mark::CheckpointWritten);
                         let index = kept.index();
                         self.catch_up.checkpoints.last_bytes = kept.bytes;
-                        self.catch_up.keep_checkpoint(&mut self.groups[group], kept, &mut self.cx, &mut self.storage);
+                        self.catch_up.register_checkpoint(
+                            &mut self.groups[group],
+                            kept,
+                            &mut self.cx,
+                            &mut self.storage,
+                        );
                         offer_demanded_checkpoint(&mut self.groups[group], &self.cx, &mut self.peers);
-                        self.cx.tell_event(Event::CheckpointTaken { group: self.groups[group].names.id, index });
+                        self.cx.emit_event(Event::CheckpointTaken { group: self.groups[group].ids.id, index });
                         let of = &mut self.groups[group].checkpoints;
-                        of.waiters.drain(..of.asked_before.min(of.waiters.len())).for_each(|reply| reply(Ok(index)));
+                        of.waiters.drain(..of.covered_waiters.min(of.waiters.len())).for_each(|reply| reply(Ok(index)));
                         if !of.waiters.is_empty() {
-                            self.catch_up.want_checkpoint(group, &self.cx, &mut self.groups);
+                            self.catch_up.schedule_checkpoint(group, &self.cx, &mut self.groups);
                         }
-                        self.release_segments();
+                        self.reclaim_segments();
                     }
                     Err(reason) => checkpoint_failed(&mut self.groups[group], &reason, &self.cx),
                 }
@@ -335,13 +340,13 @@ impl Shard {
     }
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
-    pub(crate) fn install(&mut self, at: GroupIdx, peer: usize, state: ApplyState) {
-        let sharers = self.peers.sharers(&self.groups[at]);
+    pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: usize, state: ApplyState) {
+        let sharers = self.peers.replica_peers(&self.groups[idx]);
         // A lagging state machine still needs the current log. The replica will retry.
-        let is_behind = self.applier.is_applying(at, &self.groups)
-            && self.groups[at].delivery.machine_next() < self.groups[at].apply.next_index;
-        let group = &mut self.groups[at];
-        let is_restored = group.checkpoints.away || group.checkpoints.restore.is_some();
+        let is_behind = self.applier.is_applying(idx, &self.groups)
+            && self.groups[idx].delivery.machine_next() < self.groups[idx].apply.next_index;
+        let group = &mut self.groups[idx];
+        let is_restored = group.checkpoints.restoring || group.checkpoints.restore.is_some();
         if !group.replica.can_install(state.slot) || is_restored || is_behind {
             return;
         }
@@ -349,15 +354,20 @@ impl Shard {
         let begins = if group.has_machine() { group.delivery.machine_next() } else { group.apply.next_index };
         if begins < state.next_index && !group.replica.is_witness() {
             let now_ns = self.cx.now_ns;
-            let (has_machine, lacking) = (group.has_machine(), &mut group.lacking);
+            let (has_machine, lacking) = (group.has_machine(), &mut group.missing);
             if lacking.from != begins {
-                *lacking = Lacking { from: begins, since_ns: now_ns, without: Default::default(), nearest: u64::MAX };
+                *lacking = MissingEntries {
+                    from: begins,
+                    since_ns: now_ns,
+                    trimmed_by: Default::default(),
+                    lowest_first_index: u64::MAX,
+                };
             }
-            let is_new_report = lacking.without.insert(peer);
-            lacking.nearest = lacking.nearest.min(state.next_index);
-            let is_nearest = lacking.nearest == state.next_index;
-            let (without, since_ns) = (&lacking.without, lacking.since_ns);
-            let is_without = |at: usize| without.contains(&at);
+            let is_new_report = lacking.trimmed_by.insert(peer);
+            lacking.lowest_first_index = lacking.lowest_first_index.min(state.next_index);
+            let is_nearest = lacking.lowest_first_index == state.next_index;
+            let (without, since_ns) = (&lacking.trimmed_by, lacking.since_ns);
+            let is_without = |idx: usize| without.contains(&idx);
             if has_machine {
                 if !sharers.into_iter().all(is_without) {
                     return;
@@ -366,7 +376,7 @@ impl Shard {
                     // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
                     if is_new_report {
                         tracing::error!(
-                            group = group.names.id,
+                            group = group.ids.id,
                             "cannot move a replica to this node: its log is trimmed, and its state machine takes no checkpoints"
                         );
                     }
@@ -375,37 +385,38 @@ impl Shard {
                 self.cx.fail(format!(
                     "the state machine of group {} needs index {begins}, and the other replicas have trimmed their logs \
                      up to index {}: restore its data from a backup that holds index {} or later",
-                    group.names.id,
+                    group.ids.id,
                     state.next_index - 1,
                     state.next_index - 1
                 ));
                 return;
             }
-            let is_new =
-                |placed: &&Placed| group.stay > 0 && placed.assignment().wants(self.cx.node) && !group.replica.votes();
+            let is_new = |placed: &&ReplicaPlacement| {
+                group.incarnation > 0 && placed.assignment().wants(self.cx.node) && !group.replica.votes()
+            };
             // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
             if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(without))
-                && now_ns < since_ns + 6 * ASK_FOR_ENTRIES_NS
+                && now_ns < since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS
             {
                 return;
             }
             // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-            let may_have = |at: usize| self.peers[at].connection.is_some() && !is_without(at);
-            if now_ns < since_ns + ASK_FOR_ENTRIES_NS && sharers.into_iter().any(may_have) {
+            let may_have = |idx: usize| self.peers[idx].connection.is_some() && !is_without(idx);
+            if now_ns < since_ns + ENTRY_FETCH_TIMEOUT_NS && sharers.into_iter().any(may_have) {
                 return;
             }
             // The peer whose log begins earliest is preferred.
-            if now_ns < since_ns + 2 * ASK_FOR_ENTRIES_NS && !is_nearest {
+            if now_ns < since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !is_nearest {
                 return;
             }
         }
-        self.install_state(at, state);
+        self.install_state(idx, state);
     }
 
-    /// Like [`Shard::install`], but unconditional: the state machine needs no skipped entry, or gets a checkpoint.
-    fn install_state(&mut self, at: GroupIdx, mut state: ApplyState) {
-        self.catch_up.cancel_queued_checkpoint(at, &mut self.groups);
-        let group = &mut self.groups[at];
+    /// Like [`Shard::on_peer_state`], but unconditional: the state machine needs no skipped entry, or gets a checkpoint.
+    fn install_state(&mut self, idx: GroupIdx, mut state: ApplyState) {
+        self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
+        let group = &mut self.groups[idx];
         // Checkpoints, and states from older releases, lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
@@ -414,41 +425,41 @@ impl Shard {
         }
         group.apply = state;
         self.storage.skip_to(group, slot);
-        tracing::info!(group = group.names.id, %slot, "installed a peer's state in place of trimmed slots");
-        self.act(at, &[], |r, out| {
+        tracing::info!(group = group.ids.id, %slot, "installed a peer's state in place of trimmed slots");
+        self.step_replica(idx, &[], |r, out| {
             r.install(slot, configuration, out);
         });
-        let group = &self.groups[at];
-        if group.kind == GroupKind::Directory {
-            self.catalog.note_catalog_changed(group.names.home);
+        let group = &self.groups[idx];
+        if group.kind == GroupKind::Catalog {
+            self.catalog.note_catalog_changed(group.ids.home);
         }
     }
 
     /// Handles a peer's progress report. A learner that polls rarely polls that peer now, which also reports its own
     /// progress. A learner that polls often does not: a response may be in flight, and each response triggers another
     /// request.
-    fn ask_who_tells(&mut self, at: GroupIdx, from: MemberId) {
+    fn on_peer_progress(&mut self, idx: GroupIdx, from: MemberId) {
         // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
-        let group = &self.groups[at];
-        if asks_rarely(&self.groups[at], &self.cx, &self.peers)
-            || group.kind == GroupKind::Directory && group.asking.known <= group.replica.log().chosen()
+        let group = &self.groups[idx];
+        if polls_rarely(&self.groups[idx], &self.cx, &self.peers)
+            || group.kind == GroupKind::Catalog && group.catch_up.known_chosen <= group.replica.log().chosen()
         {
-            self.groups[at].asking.in_vain = 0;
-            self.act(at, &[], |r, out| r.learn_now(from, out));
+            self.groups[idx].catch_up.timeouts = 0;
+            self.step_replica(idx, &[], |r, out| r.learn_now(from, out));
         }
     }
 
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
-    pub(crate) fn serve_learn(&mut self, at: GroupIdx, peer: u16, from: Slot, bytes: usize) {
-        if from <= self.groups[at].replica.log().chosen() {
-            self.storage.want_cache(&self.cx);
+    pub(crate) fn serve_learn(&mut self, idx: GroupIdx, peer: u16, from: Slot, bytes: usize) {
+        if from <= self.groups[idx].replica.log().chosen() {
+            self.storage.enable_full_cache(&self.cx);
         }
         let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
-        note_learner(&mut self.groups[at], peer as usize, from, &self.cx);
-        let group = &self.groups[at];
+        extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
+        let group = &self.groups[idx];
         let log = group.replica.log();
         if from <= log.floor() {
-            let places = self.storage.index().range(group.names.uid, from.0, bytes_max as u64);
+            let places = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);
             let places: Vec<RecordPlace> = places
                 .take_while({
                     let mut next = from.0;
@@ -461,11 +472,11 @@ impl Shard {
                 .map(|(_, place)| place.record())
                 .collect();
             if places.is_empty() {
-                self.offer_or_state(at, peer, from.0);
+                self.offer_checkpoint_or_state(idx, peer, from.0);
                 return;
             }
             mark(Mark::LearnFromLog);
-            self.storage.read_disk(places, Purpose::Learn { group: at, peer });
+            self.storage.read_disk(places, ReadPurpose::Learn { group: idx, peer });
             return;
         }
         mark(Mark::LearnFromMemory);
@@ -481,12 +492,12 @@ impl Shard {
         }
         let mut records = Vec::new();
         for slot in (from.0..=through.0).map(Slot) {
-            let value = self.peers.kept_by(
-                &self.groups[at],
+            let value = self.peers.value_for_peer(
+                &self.groups[idx],
                 peer,
                 &log.get(slot).expect("slots above the floor are in memory").value,
             );
-            wire::append_learned(&mut records, group.names.uid, slot, through, log.chosen(), &value);
+            wire::append_learned(&mut records, group.ids.uid, slot, through, log.chosen(), &value);
         }
         self.peers.send_records(peer, records, &self.cx);
     }

@@ -17,7 +17,7 @@ use crate::codec::wire::CLIENT_REPLY;
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;
 /// Capacity of an outbox's bulk queue. Large enough for any response that passed the check against
 /// `OUTBOXES_BYTES_MAX`.
-pub(super) const LANE_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX;
+pub(super) const BULK_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX;
 
 /// Builds the response to a submission. Drops oversized state machine responses now, before they occupy a mailbox.
 pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
@@ -40,7 +40,7 @@ pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Re
 impl Clients {
     /// Queues a response with as many state machine responses as fit. If none remain, returns the now short response
     /// for the caller to send, so that the client still learns the outcome.
-    pub(super) fn queue_answers(
+    pub(super) fn queue_responses(
         &mut self,
         connection: u64,
         request: u64,

@@ -11,7 +11,7 @@ use crate::metrics::histogram;
 const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "superseded", "unknown"];
 
 /// Counters since the shard started.
-pub(crate) struct Measures {
+pub(crate) struct ShardCounters {
     pub(crate) started_ns: u64,
     pub(crate) log_sync: Histogram<u64>,
     pub(crate) leader_changes: u64,
@@ -19,14 +19,14 @@ pub(crate) struct Measures {
     pub(crate) failed: BTreeMap<&'static str, u64>,
 }
 
-impl Default for Measures {
+impl Default for ShardCounters {
     fn default() -> Self {
         let failed = REASONS.map(|reason| (reason, 0)).into();
         Self { started_ns: 0, log_sync: histogram(), leader_changes: 0, proposals: 0, failed }
     }
 }
 
-impl Measures {
+impl ShardCounters {
     /// Counts the outcome of `entries` proposed entries.
     pub(crate) fn count(&mut self, entries: u32, error: Option<ProposeError>) {
         self.proposals += u64::from(entries);

@@ -143,8 +143,8 @@ pub enum Event {
 pub type OnEvent = Arc<dyn Fn(&Event) + Send + Sync>;
 
 impl Context {
-    pub(crate) fn tell_event(&self, event: Event) {
-        if let Some(listener) = &self.events {
+    pub(crate) fn emit_event(&self, event: Event) {
+        if let Some(listener) = &self.listener {
             listener(&event);
         }
     }

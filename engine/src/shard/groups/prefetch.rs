@@ -22,15 +22,15 @@ const LINE_BYTES: usize = 64;
 const BATCH_BYTES_MAX: usize = 256;
 
 /// Every event reads from the batches in flight, which end `Group::proposals`, onwards.
-const EVENT_START: usize = offset_of!(Group, names) - size_of::<VecDeque<()>>();
+const EVENT_START: usize = offset_of!(Group, ids) - size_of::<VecDeque<()>>();
 /// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
 const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
-const _: () = assert!(offset_of!(Group, names) < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
+const _: () = assert!(offset_of!(Group, ids) < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
 
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
-pub(crate) enum Work {
+pub(crate) enum PrefetchFor {
     /// Passes an event to the replica.
     Event,
     /// Reports that records are durable, which touches little in a follower.
@@ -43,7 +43,7 @@ pub(crate) enum Work {
     Release,
 }
 
-impl Work {
+impl PrefetchFor {
     fn stages(self) -> usize {
         match self {
             Self::Event => 2,
@@ -56,20 +56,20 @@ impl Work {
 impl Groups {
     /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
     #[inline]
-    pub(crate) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
+    pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
         if self.len() < self.prefetch_min {
             return;
         }
         for stage in 0..work.stages() {
             let last = step + (work.stages() - 1 - stage) * STAGE_GROUPS + 1;
-            for at in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
-                self[at].prefetch(work, stage);
+            for idx in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
+                self[idx].prefetch(work, stage);
             }
         }
     }
 
     /// Resolves the uids in a wire frame to group indexes, in order. Empty if prefetching is off.
-    pub(crate) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
+    pub(crate) fn resolve_uids(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
         if self.len() < self.prefetch_min {
             return Vec::new();
         }
@@ -85,7 +85,7 @@ impl Group {
     }
 
     #[inline(always)]
-    pub(crate) fn prefetch(&self, work: Work, stage: usize) {
+    pub(crate) fn prefetch(&self, work: PrefetchFor, stage: usize) {
         let fields = |from, to| self.fetch_fields(from, to);
         let log = self.replica.log();
         let payload = |slot| match &log.get(slot)?.value.body {
@@ -93,50 +93,52 @@ impl Group {
             _ => None,
         };
         match (work, stage) {
-            (Work::Event, 0) => fields(EVENT_START, HOT_END),
-            (Work::Durable, 0) => {
+            (PrefetchFor::Event, 0) => fields(EVENT_START, HOT_END),
+            (PrefetchFor::Durable, 0) => {
                 fields(EVENT_START, ROLE_END);
                 fetch_one(self.checkpoints.restore());
             }
-            (Work::Durable, _) if self.proposals.pending().is_empty() => {}
-            (Work::Durable, 1) => fields(ROLE_END, HOT_END),
-            (Work::Event | Work::Durable, _) => {
+            (PrefetchFor::Durable, _) if self.proposals.pending().is_empty() => {}
+            (PrefetchFor::Durable, 1) => fields(ROLE_END, HOT_END),
+            (PrefetchFor::Event | PrefetchFor::Durable, _) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.pending().front().into_iter().for_each(fetch_one);
             }
-            (Work::Close, 0) => fields(0, HOT_END),
-            (Work::Close, 1) => {
+            (PrefetchFor::Close, 0) => fields(0, HOT_END),
+            (PrefetchFor::Close, 1) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.open().front().into_iter().for_each(fetch_one);
                 fetch_end(self.proposals.pending());
             }
-            (Work::Close, _) => {
+            (PrefetchFor::Close, _) => {
                 if let Some(batch) = self.proposals.open().front() {
                     batch.entries.ends.first().into_iter().for_each(fetch_one);
                     fetch(batch.entries.bytes.as_ptr(), batch.entries.bytes.len().min(BATCH_BYTES_MAX));
                 }
             }
-            (Work::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
-            (Work::Apply, 1) => {
+            (PrefetchFor::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
+            (PrefetchFor::Apply, 1) => {
                 log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
                 self.proposals.pending().front().into_iter().for_each(fetch_one);
                 fetch_end(&self.indexes);
                 self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
             }
-            (Work::Apply, 2) => {
+            (PrefetchFor::Apply, 2) => {
                 payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
             }
-            (Work::Apply, _) => {
+            (PrefetchFor::Apply, _) => {
                 if let Some(body) = payload(self.apply.slot.next()).and_then(|payload| payload.framed_body()) {
                     fetch(body.cast(), body.len().min(BATCH_BYTES_MAX));
                 }
             }
-            (Work::Release, 0) => {
+            (PrefetchFor::Release, 0) => {
                 fetch_one(log);
                 fetch_one(self.records.recorded_again());
             }
-            (Work::Release, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
-            (Work::Release, _) => payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch)),
+            (PrefetchFor::Release, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
+            (PrefetchFor::Release, _) => {
+                payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
+            }
         }
     }
 }

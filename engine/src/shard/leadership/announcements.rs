@@ -9,10 +9,10 @@
 //! announcements round-robin, so the cost does not grow with their number.
 
 use super::Leadership;
-use super::heartbeats::BEAT_NS;
+use super::heartbeats::MAINTENANCE_TICK_NS;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
-use crate::shard::catch_up::learners::tell_learners;
+use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -21,80 +21,80 @@ use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 
 /// Maintenance ticks between announcements of a group that is not quiescent.
-pub(super) const ANNOUNCE_AGAIN_BEATS: u32 = 25;
+pub(super) const REANNOUNCE_TICKS: u32 = 25;
 /// Maintenance ticks without a chosen slot before the leader sends its commit index.
-pub(super) const PAUSE_BEATS: u32 = 2;
+pub(super) const IDLE_TICKS: u32 = 2;
 /// Idle maintenance ticks before a group quiesces, on a shard with many active groups.
-pub(super) const SETTLE_BEATS: u32 = 12;
+pub(super) const QUIESCE_TICKS: u32 = 12;
 /// A shard with more non-quiescent groups than this counts as having many.
-pub(super) const UNSETTLED_MAX: usize = 250;
+pub(super) const ACTIVE_GROUPS_MAX: usize = 250;
 
 /// How far a group is from being quiescent.
 #[derive(Default)]
-pub(crate) struct Announcing {
+pub(crate) struct CommitAnnouncer {
     /// If the next maintenance tick checks the group: the number of ticks since it was listed.
-    pub(super) beats: Option<u32>,
+    pub(super) idle_ticks: Option<u32>,
     /// The number of maintenance ticks that found the group busy.
-    pub(super) busy_beats: u32,
+    pub(super) busy_ticks: u32,
     /// In the shard's list of groups that [linger](super::announcements).
     pub(super) lingers: bool,
 }
 
-impl Announcing {
+impl CommitAnnouncer {
     #[cfg(feature = "simulation")]
-    pub(crate) fn beats(&self) -> Option<u32> {
-        self.beats
+    pub(crate) fn idle_ticks(&self) -> Option<u32> {
+        self.idle_ticks
     }
 }
 
 impl Leadership {
     /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
-    pub(crate) fn beat(&mut self, at: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[at];
-        match &mut group.announcing.beats {
+    pub(crate) fn mark_active(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[idx];
+        match &mut group.announcing.idle_ticks {
             Some(beats) => *beats = 0,
             None => {
-                group.announcing.beats = Some(0);
-                self.beating.push(at);
+                group.announcing.idle_ticks = Some(0);
+                self.active_groups.push(idx);
             }
         }
     }
 
-    pub(super) fn linger(&mut self, at: GroupIdx, cx: &Context, groups: &mut Groups) {
-        if !std::mem::replace(&mut groups[at].announcing.lingers, true) {
-            self.lingering.push_back((cx.now_ns + u64::from(ANNOUNCE_AGAIN_BEATS) * BEAT_NS, at));
+    pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
+        if !std::mem::replace(&mut groups[idx].announcing.lingers, true) {
+            self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
         }
     }
 
     /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
-    pub(crate) fn end_lingering(&mut self, at: GroupIdx, groups: &mut Groups) {
-        let group = &groups[at];
+    pub(crate) fn end_lingering(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        let group = &groups[idx];
         if group.announcing.lingers
-            && group.announcing.beats.is_none()
+            && group.announcing.idle_ticks.is_none()
             && group.replica.low() == group.replica.log().chosen()
         {
-            self.beat(at, groups);
+            self.mark_active(idx, groups);
         }
     }
 
-    pub(crate) fn forget_announcements(&mut self, at: GroupIdx) {
-        self.beating.retain(|other| *other != at);
+    pub(crate) fn forget_announcements(&mut self, idx: GroupIdx) {
+        self.active_groups.retain(|other| *other != idx);
     }
 
     /// Prefetches the counters of the groups that the next maintenance tick checks.
-    pub(super) fn prefetch_beating(&self, groups: &Groups) {
-        self.beating.iter().for_each(|at| fetch_one(&groups[*at].announcing.beats));
+    pub(super) fn prefetch_active(&self, groups: &Groups) {
+        self.active_groups.iter().for_each(|idx| fetch_one(&groups[*idx].announcing.idle_ticks));
     }
 }
 
 pub(super) fn send_hint(group: &Group, cx: &Context, peers: &mut Peers) {
-    let Some(hint) = group.replica.hint().filter(|_| !group.still) else { return };
+    let Some(hint) = group.replica.hint().filter(|_| !group.frozen) else { return };
     mark(Mark::HintSent);
-    let (uid, now_us) = (group.names.uid, cx.now_us());
+    let (uid, now_us) = (group.ids.uid, cx.now_us());
     for voter in 0..group.replica.members().len() {
         if let Some(peer) = peers.peer_of(group, group.replica.members()[voter]) {
             peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
         }
     }
-    tell_learners(group, cx, peers);
+    notify_learners(group, cx, peers);
 }

@@ -17,7 +17,7 @@ use synod_core::{Ballot, Timer, Vote};
 
 use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
-use crate::shard::catch_up::learners::asks_rarely;
+use crate::shard::catch_up::learners::polls_rarely;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -29,12 +29,12 @@ use crate::state::payload::Payload;
 /// Enough concurrent elections to share WAL frames and syncs, but few enough to finish within their timeouts.
 const ELECTIONS_MAX: usize = 1024;
 /// With this many concurrent elections, the elections themselves may be slowing responses down.
-const CROWD: usize = 64;
+const STORM_ELECTIONS: usize = 64;
 const GRACE_NS_MAX: u64 = 2_000_000_000;
 /// The election timeout: the duration of one attempt, and the wait for a new leader after losing one.
 pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
 /// The timeout of a node that defers to others, as in a new group whose preferred leader is another node.
-const ELECTION_FIRST_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
+const ELECTION_DEFERRED_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
 /// The timeout of a group's preferred leader.
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
 /// The limit on a preferred leader's early attempts, in case it cannot win.
@@ -44,15 +44,15 @@ const LEARN_NS: u64 = 500_000_000;
 /// A learner's polling interval after no peer has responded.
 const LEARN_RARELY_NS: u64 = 10_000_000_000;
 /// The timeout of a learn request to an unreachable peer, if another peer is reachable.
-const LEARN_ELSEWHERE_NS: u64 = 5_000_000;
+const LEARN_UNREACHABLE_NS: u64 = 5_000_000;
 
 /// A leader steps down after this long without a response from a phase-2 quorum.
 pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;
 /// How often leaders recheck their quorums while the same peers stay unresponsive.
-pub(crate) const SILENT_AGAIN_NS: u64 = 200_000_000;
+pub(crate) const QUORUM_RECHECK_NS: u64 = 200_000_000;
 /// The state of a group's election on this node.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) enum Election {
+pub(crate) enum ElectionState {
     /// No election is queued or running.
     #[default]
     None,
@@ -61,7 +61,7 @@ pub(crate) enum Election {
     /// The election counts towards the limit.
     Running,
     /// Another node is campaigning in a leadership transfer. A second candidate would depose it as soon as it wins.
-    Ordered,
+    Transferring,
 }
 
 /// The timers and elections of a shard's groups.
@@ -114,12 +114,12 @@ pub(crate) fn early_tries(prefers: bool) -> u32 {
 
 /// A group's timer, and its part in elections.
 pub(crate) struct GroupElection {
-    pub(super) state: Election,
+    pub(super) state: ElectionState,
     pub(super) timer: (Timer, Option<u64>),
     /// The time of its entry in the shard's timer queue: at or before its deadline.
     pub(super) timer_queued: Option<u64>,
     /// The leader last reported to the event listener.
-    pub(super) told_leader: Option<synod_core::Ballot>,
+    pub(super) reported_leader: Option<synod_core::Ballot>,
     /// How many more elections start early because this node is the preferred leader.
     pub(super) early_tries: u32,
     won: u64,
@@ -156,10 +156,10 @@ impl GroupElection {
 impl Default for GroupElection {
     fn default() -> Self {
         Self {
-            state: Election::None,
+            state: ElectionState::None,
             timer: (Timer::Off, None),
             timer_queued: None,
-            told_leader: None,
+            reported_leader: None,
             early_tries: 0,
             won: 0,
             follows: None,
@@ -175,20 +175,20 @@ impl Group {
 
     /// Follows a leader, which ends a leadership that a user transferred here.
     pub(crate) fn follow(&mut self, leader: Option<usize>) {
-        (self.election.follows, self.preference.sent_here) = (leader, None);
+        (self.election.follows, self.preference.transferred_here) = (leader, None);
     }
 }
 
 impl Leadership {
     pub(crate) fn arm_timer(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         rearm: bool,
         cx: &mut Context,
         groups: &mut Groups,
         peers: &Peers,
     ) {
-        let group = &groups[at];
+        let group = &groups[idx];
         let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);
         if wanted == armed && !rearm {
             return;
@@ -196,57 +196,59 @@ impl Leadership {
         let deadline = match wanted {
             Timer::Off => None,
             Timer::Election => {
-                let new = groups[at].replica.promised() == Ballot::ZERO;
+                let new = groups[idx].replica.promised() == Ballot::ZERO;
                 // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
-                let defers = self.shuns_leadership() || groups[at].transfer.is_some();
+                let defers = self.avoids_leadership() || groups[idx].transfer.is_some();
                 let range = match election {
-                    Election::Running => ELECTION_NS,
-                    Election::Ordered => ELECTION_FIRST_NS,
-                    Election::None | Election::Due if defers => ELECTION_FIRST_NS,
-                    Election::None | Election::Due if groups[at].election.early_tries > 0 => ELECTION_PREFERRED_NS,
-                    Election::None | Election::Due if new => ELECTION_FIRST_NS,
-                    Election::None | Election::Due => ELECTION_NS,
+                    ElectionState::Running => ELECTION_NS,
+                    ElectionState::Transferring => ELECTION_DEFERRED_NS,
+                    ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
+                    ElectionState::None | ElectionState::Due if groups[idx].election.early_tries > 0 => {
+                        ELECTION_PREFERRED_NS
+                    }
+                    ElectionState::None | ElectionState::Due if new => ELECTION_DEFERRED_NS,
+                    ElectionState::None | ElectionState::Due => ELECTION_NS,
                 };
                 let range = cx.timeouts.scaled(range.start)..cx.timeouts.scaled(range.end);
                 // No replica campaigns before it may promise.
-                let from = cx.now_ns.max(self.promises_from(&groups[at]));
+                let from = cx.now_ns.max(self.promises_from(&groups[idx]));
                 // An election that restarts before the disks have synced would never finish.
                 let sync_ns =
-                    if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[at], peers) };
-                Some(from + cx.draw(range.start + sync_ns..range.end + 2 * sync_ns))
+                    if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[idx], peers) };
+                Some(from + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
             }
             Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
-            Timer::Learn if !groups[at].learn_waits() && asks_in_vain(&groups[at], peers) => {
-                Some(cx.now_ns + LEARN_ELSEWHERE_NS)
+            Timer::Learn if !groups[idx].is_learn_queued() && is_learn_peer_unreachable(&groups[idx], peers) => {
+                Some(cx.now_ns + LEARN_UNREACHABLE_NS)
             }
-            Timer::Learn if asks_rarely(&groups[at], cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
+            Timer::Learn if polls_rarely(&groups[idx], cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
             Timer::Learn => Some(cx.now_ns + cx.timeouts.scaled(LEARN_NS)),
         };
-        groups[at].election.timer = (wanted, deadline);
-        self.queue_timer(at, groups);
+        groups[idx].election.timer = (wanted, deadline);
+        self.queue_timer(idx, groups);
     }
 
     /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
     /// timer for every slot.
-    pub(super) fn queue_timer(&mut self, at: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[at];
+    pub(super) fn queue_timer(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[idx];
         let Some(deadline) = group.election.timer.1 else { return };
         if group.election.timer_queued.is_none_or(|queued| deadline < queued) {
             if let Some(queued) = group.election.timer_queued.replace(deadline) {
-                self.elections.timers.remove(&(queued, at));
+                self.elections.timers.remove(&(queued, idx));
             }
-            self.elections.timers.insert((deadline, at));
+            self.elections.timers.insert((deadline, idx));
         }
     }
 
     /// The extra delay of all timers during an election storm. A restarted election discards in-flight responses and
     /// sends new requests, so many restarts could keep responses late indefinitely.
     pub(super) fn grace_ns(&self, cx: &Context, peers: &Peers) -> u64 {
-        if self.elections.running < CROWD || is_any(AnyBug::CrowdsAreImpatient) {
+        if self.elections.running < STORM_ELECTIONS || is_any(AnyBug::CrowdsAreImpatient) {
             return 0;
         }
         let delay = |peer: &Peer| {
-            let overdue = cx.now_ns.saturating_sub(peer.answered_ns + HEARTBEAT_NS);
+            let overdue = cx.now_ns.saturating_sub(peer.acked_ns + HEARTBEAT_NS);
             overdue.max(peer.round_trip_ns.unwrap_or(0))
         };
         let delay = peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
@@ -255,38 +257,39 @@ impl Leadership {
     }
 
     /// Ends the group's election if it has a leader now. Called after each replica event.
-    pub(crate) fn note_election(&mut self, group: &mut Group) {
-        if matches!(group.election.state, Election::Running | Election::Ordered) && !group.is_electing() {
+    pub(crate) fn end_election_if_decided(&mut self, group: &mut Group) {
+        if matches!(group.election.state, ElectionState::Running | ElectionState::Transferring) && !group.is_electing()
+        {
             self.end_election(group);
         }
     }
 
     /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
-    pub(crate) fn note_successor(&mut self, group: &mut Group, vote: &Vote<Payload>) {
+    pub(crate) fn defer_to_transfer_target(&mut self, group: &mut Group, vote: &Vote<Payload>) {
         if let Vote::Prepare { ballot, order, .. } = vote
             && *order != Ballot::ZERO
             && *ballot > group.replica.promised()
         {
             self.end_election(group);
-            group.election.state = Election::Ordered;
+            group.election.state = ElectionState::Transferring;
         }
     }
 
     /// Stops counting the group's election towards the limit.
     pub(super) fn end_election(&mut self, group: &mut Group) {
         let election = &mut group.election.state;
-        self.elections.running -= usize::from(*election == Election::Running);
-        if *election != Election::Due {
-            *election = Election::None;
+        self.elections.running -= usize::from(*election == ElectionState::Running);
+        if *election != ElectionState::Due {
+            *election = ElectionState::None;
         }
     }
 
     /// Cancels the election and timer of a removed or frozen group.
-    pub(crate) fn forget_election(&mut self, at: GroupIdx, groups: &mut Groups) {
-        self.end_election(&mut groups[at]);
-        groups[at].election.timer.1 = None;
-        if let Some(deadline) = groups[at].election.timer_queued.take() {
-            self.elections.timers.remove(&(deadline, at));
+    pub(crate) fn cancel_election(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        self.end_election(&mut groups[idx]);
+        groups[idx].election.timer.1 = None;
+        if let Some(deadline) = groups[idx].election.timer_queued.take() {
+            self.elections.timers.remove(&(deadline, idx));
         }
     }
 
@@ -298,12 +301,12 @@ impl Leadership {
 
 /// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica
 /// that waited out each such peer would never catch up.
-fn asks_in_vain(group: &Group, peers: &Peers) -> bool {
-    let Some(asked) = group.replica.asks() else { return false };
+fn is_learn_peer_unreachable(group: &Group, peers: &Peers) -> bool {
+    let Some(asked) = group.replica.learning_source() else { return false };
     let votes = group.replica.votes();
     let in_vain = peers.peer_of(group, asked).is_none_or(|peer| {
         // A witness has no values for a learner.
         !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
     });
-    in_vain && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.shares(group, peer))
+    in_vain && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
 }

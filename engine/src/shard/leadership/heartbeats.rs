@@ -14,21 +14,21 @@ use crate::shard::peers::{PEER_LOST_NS, Peers};
 /// lease nor a leader.
 pub(crate) const HEARTBEAT_NS: u64 = 100_000_000;
 /// The interval of the maintenance tick, which announces commit indexes and reclaims WAL space.
-pub(crate) const BEAT_NS: u64 = 20_000_000;
+pub(crate) const MAINTENANCE_TICK_NS: u64 = 20_000_000;
 
 const _: () = assert!(4 * HEARTBEAT_NS < SUPPORT_NS && 5 * HEARTBEAT_NS < PEER_LOST_NS);
 
 impl Leadership {
     /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.
-    pub(super) fn note_health(&mut self, index: usize, heartbeat: &Heartbeat, cx: &Context, peers: &mut Peers) {
+    pub(super) fn update_peer_health(&mut self, index: usize, heartbeat: &Heartbeat, cx: &Context, peers: &mut Peers) {
         let peer = &mut peers[index];
-        if heartbeat.sent_ns < peer.beat_sent_ns {
+        if heartbeat.sent_ns < peer.heartbeat_sent_ns {
             return;
         }
-        peer.beat_sent_ns = heartbeat.sent_ns;
+        peer.heartbeat_sent_ns = heartbeat.sent_ns;
         peer.disk_full = heartbeat.full;
         if heartbeat.full {
-            peer.well_ns = peer.well_ns.max(cx.now_ns);
+            peer.healthy_since_ns = peer.healthy_since_ns.max(cx.now_ns);
         }
         self.on_condition(index, heartbeat.condition, cx, peers);
     }

@@ -29,17 +29,17 @@ use crate::state::payload::Payload;
 
 /// The duration of a lease promise; a leader that uses its lease renews it earlier. An unused lease therefore does not
 /// delay failover, even if the voters never hear that the leader stepped down.
-const BINDING_NS: u64 = 2_000_000_000;
+const LEASE_PROMISE_NS: u64 = 2_000_000_000;
 
-const _: () = assert!(SUPPORT_NS < PEER_LOST_NS && SUPPORT_NS < BINDING_NS);
+const _: () = assert!(SUPPORT_NS < PEER_LOST_NS && SUPPORT_NS < LEASE_PROMISE_NS);
 
 /// The maximum difference in rate between two clocks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Drift {
+pub(crate) struct ClockDrift {
     percent: u64,
 }
 
-impl Drift {
+impl ClockDrift {
     pub(super) fn of_percent(percent: u64) -> Self {
         assert!(percent < 100, "the configuration is validated");
         Self { percent: if is(Bug::DriftIsIgnored) { 0 } else { percent } }
@@ -58,7 +58,7 @@ impl Drift {
 
 /// A voter's promise to elect nobody but `peer` in one group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Binding {
+pub(crate) struct LeasePromise {
     peer: usize,
     ballot: Ballot,
     epoch: u64,
@@ -67,31 +67,31 @@ pub(crate) struct Binding {
 
 /// What a peer has confirmed to the leader of a ballot.
 #[derive(Clone, Copy, Debug, Default)]
-struct Confirmed {
+struct PeerConfirmation {
     /// The last ReadIndex round in which the peer confirmed the ballot.
     round: u64,
     /// The grant epoch of the peer's lease promise; 0 if it has made none.
     epoch: u64,
     /// When that lease promise was requested.
-    asked_ns: u64,
+    requested_ns: u64,
 }
 
 /// A leader's lease state for one ballot.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tenure {
+pub(crate) struct LeaseState {
     ballot: Ballot,
     lease_given_up: bool,
     /// When lease promises were last requested.
-    pub(super) bind_asked_ns: u64,
-    peers: Vec<Confirmed>,
+    pub(super) promise_requested_ns: u64,
+    peers: Vec<PeerConfirmation>,
 }
 
-impl Tenure {
+impl LeaseState {
     /// Whether to ask the voters for their lease promises now: with a round that is `due` anyway, or to renew them in time.
     pub(crate) fn ask_to_bind(&mut self, due: bool, now_ns: u64) -> bool {
-        let due = due || self.bind_asked_ns + BINDING_NS / 2 <= now_ns;
+        let due = due || self.promise_requested_ns + LEASE_PROMISE_NS / 2 <= now_ns;
         if due {
-            self.bind_asked_ns = now_ns;
+            self.promise_requested_ns = now_ns;
         }
         due
     }
@@ -103,9 +103,9 @@ pub(crate) struct GroupLease {
     /// No promise is sent before this time: a lease granted on the group's previous shard may still be valid.
     promises_from_ns: u64,
     /// This voter's lease promise to a leader.
-    binding: Option<Binding>,
+    lease_promise: Option<LeasePromise>,
     /// The lease state, if this replica leads.
-    tenure: Tenure,
+    lease: LeaseState,
 }
 
 impl GroupLease {
@@ -127,14 +127,14 @@ impl Leadership {
     fn lease_end(&self, group: &Group, peers: &Peers) -> u64 {
         let Some(ballot) = group.replica.epoch() else { return 0 };
         let needed = group.others_needed();
-        let tenure = Some(&group.lease.tenure).filter(|tenure| tenure.ballot == ballot);
+        let tenure = Some(&group.lease.lease).filter(|tenure| tenure.ballot == ballot);
         if tenure.is_some_and(|tenure| tenure.lease_given_up) || needed > 0 && tenure.is_none() {
             return 0;
         }
         if needed == 0 {
             return u64::MAX;
         }
-        among_voters(
+        quorum_value(
             group,
             needed,
             |peer, confirmed| {
@@ -144,7 +144,7 @@ impl Leadership {
                     return 0;
                 }
                 let supported = support.sent_ns + self.drift.shortened(SUPPORT_NS);
-                supported.min(confirmed.asked_ns + self.drift.shortened(BINDING_NS))
+                supported.min(confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS))
             },
             peers,
         )
@@ -158,7 +158,8 @@ impl Leadership {
     /// the state to lead.
     pub(super) fn must_not_campaign(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let election = group.election.timer.0 == Timer::Election;
-        election && (!self.may_promise(group, cx) || bound_to(group, cx, peers).is_some() || group.lacks_state())
+        election
+            && (!self.may_promise(group, cx) || lease_promised_to(group, cx, peers).is_some() || group.lacks_state())
     }
 
     /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
@@ -173,8 +174,8 @@ impl Leadership {
     }
 
     /// Until when this voter may be bound by a lease promise; 0 if it is not.
-    pub(crate) fn bound_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
-        let binding = group.lease.binding.as_ref().filter(|_| bound_to(group, cx, peers).is_some());
+    pub(crate) fn lease_promised_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
+        let binding = group.lease.lease_promise.as_ref().filter(|_| lease_promised_to(group, cx, peers).is_some());
         binding.map_or(0, |binding| binding.until_ns).max(self.promises_from(group))
     }
 
@@ -198,17 +199,19 @@ impl Leadership {
         match message {
             // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
-                if bound_to(group, cx, peers).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
+                if lease_promised_to(group, cx, peers).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
             {
                 mark(Mark::BindingReleased);
-                group.lease.binding = None;
+                group.lease.lease_promise = None;
                 false
             }
             // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
             Message::Campaign { .. } => !self.may_promise(group, cx) || group.lacks_state(),
             // A stalled WAL cannot persist a promise, so candidates that won this pre-vote would fail again and again.
             Message::PreVote { .. }
-                if !self.may_promise(group, cx) || bound_to(group, cx, peers).is_some() || storage.wal_stuck(cx) =>
+                if !self.may_promise(group, cx)
+                    || lease_promised_to(group, cx, peers).is_some()
+                    || storage.wal_stuck(cx) =>
             {
                 mark(Mark::PreVoteWithheld);
                 true
@@ -228,7 +231,7 @@ impl Leadership {
         peers: &Peers,
     ) -> bool {
         let Vote::Prepare { order, .. } = vote else { return false };
-        let bound = bound_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *order);
+        let bound = lease_promised_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *order);
         let withholds = !self.may_promise(group, cx) || bound || self.holds_own_lease(group, cx, peers);
         if withholds {
             mark(Mark::PrepareWithheld);
@@ -243,22 +246,23 @@ impl Leadership {
 }
 
 /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
-pub(crate) fn tenure<'a>(group: &'a mut Group, peers: &Peers) -> Option<&'a mut Tenure> {
+pub(crate) fn lease_state<'a>(group: &'a mut Group, peers: &Peers) -> Option<&'a mut LeaseState> {
     let count = peers.len();
     let ballot = group.replica.epoch()?;
-    if group.lease.tenure.ballot != ballot {
-        group.lease.tenure = Tenure { ballot, peers: vec![Confirmed::default(); count], ..Tenure::default() };
+    if group.lease.lease.ballot != ballot {
+        group.lease.lease =
+            LeaseState { ballot, peers: vec![PeerConfirmation::default(); count], ..LeaseState::default() };
     }
     // Nodes may have been registered since.
-    group.lease.tenure.peers.resize(count, Confirmed::default());
-    Some(&mut group.lease.tenure)
+    group.lease.lease.peers.resize(count, PeerConfirmation::default());
+    Some(&mut group.lease.lease)
 }
 
 /// The `needed`-th highest value of `value_of` among the group's other voters.
-fn among_voters(group: &Group, needed: usize, of: impl Fn(usize, &Confirmed) -> u64, peers: &Peers) -> u64 {
-    let confirmations = &group.lease.tenure.peers;
+fn quorum_value(group: &Group, needed: usize, of: impl Fn(usize, &PeerConfirmation) -> u64, peers: &Peers) -> u64 {
+    let confirmations = &group.lease.lease.peers;
     let voters =
-        confirmations.iter().enumerate().filter(|(peer, _)| peers.address(group, *peer).learner_peer().is_none());
+        confirmations.iter().enumerate().filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
     let mut numbers: Vec<u64> = voters.map(|(peer, confirmed)| of(peer, confirmed)).collect();
     numbers.sort_unstable_by(|a, b| b.cmp(a));
     numbers.get(needed - 1).copied().unwrap_or(0)
@@ -269,8 +273,8 @@ pub(crate) fn confirmed_round(group: &Group, peers: &Peers) -> u64 {
     let needed = group.others_needed();
     if needed == 0 {
         u64::MAX
-    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.tenure.ballot) {
-        among_voters(group, needed, |_, confirmed| confirmed.round, peers)
+    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.lease.ballot) {
+        quorum_value(group, needed, |_, confirmed| confirmed.round, peers)
     } else {
         0
     }
@@ -281,19 +285,19 @@ pub(super) fn give_up_lease(group: &mut Group, peers: &Peers) {
     if is(Bug::LeaseIsKeptInTransfer) {
         return;
     }
-    if let Some(tenure) = tenure(group, peers) {
+    if let Some(tenure) = lease_state(group, peers) {
         tenure.lease_given_up = true;
     }
 }
 
 /// Whether this leader may acquire or renew its lease.
 pub(crate) fn may_lease(group: &mut Group, peers: &Peers) -> bool {
-    tenure(group, peers).is_some_and(|tenure| !tenure.lease_given_up)
+    lease_state(group, peers).is_some_and(|tenure| !tenure.lease_given_up)
 }
 
 /// Confirms a peer's leadership, and makes a lease promise if `bind`. Returns whether it made one, or `None` if
 /// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
-pub(crate) fn confirm(
+pub(crate) fn confirm_leader(
     group: &mut Group,
     peer: usize,
     ballot: Ballot,
@@ -302,7 +306,7 @@ pub(crate) fn confirm(
     peers: &Peers,
     storage: &Storage,
 ) -> Option<bool> {
-    let own = ballot.member == peers.address(group, peer) && group.replica.promised() == ballot;
+    let own = ballot.member == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
     if !own || !group.replica.votes() || storage.is_suspect() {
         return None;
     }
@@ -310,15 +314,15 @@ pub(crate) fn confirm(
     let granted = peers[peer].granted;
     let binds = bind && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
     if binds {
-        let until_ns = cx.now_ns + BINDING_NS;
-        group.lease.binding = Some(Binding { peer, ballot, epoch: granted.epoch, until_ns });
+        let until_ns = cx.now_ns + LEASE_PROMISE_NS;
+        group.lease.lease_promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
     }
     Some(binds)
 }
 
 /// Records a voter's confirmation of `ballot` in a ReadIndex round. `bound` is the epoch of its lease promise, if
 /// any.
-pub(crate) fn confirmed(
+pub(crate) fn on_leader_confirmed(
     group: &mut Group,
     peer: usize,
     ballot: Ballot,
@@ -328,7 +332,7 @@ pub(crate) fn confirmed(
     peers: &Peers,
 ) {
     let now_ns = cx.now_ns;
-    let Some(tenure) = tenure(group, peers) else { return };
+    let Some(tenure) = lease_state(group, peers) else { return };
     if tenure.ballot != ballot || sent_ns > now_ns {
         return;
     }
@@ -336,13 +340,13 @@ pub(crate) fn confirmed(
     confirmed.round = confirmed.round.max(round);
     if let Some(epoch) = bound {
         mark(Mark::VoterBound);
-        (confirmed.epoch, confirmed.asked_ns) = (epoch, sent_ns);
+        (confirmed.epoch, confirmed.requested_ns) = (epoch, sent_ns);
     }
 }
 
 /// The peer and ballot of this voter's lease promise, while it holds.
-fn bound_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
-    let binding = group.lease.binding.as_ref()?;
+fn lease_promised_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
+    let binding = group.lease.lease_promise.as_ref()?;
     let lasts = binding.ballot == group.replica.promised()
         && cx.now_ns < binding.until_ns
         && peers[binding.peer].granted.holds(binding.epoch, cx.now_ns);

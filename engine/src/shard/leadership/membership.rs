@@ -9,7 +9,7 @@
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
 
-use super::{Leadership, tell_configuration};
+use super::{Leadership, report_configuration};
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::Rejection;
 use crate::api::placement::Move;
@@ -23,48 +23,49 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::placements;
 
 /// How often to check whether a new voter has caught up.
-pub(super) const ASK_NS: u64 = 500_000_000;
+pub(super) const POLL_NS: u64 = 500_000_000;
 
 /// A membership change in progress.
 pub(crate) struct PendingChange {
     pub(super) change: MembershipChange,
-    pub(super) stage: Stage,
-    pub(super) until_ns: u64,
+    pub(super) stage: DepartureStage,
+    pub(super) deadline_ns: u64,
     /// When to next poll the new voter's progress, or repeat the request to the catalog.
-    pub(super) ask_ns: u64,
+    pub(super) poll_ns: u64,
     pub(super) reply: ReplyTo<MembershipOutcome>,
 }
 
-pub(crate) enum Stage {
+pub(crate) enum DepartureStage {
     /// Not proposed yet: the leader is busy, or the new voter is catching up.
-    Waits,
+    Waiting,
     /// The group is placed, so the change is requested from its catalog as a replica move.
-    Wished(Move),
+    MoveRequested(Move),
     /// The configuration was proposed at this ballot.
     Proposed(Configuration, Ballot),
     /// The configuration is in effect.
-    Governs(Configuration),
+    InEffect(Configuration),
 }
 
 impl Leadership {
     /// Whether a change that involves `node` is proposed but not yet known to be chosen.
     pub(crate) fn has_proposed_vote_for(&self, node: u64, groups: &Groups) -> bool {
-        let mut changes = self.changing.iter().filter_map(|at| groups[*at].change.as_ref());
-        changes.any(|pending| matches!(pending.stage, Stage::Proposed(..)) && pending.change.node() == Some(node))
+        let mut changes = self.reconfiguring.iter().filter_map(|idx| groups[*idx].change.as_ref());
+        changes
+            .any(|pending| matches!(pending.stage, DepartureStage::Proposed(..)) && pending.change.node() == Some(node))
     }
 
     /// Fails the group's membership change, if one is in progress.
     pub(crate) fn cancel_change(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         error: MembershipError,
         cx: &mut Context,
         groups: &mut Groups,
         clients: &mut Clients,
     ) {
-        self.changing.retain(|other| *other != at);
-        if let Some(pending) = groups[at].change.take() {
-            clients.answer(pending.reply, Err(error), cx);
+        self.reconfiguring.retain(|other| *other != idx);
+        if let Some(pending) = groups[idx].change.take() {
+            clients.send_response(pending.reply, Err(error), cx);
         }
     }
 }
@@ -77,7 +78,7 @@ pub(crate) fn membership(group: &Group, cx: &Context, peers: &Peers) -> Membersh
 fn membership_of(group: &Group, configuration: &Configuration, cx: &Context, peers: &Peers) -> Membership {
     let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
     let mut learners: Vec<u64> =
-        peers.sharers(group).into_iter().map(|peer| peers[peer].node).chain([cx.node]).collect();
+        peers.replica_peers(group).into_iter().map(|peer| peers[peer].node).chain([cx.node]).collect();
     learners.retain(|node| !voters.contains(node));
     learners.sort_unstable();
     let (Quorums { phase_1, phase_2 }, majority) = (configuration.quorums(), configuration.phase_2 == 0);
@@ -115,8 +116,8 @@ pub(super) fn check_change(
     let is_witness = |node| cx.config.is_witness(node);
     match change {
         MembershipChange::Quorum(phase_2) => match configuration.resize(phase_2) {
-            None => Err(refused(phase_2, configuration.voters.len(), configuration.witnesses())),
-            Some(next) if !peers.works(group, &next, cx) => Err(too_few(group, &next, cx, peers)),
+            None => Err(quorum_error(phase_2, configuration.voters.len(), configuration.witnesses())),
+            Some(next) if !peers.has_quorums(group, &next, cx) => Err(too_few_reachable(group, &next, cx, peers)),
             Some(_) => Ok(()),
         },
         MembershipChange::Add(node) | MembershipChange::AddWitness(node) if votes => {
@@ -131,7 +132,7 @@ pub(super) fn check_change(
             let (voters, witnesses) = (configuration.voters.len() + 1, configuration.witnesses() + 1);
             let (room, is_witness) = (voters <= VOTERS_MAX, is_witness(node));
             Err(if room && is_witness {
-                refused(configuration.phase_2, voters, witnesses)
+                quorum_error(configuration.phase_2, voters, witnesses)
             } else {
                 MembershipError::TooMany
             })
@@ -152,10 +153,10 @@ pub(super) fn check_change(
         MembershipChange::Remove(node) => match configuration.remove(node) {
             None if configuration.voters.len() > 1 => {
                 let witnesses = configuration.witnesses() - usize::from(is_witness(node));
-                Err(refused(configuration.phase_2, configuration.voters.len() - 1, witnesses))
+                Err(quorum_error(configuration.phase_2, configuration.voters.len() - 1, witnesses))
             }
             None => Err(MembershipError::LastVoter(node)),
-            Some(next) if !peers.works(group, &next, cx) => Err(MembershipError::WouldStop(node)),
+            Some(next) if !peers.has_quorums(group, &next, cx) => Err(MembershipError::WouldStop(node)),
             Some(_) => Ok(()),
         },
         MembershipChange::Add(_) | MembershipChange::AddWitness(_) | MembershipChange::Replace(..) => Ok(()),
@@ -163,8 +164,8 @@ pub(super) fn check_change(
 }
 
 /// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
-fn outcome_of_wish(
-    at: GroupIdx,
+fn outcome_of_move(
+    idx: GroupIdx,
     wish: &Move,
     cx: &Context,
     groups: &Groups,
@@ -177,68 +178,70 @@ fn outcome_of_wish(
     if assignment.nodes() != wish.nodes {
         return Some(Err(MembershipError::Unknown));
     }
-    let membership = Membership { learners: Vec::new(), ..membership(&groups[at], cx, peers) };
+    let membership = Membership { learners: Vec::new(), ..membership(&groups[idx], cx, peers) };
     let is_known =
         membership.voters.len() == wish.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
     (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
 }
 
-fn too_few(group: &Group, next: &Configuration, cx: &Context, peers: &Peers) -> MembershipError {
+fn too_few_reachable(group: &Group, next: &Configuration, cx: &Context, peers: &Peers) -> MembershipError {
     let (voters, needed) = (next.voters.len(), next.quorums().both());
     MembershipError::TooFew { voters, needed, reached: peers.reachable(group, next, cx) }
 }
 
 pub(super) fn outcome_of_change(
-    at: GroupIdx,
+    idx: GroupIdx,
     cx: &Context,
     groups: &mut Groups,
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
-    let leader = groups[at].leader_of();
-    let group = &mut groups[at];
+    let leader = groups[idx].leader_of();
+    let group = &mut groups[idx];
     let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
     let governing = group.replica.configuration();
     let pending = group.change.as_mut().expect("it is followed");
-    if let Stage::Proposed(next, _) = &pending.stage
+    if let DepartureStage::Proposed(next, _) = &pending.stage
         && governing.version >= next.version
     {
         if governing != next {
             // Another configuration replaced or followed the proposed one; this node cannot tell which.
             return Some(Err(MembershipError::Unknown));
         }
-        pending.stage = Stage::Governs(next.clone());
+        pending.stage = DepartureStage::InEffect(next.clone());
     }
-    let late = cx.now_ns >= pending.until_ns || cx.stopping;
+    let late = cx.now_ns >= pending.deadline_ns || cx.stopping;
     match &pending.stage {
         // A later configuration also proves success: the new voters, or their successors, chose it.
-        Stage::Governs(next) if chosen > group.replica.configured_at() || governing != next => {
+        DepartureStage::InEffect(next) if chosen > group.replica.configured_at() || governing != next => {
             let next = next.clone();
-            Some(Ok(membership_of(&groups[at], &next, cx, peers)))
+            Some(Ok(membership_of(&groups[idx], &next, cx, peers)))
         }
-        Stage::Wished(wish) => {
+        DepartureStage::MoveRequested(wish) => {
             let wish = wish.clone();
-            outcome_of_wish(at, &wish, cx, groups, peers).or(late.then_some(Err(MembershipError::Unknown)))
+            outcome_of_move(idx, &wish, cx, groups, peers).or(late.then_some(Err(MembershipError::Unknown)))
         }
         // A new leader has started without the change, so waiting would only use up the caller's timeout.
-        Stage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
-        Stage::Waits if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
-        Stage::Waits if late => {
+        DepartureStage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
+        DepartureStage::Waiting if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
+        DepartureStage::Waiting if late => {
             let (change, configuration) = (pending.change, governing.clone());
             Some(Err(match change {
                 MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
-                    let peer = peers.peer_on(&groups[at], node).map(|peer| &peers[peer]);
-                    let next = peer.and_then(|peer| configuration.add(node, peers.replica_on(&groups[at], peer)));
+                    let peer = peers.peer_on(&groups[idx], node).map(|peer| &peers[peer]);
+                    let next = peer.and_then(|peer| configuration.add(node, peers.replica_on(&groups[idx], peer)));
                     match next.filter(|next| {
-                        peers.reachable(&groups[at], next, cx) > peers.reachable(&groups[at], &configuration, cx)
+                        peers.reachable(&groups[idx], next, cx) > peers.reachable(&groups[idx], &configuration, cx)
                     }) {
-                        Some(next) if !peers.works(&groups[at], &next, cx) => too_few(&groups[at], &next, cx, peers),
+                        Some(next) if !peers.has_quorums(&groups[idx], &next, cx) => {
+                            too_few_reachable(&groups[idx], &next, cx, peers)
+                        }
                         _ => MembershipError::NotCaughtUp(node),
                     }
                 }
                 MembershipChange::Replace(_, node) => MembershipError::NotCaughtUp(node),
                 MembershipChange::Remove(node) => MembershipError::WouldStop(node),
                 MembershipChange::Quorum(phase_2) => match configuration.resize(phase_2) {
-                    Some(next) => too_few(&groups[at], &next, cx, peers),
+                    Some(next) => too_few_reachable(&groups[idx], &next, cx, peers),
                     None => MembershipError::Quorum { phase_2, voters: configuration.voters.len() },
                 },
             }))
@@ -248,18 +251,18 @@ pub(super) fn outcome_of_change(
     }
 }
 
-pub(crate) fn note_configuration(group: &Group, cx: &Context) {
+pub(crate) fn on_reconfigured(group: &Group, cx: &Context) {
     let configuration = group.replica.configuration();
     if configuration.version > 0 {
         let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
         let (version, votes) = (configuration.version, group.replica.votes());
-        tracing::info!(group = group.names.id, version, ?voters, votes, "membership changed");
-        tell_configuration(group, cx);
+        tracing::info!(group = group.ids.id, version, ?voters, votes, "membership changed");
+        report_configuration(group, cx);
     }
 }
 
 /// The error for a phase-2 quorum size that no configuration with these voters allows.
-fn refused(phase_2: u16, voters: usize, witnesses: usize) -> MembershipError {
+fn quorum_error(phase_2: u16, voters: usize, witnesses: usize) -> MembershipError {
     if usize::from(phase_2) > voters {
         return MembershipError::Quorum { phase_2, voters };
     }

@@ -12,7 +12,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::shard::storage::retention::keep_of;
+use crate::shard::storage::retention::retention_of;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
 
@@ -28,15 +28,15 @@ impl Leadership {
         }
         let Refusals(cached) = &self.refusals;
         if cx.now_ns >= cached.get().1 {
-            let is_refused = |at: &GroupIdx| {
-                let group = &groups[*at];
-                group.kind.is_visible()
+            let is_refused = |idx: &GroupIdx| {
+                let group = &groups[*idx];
+                group.kind.is_user_group()
                     && group.replica.leads()
-                    && storage.overload_for(&groups[*at], writes.queued_bytes(), cx).is_some()
+                    && storage.overload_for(&groups[*idx], writes.queued_bytes(), cx).is_some()
             };
             let refused = groups.indexes().filter(is_refused);
             cached.set((
-                refused.fold(0, |flags, at| flags | refusal_flag(&groups[at], cx)),
+                refused.fold(0, |flags, idx| flags | refusal_flag(&groups[idx], cx)),
                 groups.next_sweep_ns(HEARTBEAT_NS, cx),
             ));
         }
@@ -51,7 +51,7 @@ pub(crate) fn leader_refuses(group: &Group, cx: &Context, peers: &Peers) -> bool
 }
 
 fn refusal_flag(group: &Group, cx: &Context) -> u8 {
-    match keep_of(group, cx) {
+    match retention_of(group, cx) {
         Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
         _ => REFUSES_OTHERS,
     }

@@ -3,14 +3,14 @@
 use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{MemberId, Timer};
 
-use super::announcements::{ANNOUNCE_AGAIN_BEATS, PAUSE_BEATS, SETTLE_BEATS, UNSETTLED_MAX, send_hint};
-use super::elections::{Election, QUORUM_LOST_NS, SILENT_AGAIN_NS};
+use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
+use super::elections::{ElectionState, QUORUM_LOST_NS, QUORUM_RECHECK_NS};
 use super::heartbeats::HEARTBEAT_NS;
 use super::leases::give_up_lease;
-use super::membership::{ASK_NS, PendingChange, Stage, check_change, outcome_of_change};
-use super::transfer::evacuation::TRY_NS;
+use super::membership::{DepartureStage, POLL_NS, PendingChange, check_change, outcome_of_change};
+use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
 use super::transfer::shutdown::{Leaving, OnLeft};
-use super::transfer::{ORDER_AGAIN_NS, TAKE_OVER_NS, Transfer, holds_proposals};
+use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, pauses_proposals};
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
@@ -19,92 +19,93 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::codec::wire::{Heartbeat, TAKES_DATAGRAMS};
 use crate::marks::{Mark, mark};
 use crate::shard::catalog::placement::layout::node_layouts;
-use crate::shard::catch_up::divergence::tell_last_chain;
-use crate::shard::catch_up::learners::tell_learners;
+use crate::shard::catch_up::divergence::broadcast_final_checksum;
+use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::group::OpenBatch;
 use crate::shard::peers::peer::Peer;
-use crate::shard::peers::udp_heartbeats::Way;
+use crate::shard::peers::udp_heartbeats::HeartbeatPath;
 use crate::shard::request::ReplyTo;
-use crate::shard::{STOP_NS, Shard};
+use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements;
 use crate::state::placements::Assignment;
 
 impl Shard {
     /// Called on each maintenance tick.
-    pub(crate) fn announce(&mut self) {
-        let are_many = self.leadership.beating.len() + self.leadership.lingering.len() > self.leadership.unsettled_max;
-        let settle_beats = if are_many && !is_any(AnyBug::PausesAreRecorded) { SETTLE_BEATS } else { PAUSE_BEATS };
+    pub(crate) fn announce_commits(&mut self) {
+        let are_many =
+            self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
+        let settle_beats = if are_many && !is_any(AnyBug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
-        self.leadership.prefetch_beating(&self.groups);
-        let mut beating = std::mem::take(&mut self.leadership.beating);
-        beating.retain(|at| {
-            let group = &mut self.groups[*at];
-            let Some(beats) = &mut group.announcing.beats else { return false };
+        self.leadership.prefetch_active(&self.groups);
+        let mut beating = std::mem::take(&mut self.leadership.active_groups);
+        beating.retain(|idx| {
+            let group = &mut self.groups[*idx];
+            let Some(beats) = &mut group.announcing.idle_ticks else { return false };
             *beats += 1;
-            let (beats, pauses) = (*beats, *beats == PAUSE_BEATS);
-            if beats >= PAUSE_BEATS && !group.replica.leads() {
-                group.announcing.beats = None;
+            let (beats, pauses) = (*beats, *beats == IDLE_TICKS);
+            if beats >= IDLE_TICKS && !group.replica.leads() {
+                group.announcing.idle_ticks = None;
                 return false;
             }
             if beats < settle_beats {
                 // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
                 // The voters need that watermark to trim their logs.
-                group.announcing.busy_beats += 1;
+                group.announcing.busy_ticks += 1;
                 // Staggered by group: announcing all at once would delay commits.
-                let turn = group.announcing.busy_beats.wrapping_add(if are_many { at.position() as u32 } else { 0 });
-                let due = rolled || turn.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
+                let turn = group.announcing.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
+                let due = rolled || turn.is_multiple_of(REANNOUNCE_TICKS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
-                    self.act(*at, &[], |r, out| {
+                    self.step_replica(*idx, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
-                    tell_learners(&self.groups[*at], &self.cx, &mut self.peers);
+                    notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
                 } else if pauses && !group.proposals.dirty() {
-                    send_hint(&self.groups[*at], &self.cx, &mut self.peers);
+                    send_hint(&self.groups[*idx], &self.cx, &mut self.peers);
                 }
                 return true;
             }
-            let again = beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
+            let again = beats.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
             if again && are_many && is_drained && !is_any(AnyBug::GroupsNeverLinger) {
-                group.announcing.beats = None;
-                self.leadership.linger(*at, &self.cx, &mut self.groups);
+                group.announcing.idle_ticks = None;
+                self.leadership.linger(*idx, &self.cx, &mut self.groups);
                 return false;
             }
             let mut settled = false;
-            self.act(*at, &[], |r, out| settled = r.heartbeat(again, out));
+            self.step_replica(*idx, &[], |r, out| settled = r.heartbeat(again, out));
             if pauses || beats == settle_beats {
-                tell_learners(&self.groups[*at], &self.cx, &mut self.peers);
+                notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
             }
             if settled {
-                self.groups[*at].announcing.beats = None;
-                tell_last_chain(&mut self.groups[*at], &self.cx, &mut self.peers);
+                self.groups[*idx].announcing.idle_ticks = None;
+                broadcast_final_checksum(&mut self.groups[*idx], &self.cx, &mut self.peers);
             }
             !settled
         });
-        beating.append(&mut self.leadership.beating);
-        self.leadership.beating = beating;
+        beating.append(&mut self.leadership.active_groups);
+        self.leadership.active_groups = beating;
         self.announce_lingering();
     }
 
     fn announce_lingering(&mut self) {
-        for _ in 0..UNSETTLED_MAX / ANNOUNCE_AGAIN_BEATS as usize {
-            let Some(&(_, at)) = self.leadership.lingering.front().filter(|(due_ns, _)| *due_ns <= self.cx.now_ns)
+        for _ in 0..ACTIVE_GROUPS_MAX / REANNOUNCE_TICKS as usize {
+            let Some(&(_, idx)) = self.leadership.lingering.front().filter(|(due_ns, _)| *due_ns <= self.cx.now_ns)
             else {
                 return;
             };
             self.leadership.lingering.pop_front();
-            let group = &mut self.groups[at];
+            let group = &mut self.groups[idx];
             // The group was removed or is active again.
-            if !std::mem::take(&mut group.announcing.lingers) || group.announcing.beats.is_some() {
+            if !std::mem::take(&mut group.announcing.lingers) || group.announcing.idle_ticks.is_some() {
                 continue;
             }
             let mut settled = false;
-            self.act(at, &[], |r, out| settled = r.heartbeat(true, out));
+            self.step_replica(idx, &[], |r, out| settled = r.heartbeat(true, out));
             if settled {
-                tell_last_chain(&mut self.groups[at], &self.cx, &mut self.peers)
+                broadcast_final_checksum(&mut self.groups[idx], &self.cx, &mut self.peers)
             } else {
-                self.leadership.linger(at, &self.cx, &mut self.groups)
+                self.leadership.linger(idx, &self.cx, &mut self.groups)
             }
         }
     }
@@ -112,38 +113,38 @@ impl Shard {
     /// Fires expired timers and starts elections.
     pub(crate) fn fire_timers(&mut self) {
         let grace_ns = self.leadership.grace_ns(&self.cx, &self.peers);
-        while let Some((deadline, at)) = self.leadership.elections.timers.first().copied()
+        while let Some((deadline, idx)) = self.leadership.elections.timers.first().copied()
             && deadline + grace_ns <= self.cx.now_ns
         {
             self.leadership.elections.timers.pop_first();
-            let group = &mut self.groups[at];
+            let group = &mut self.groups[idx];
             group.election.timer_queued = None;
             if group.election.timer.1.take_if(|due| *due == deadline).is_none() {
-                self.leadership.queue_timer(at, &mut self.groups);
+                self.leadership.queue_timer(idx, &mut self.groups);
                 continue;
             }
-            self.leadership.end_election(&mut self.groups[at]);
-            let election = self.groups[at].election.timer.0 == Timer::Election;
+            self.leadership.end_election(&mut self.groups[idx]);
+            let election = self.groups[idx].election.timer.0 == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
-            let early = election && self.groups[at].election.early_tries > 0;
+            let early = election && self.groups[idx].election.early_tries > 0;
             if self.storage.wal_stuck(&self.cx)
-                || self.storage.yields(&self.groups[at], &self.cx, &self.peers)
+                || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
                 || !self.storage.may_vote(&self.cx, &self.peers) && !early
-                || self.groups[at].learn_waits()
+                || self.groups[idx].is_learn_queued()
             {
                 mark(Mark::TimerPutOff);
-                self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
             } else if election {
-                let group = &mut self.groups[at];
-                if group.election.state != Election::Due {
-                    group.election.state = Election::Due;
-                    self.leadership.elections.due.push_back(at);
+                let group = &mut self.groups[idx];
+                if group.election.state != ElectionState::Due {
+                    group.election.state = ElectionState::Due;
+                    self.leadership.elections.due.push_back(idx);
                 }
             } else {
-                self.groups[at].asking.count_timeout();
-                self.act(at, &[], |r, out| r.timeout(out));
-                if self.groups[at].election.timer.1.is_none() {
-                    self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.groups[idx].catch_up.count_timeout();
+                self.step_replica(idx, &[], |r, out| r.timeout(out));
+                if self.groups[idx].election.timer.1.is_none() {
+                    self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                 }
             }
         }
@@ -158,12 +159,12 @@ impl Shard {
         {
             return;
         }
-        while let Some(at) = self.leadership.elections.due.front().copied() {
-            let group = &mut self.groups[at];
+        while let Some(idx) = self.leadership.elections.due.front().copied() {
+            let group = &mut self.groups[idx];
             if group.election.timer != (Timer::Election, None) {
                 // Stale entry: the replica has since heard from a leader or a candidate.
                 self.leadership.elections.due.pop_front();
-                group.election.state = Election::None;
+                group.election.state = ElectionState::None;
                 continue;
             }
             if self.leadership.elections.running >= self.leadership.elections.max {
@@ -171,75 +172,76 @@ impl Shard {
                 return;
             }
             self.leadership.elections.due.pop_front();
-            group.election.state = Election::None;
-            if self.leadership.must_not_campaign(&self.groups[at], &self.cx, &self.peers)
-                || self.storage.yields(&self.groups[at], &self.cx, &self.peers)
+            group.election.state = ElectionState::None;
+            if self.leadership.must_not_campaign(&self.groups[idx], &self.cx, &self.peers)
+                || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
                 || self.leadership.is_leaving()
             {
                 mark(Mark::ElectionPutOff);
-                self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                 continue;
             }
-            self.groups[at].election.state = Election::Running;
+            self.groups[idx].election.state = ElectionState::Running;
             self.leadership.elections.running += 1;
-            let tries = &mut self.groups[at].election.early_tries;
+            let tries = &mut self.groups[idx].election.early_tries;
             *tries = tries.saturating_sub(1);
-            let group = &mut self.groups[at];
+            let group = &mut self.groups[idx];
             group.replica.campaign_above(group.apply.epoch());
-            self.act(at, &[], |r, out| r.timeout(out));
-            if self.groups[at].election.timer == (Timer::Election, None) {
-                self.leadership.arm_timer(at, true, &mut self.cx, &mut self.groups, &self.peers);
+            self.step_replica(idx, &[], |r, out| r.timeout(out));
+            if self.groups[idx].election.timer == (Timer::Election, None) {
+                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
             }
         }
     }
 
     /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
-    pub(crate) fn leave_lost_groups(&mut self) {
+    pub(crate) fn check_quorums(&mut self) {
         let all_gone = self.storage.wal_stuck(&self.cx);
         let silent =
-            |peer: &Peer| peer.needed && self.cx.now_ns >= peer.answered_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
-        let silent: Vec<usize> = (0..self.peers.len()).filter(|at| silent(&self.peers[*at])).collect();
+            |peer: &Peer| peer.needed && self.cx.now_ns >= peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
+        let silent: Vec<usize> = (0..self.peers.len()).filter(|idx| silent(&self.peers[*idx])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let noticed = silent == self.leadership.elections.silent_peers.0
             && self.cx.now_ns < self.leadership.elections.silent_peers.1;
-        if !all_gone && self.storage.writer().starved().is_none() && (silent.is_empty() || noticed) {
+        if !all_gone && self.storage.writer().out_of_space().is_none() && (silent.is_empty() || noticed) {
             return;
         }
-        self.leadership.elections.silent_peers = (silent, self.groups.next_sweep_ns(SILENT_AGAIN_NS, &self.cx));
-        for at in self.groups.indexes() {
-            let replica = &self.groups[at].replica;
+        self.leadership.elections.silent_peers = (silent, self.groups.next_sweep_ns(QUORUM_RECHECK_NS, &self.cx));
+        for idx in self.groups.indexes() {
+            let replica = &self.groups[idx].replica;
             let quorums = replica.quorums();
             if replica.leads()
                 && (all_gone
-                    || self.storage.yields(&self.groups[at], &self.cx, &self.peers)
-                    || self.peers.reachable(&self.groups[at], replica.configuration(), &self.cx) < quorums.phase_2)
+                    || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
+                    || self.peers.reachable(&self.groups[idx], replica.configuration(), &self.cx) < quorums.phase_2)
             {
-                self.act(at, &[], |r, out| r.quorum_lost(out));
+                self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
             }
         }
     }
 
     /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
     /// exists.
-    pub(crate) fn give_vote(&mut self, at: GroupIdx, learner: MemberId) {
-        let Some(place) = learner.learner_peer().and_then(|node| self.peers.counterpart(&self.groups[at], node)) else {
+    pub(crate) fn promote_learner(&mut self, idx: GroupIdx, learner: MemberId) {
+        let Some(place) = learner.learner_peer().and_then(|node| self.peers.counterpart(&self.groups[idx], node))
+        else {
             return;
         };
-        if !self.peers.is_current(&self.groups[at], place) {
+        if !self.peers.is_current_incarnation(&self.groups[idx], place) {
             return;
         }
-        self.propose_change(at, Some(place));
-        let (node, replica) = (self.peers[place].node, self.peers.replica_of(&self.groups[at], place));
-        let group = &self.groups[at];
+        self.propose_change(idx, Some(place));
+        let (node, replica) = (self.peers[place].node, self.peers.replica_of(&self.groups[idx], place));
+        let group = &self.groups[idx];
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
         let next = group
             .replica
             .configuration()
             .replace(node, replica)
-            .filter(|next| self.peers.works(&self.groups[at], next, &self.cx));
+            .filter(|next| self.peers.has_quorums(&self.groups[idx], next, &self.cx));
         if let Some(next) = next {
-            tracing::info!(group = group.names.id, node, %replica, "a new replica has caught up: promoting it to voter");
-            self.act(at, &[], |r, out| {
+            tracing::info!(group = group.ids.id, node, %replica, "a new replica has caught up: promoting it to voter");
+            self.step_replica(idx, &[], |r, out| {
                 r.reconfigure(next, out);
             });
         }
@@ -255,120 +257,121 @@ impl Shard {
         reply: ReplyTo<MembershipOutcome>,
     ) {
         let checked = match self.groups.find_group_or_catalog(id) {
-            None => Err(self.catalog.not_here(id, &self.cx, &self.groups, &self.peers).into()),
-            Some(at) => check_change(&self.groups[at], version, change, &self.cx, &self.peers)
-                .and_then(|()| Ok((at, self.first_stage(at, change)?))),
+            None => Err(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers).into()),
+            Some(idx) => check_change(&self.groups[idx], version, change, &self.cx, &self.peers)
+                .and_then(|()| Ok((idx, self.first_stage(idx, change)?))),
         };
         match checked {
-            Err(error) => self.clients.answer(reply, Err(error), &mut self.cx),
-            Ok((at, stage)) => {
-                let pending = PendingChange { change, stage, until_ns, ask_ns: 0, reply };
-                self.groups[at].change = Some(Box::new(pending));
-                self.leadership.changing.push(at);
+            Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
+            Ok((idx, stage)) => {
+                let pending = PendingChange { change, stage, deadline_ns: until_ns, poll_ns: 0, reply };
+                self.groups[idx].change = Some(Box::new(pending));
+                self.leadership.reconfiguring.push(idx);
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
-                    self.propose_change(at, None);
+                    self.propose_change(idx, None);
                 }
             }
         }
     }
 
-    fn first_stage(&self, at: GroupIdx, change: MembershipChange) -> Result<Stage, MembershipError> {
-        let group = &self.groups[at];
+    fn first_stage(&self, idx: GroupIdx, change: MembershipChange) -> Result<DepartureStage, MembershipError> {
+        let group = &self.groups[idx];
         if !group.is_placed() {
-            return Ok(Stage::Waits);
+            return Ok(DepartureStage::Waiting);
         }
         let assignment = group.placed.as_ref().map(|placed| placed.assignment());
         let is_settled =
-            |of: &&Assignment| of.stage == placements::Stage::Settled && of.version >= group.apply.directory.followed();
+            |of: &&Assignment| of.stage == placements::Stage::Settled && of.version >= group.apply.catalog.followed();
         let assignment = assignment.filter(is_settled).ok_or(MembershipError::Busy)?;
-        let (id, mut nodes) = (group.names.id, assignment.nodes());
+        let (id, mut nodes) = (group.ids.id, assignment.nodes());
         match change {
-            MembershipChange::Quorum(_) => return Ok(Stage::Waits),
+            MembershipChange::Quorum(_) => return Ok(DepartureStage::Waiting),
             MembershipChange::Add(node) | MembershipChange::AddWitness(node) => nodes.push(node),
             MembershipChange::Remove(node) => nodes.retain(|of| *of != node),
             MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|of| **of == old).for_each(|of| *of = node),
         }
-        let (directory, _) = self.groups.directory_of(id).expect("it has placed the group");
+        let (directory, _) = self.groups.catalog_of(id).expect("it has placed the group");
         let is_closed =
             |of: &NodeLayout| of.obstacle().is_some() && nodes.contains(&of.node) && !assignment.wants(of.node);
         match node_layouts(directory, &self.cx, &self.groups, &self.peers, &self.storage).into_iter().find(is_closed) {
             Some(closed) => Err(MembershipError::NotCaughtUp(closed.node)),
-            None => Ok(Stage::Wished(Move { group: id, version: assignment.version, nodes })),
+            None => Ok(DepartureStage::MoveRequested(Move { group: id, version: assignment.version, nodes })),
         }
     }
 
     /// Completes a pending change before this replica is deleted: the change may be its own removal.
-    pub(crate) fn end_own_removal(&mut self, at: GroupIdx) {
-        if self.leadership.changing.contains(&at) {
-            self.follow_changes();
+    pub(crate) fn end_own_removal(&mut self, idx: GroupIdx) {
+        if self.leadership.reconfiguring.contains(&idx) {
+            self.step_membership_changes();
         }
     }
 
     /// Proposes the group's waiting change, if possible. `caught_up` is a peer that has just caught up.
-    fn propose_change(&mut self, at: GroupIdx, caught_up: Option<usize>) {
-        let group = &self.groups[at];
+    fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<usize>) {
+        let group = &self.groups[idx];
         let Some(pending) = &group.change else { return };
         // The group may have been placed while the change waited.
-        if !matches!(pending.stage, Stage::Waits) || group.is_placed() && pending.change.node().is_some() {
+        if !matches!(pending.stage, DepartureStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
             return;
         }
         let configuration = group.replica.configuration();
         let next = match (pending.change, caught_up.map(|peer| &self.peers[peer])) {
             (MembershipChange::Add(node) | MembershipChange::AddWitness(node), Some(peer)) if peer.node == node => {
-                let replica = self.peers.replica_on(&self.groups[at], peer);
+                let replica = self.peers.replica_on(&self.groups[idx], peer);
                 let witness = pending.change == MembershipChange::AddWitness(node);
                 configuration.add(node, replica).filter(|_| replica.is_witness() == witness)
             }
             (MembershipChange::Replace(old, node), Some(peer)) if peer.node == node => {
-                configuration.exchange(old, node, self.peers.replica_on(&self.groups[at], peer))
+                configuration.exchange(old, node, self.peers.replica_on(&self.groups[idx], peer))
             }
             (MembershipChange::Remove(node), _) => configuration.remove(node),
             (MembershipChange::Quorum(phase_2), _) => configuration.resize(phase_2),
             _ => None,
         };
         let is_fenced = caught_up.is_some_and(|peer| self.peers.is_fenced(self.peers[peer].node, &self.cx));
-        let Some(next) = next.filter(|next| self.peers.works(&self.groups[at], next, &self.cx) && !is_fenced) else {
+        let Some(next) = next.filter(|next| self.peers.has_quorums(&self.groups[idx], next, &self.cx) && !is_fenced)
+        else {
             return;
         };
         let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
-        self.act(at, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
-        let group = &mut self.groups[at];
+        self.step_replica(idx, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
+        let group = &mut self.groups[idx];
         if proposed && let Some(pending) = &mut group.change {
-            tracing::info!(group = group.names.id, change = ?pending.change, "a change of voters is proposed");
-            pending.stage = Stage::Proposed(next, epoch);
+            tracing::info!(group = group.ids.id, change = ?pending.change, "a change of voters is proposed");
+            pending.stage = DepartureStage::Proposed(next, epoch);
         }
     }
 
     /// Advances pending changes, and responds to those that have ended.
-    pub(crate) fn follow_changes(&mut self) {
-        for at in std::mem::take(&mut self.leadership.changing) {
-            self.propose_change(at, None);
-            self.ask_new_voter(at);
-            match outcome_of_change(at, &self.cx, &mut self.groups, &self.peers) {
-                None => self.leadership.changing.push(at),
+    pub(crate) fn step_membership_changes(&mut self) {
+        for idx in std::mem::take(&mut self.leadership.reconfiguring) {
+            self.propose_change(idx, None);
+            self.poll_new_voter(idx);
+            match outcome_of_change(idx, &self.cx, &mut self.groups, &self.peers) {
+                None => self.leadership.reconfiguring.push(idx),
                 Some(outcome) => {
-                    let pending = self.groups[at].change.take().expect("it is followed");
-                    self.clients.answer(pending.reply, outcome, &mut self.cx);
+                    let pending = self.groups[idx].change.take().expect("it is followed");
+                    self.clients.send_response(pending.reply, outcome, &mut self.cx);
                 }
             }
         }
     }
 
     /// Polls the new voter's progress, or repeats the request to the catalog.
-    fn ask_new_voter(&mut self, at: GroupIdx) {
-        let pending = self.groups[at].change.as_mut().expect("it is followed");
-        if self.cx.now_ns < pending.ask_ns {
+    fn poll_new_voter(&mut self, idx: GroupIdx) {
+        let pending = self.groups[idx].change.as_mut().expect("it is followed");
+        if self.cx.now_ns < pending.poll_ns {
             return;
         }
-        pending.ask_ns = self.cx.now_ns + ASK_NS;
+        pending.poll_ns = self.cx.now_ns + POLL_NS;
         match &pending.stage {
-            Stage::Waits => tell_learners(&self.groups[at], &self.cx, &mut self.peers),
-            Stage::Wished(wish) => {
+            DepartureStage::Waiting => notify_learners(&self.groups[idx], &self.cx, &mut self.peers),
+            DepartureStage::MoveRequested(wish) => {
                 let wish = wish.clone();
-                self.tell_directory(wish.group, PlacementMessage::Wish(wish));
+                self.send_to_catalog(wish.group, PlacementMessage::Wish(wish));
             }
-            Stage::Proposed(..) | Stage::Governs(_) => {}
+            DepartureStage::Proposed(..) | DepartureStage::InEffect(_) => {}
         }
     }
 
@@ -387,23 +390,23 @@ impl Shard {
             mark(Mark::LogStuck);
             return;
         }
-        let mut heartbeat = self.heartbeat_of(peer, self.cx.now_ns);
-        heartbeat.support = self.peers.lanes().announcement();
-        self.peers.push_question(peer, &heartbeat.encode(), &self.cx);
+        let mut heartbeat = self.heartbeat_for(peer, self.cx.now_ns);
+        heartbeat.support = self.peers.udp().advertisement();
+        self.peers.push_heartbeat(peer, &heartbeat.encode(), &self.cx);
     }
 
-    pub(crate) fn on_heartbeat(&mut self, peer: usize, body: &[u8], way: Way) -> Result<(), wire::Malformed> {
+    pub(crate) fn on_heartbeat(&mut self, peer: usize, body: &[u8], way: HeartbeatPath) -> Result<(), wire::Malformed> {
         let heartbeat = Heartbeat::decode(body)?;
-        self.peers[peer].beat_ns = self.cx.now_ns;
-        self.peers.peer_lives(peer, &self.cx);
-        self.leadership.note_health(peer, &heartbeat, &self.cx, &mut self.peers);
-        if way == Way::Connection && heartbeat.support == TAKES_DATAGRAMS {
-            self.peers.offer_lane(peer, &self.cx);
+        self.peers[peer].heartbeat_ns = self.cx.now_ns;
+        self.peers.mark_peer_up(peer, &self.cx);
+        self.leadership.update_peer_health(peer, &heartbeat, &self.cx, &mut self.peers);
+        if way == HeartbeatPath::Connection && heartbeat.support == TAKES_DATAGRAMS {
+            self.peers.offer_udp(peer, &self.cx);
         }
         if !self.storage.wal_stuck(&self.cx) {
-            let mut ack = self.heartbeat_of(peer, heartbeat.sent_ns);
+            let mut ack = self.heartbeat_for(peer, heartbeat.sent_ns);
             ack.support = self.peers.grant_support(peer, &self.cx);
-            self.peers.push_answer(peer, &ack.encode(), way, &self.cx);
+            self.peers.push_heartbeat_ack(peer, &ack.encode(), way, &self.cx);
         }
         // Piggyback a heartbeat that is due soon on the acknowledgement.
         if self.cx.started && self.cx.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].heartbeat_due_ns {
@@ -412,8 +415,8 @@ impl Shard {
         Ok(())
     }
 
-    fn heartbeat_of(&self, peer: usize, sent_ns: u64) -> Heartbeat {
-        let full = self.storage.writer().starved().is_some();
+    fn heartbeat_for(&self, peer: usize, sent_ns: u64) -> Heartbeat {
+        let full = self.storage.writer().out_of_space().is_some();
         Heartbeat {
             sent_ns,
             condition: Some(self.leadership.condition_for(
@@ -440,10 +443,10 @@ impl Shard {
         let refused = match self.groups.find(id) {
             None => Err(TransferError::UnknownGroup(id)),
             Some(_) if self.cx.stopping => Err(TransferError::Stopping),
-            Some(at) => {
-                match self.leadership.begin_transfer(at, to, timeout_ns, &self.cx, &mut self.groups, &self.peers) {
+            Some(idx) => {
+                match self.leadership.begin_transfer(idx, to, timeout_ns, &self.cx, &mut self.groups, &self.peers) {
                     Ok(true) => {
-                        let transfer = self.groups[at].transfer.as_mut().expect("it has just begun");
+                        let transfer = self.groups[idx].transfer.as_mut().expect("it has just begun");
                         transfer.reply = Some(reply);
                         return;
                     }
@@ -452,18 +455,18 @@ impl Shard {
                 }
             }
         };
-        self.clients.answer(reply, refused, &mut self.cx);
+        self.clients.send_response(reply, refused, &mut self.cx);
     }
 
     /// Steps down so that another node is elected. Returns false if this node does not lead the group.
     pub(crate) fn resign(&mut self, id: GroupId) -> bool {
-        let Some(at) = self.groups.find(id) else { return false };
-        let leads = self.groups[at].replica.epoch().is_some();
+        let Some(idx) = self.groups.find(id) else { return false };
+        let leads = self.groups[idx].replica.epoch().is_some();
         if leads {
             // Let the other voters campaign first.
-            self.groups[at].election.early_tries = 0;
-            self.groups[at].preference.sent_here = None;
-            self.act(at, &[], |r, out| r.quorum_lost(out));
+            self.groups[idx].election.early_tries = 0;
+            self.groups[idx].preference.transferred_here = None;
+            self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
         }
         leads
     }
@@ -472,11 +475,11 @@ impl Shard {
     pub(crate) fn step_transfers(&mut self) {
         self.leadership.watch_disk(&self.cx, &self.peers, &mut self.storage);
         let is_evacuated = self.leadership.evacuate(&self.cx, &mut self.groups, &self.peers);
-        for at in std::mem::take(&mut self.leadership.transfers.groups) {
-            match self.step_transfer(at) {
-                None => self.leadership.transfers.groups.push(at),
+        for idx in std::mem::take(&mut self.leadership.transfers.groups) {
+            match self.step_transfer(idx) {
+                None => self.leadership.transfers.groups.push(idx),
                 Some(end) => self.leadership.end_transfer(
-                    &mut self.groups[at],
+                    &mut self.groups[idx],
                     end,
                     &mut self.cx,
                     &mut self.clients,
@@ -489,14 +492,15 @@ impl Shard {
         self.leadership.step_leaving(is_evacuated, &self.cx, &self.peers);
     }
 
-    fn step_transfer(&mut self, at: GroupIdx) -> Option<Result<(), TransferError>> {
+    fn step_transfer(&mut self, idx: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.cx.now_ns;
-        let group = &self.groups[at];
-        let Transfer { peer, ballot, until_ns, ordered_ns, .. } = group.transfer.as_ref().expect("it is in the list");
+        let group = &self.groups[idx];
+        let LeaderTransfer { peer, ballot, deadline_ns: until_ns, campaign_sent_ns: ordered_ns, .. } =
+            group.transfer.as_ref().expect("it is in the list");
         let (peer, ordered_ns) = (*peer, *ordered_ns);
         let expired = *until_ns <= now_ns;
         if group.replica.epoch() != Some(*ballot) {
-            let leader = self.groups[at].leader_of();
+            let leader = self.groups[idx].leader_of();
             return match leader {
                 Some(node) if node == self.peers[peer].node => Some(Ok(())),
                 None if !expired => None,
@@ -510,34 +514,34 @@ impl Shard {
         if ordered_ns.is_none() && self.peers[peer].fitness.is_leaving() {
             return Some(Err(TransferError::NotReady(self.peers[peer].node)));
         }
-        let member = self.peers.address(&self.groups[at], peer);
-        let due = ordered_ns.is_none_or(|since| since + ORDER_AGAIN_NS <= now_ns);
+        let member = self.peers.member_id_of(&self.groups[idx], peer);
+        let due = ordered_ns.is_none_or(|since| since + CAMPAIGN_RETRY_NS <= now_ns);
         // Finish a partly proposed large entry first.
         let cuts = group.proposals.open().front().is_some_and(OpenBatch::has_begun);
-        let lag = group.replica.lags(member);
-        let holds = holds_proposals(&mut self.groups[at], lag, &self.cx);
-        if holds && cuts && self.leadership.shuns_leadership() {
+        let lag = group.replica.lag_of(member);
+        let holds = pauses_proposals(&mut self.groups[idx], lag, &self.cx);
+        if holds && cuts && self.leadership.avoids_leadership() {
             // Extend the timeout: the parts take long on a slow disk, and later proposals would wait for them anyway.
-            let transfer = self.groups[at].transfer.as_mut().expect("it is under way");
+            let transfer = self.groups[idx].transfer.as_mut().expect("it is under way");
             if transfer.reply.is_none() {
-                transfer.until_ns = transfer.until_ns.max(now_ns + TRY_NS);
+                transfer.deadline_ns = transfer.deadline_ns.max(now_ns + TRANSFER_TIMEOUT_NS);
             }
         }
         if holds && due && !cuts && lag == Some(0) {
             // From here on, the target may become leader at any time.
-            give_up_lease(&mut self.groups[at], &self.peers);
+            give_up_lease(&mut self.groups[idx], &self.peers);
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
-            let awaits_restart = self.leadership.is_leaving() && self.groups[at].preference.preferred == self.cx.node;
+            let awaits_restart = self.leadership.is_leaving() && self.groups[idx].preference.preferred == self.cx.node;
             let taken_over_ns = now_ns
                 + self.cx.timeouts.scaled(TAKE_OVER_NS)
-                + self.leadership.election_sync_ns(&self.groups[at], &self.peers);
-            let transfer = self.groups[at].transfer.as_mut().expect("it is under way");
-            if transfer.ordered_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
+                + self.leadership.election_sync_ns(&self.groups[idx], &self.peers);
+            let transfer = self.groups[idx].transfer.as_mut().expect("it is under way");
+            if transfer.campaign_sent_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
-                transfer.until_ns = transfer.until_ns.max(taken_over_ns);
+                transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
             }
             let stays = transfer.reply.is_some() || awaits_restart;
-            self.act(at, &[], |r, out| r.order(member, stays, out));
+            self.step_replica(idx, &[], |r, out| r.transfer_leadership(member, stays, out));
         }
         None
     }
@@ -563,10 +567,10 @@ impl Shard {
             if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
                 continue;
             }
-            let is_successor = |at: &GroupIdx| self.groups[*at].transfer.as_ref().is_some_and(|of| of.peer == peer);
-            let needs_vote = |at: GroupIdx| {
-                !self.groups[at].proposals.pending().is_empty()
-                    && self.leadership.quorum_is_leaving(&self.groups[at], &self.cx, &self.peers)
+            let is_successor = |idx: &GroupIdx| self.groups[*idx].transfer.as_ref().is_some_and(|of| of.peer == peer);
+            let needs_vote = |idx: GroupIdx| {
+                !self.groups[idx].proposals.pending().is_empty()
+                    && self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers)
             };
             if !self.leadership.transfers.groups.iter().any(is_successor) && !self.groups.indexes().any(needs_vote) {
                 self.peers[peer].fitness.release();
@@ -579,12 +583,12 @@ impl Shard {
     /// proposed, their outcomes would be unknown. Called once a turn.
     fn reject_late_proposals(&mut self) {
         if self.cx.stopping {
-            let is_late = |at: &GroupIdx| {
-                self.cx.now_ns >= self.stop.began_ns + STOP_NS / 2
-                    || self.leadership.quorum_is_leaving(&self.groups[*at], &self.cx, &self.peers)
+            let is_late = |idx: &GroupIdx| {
+                self.cx.now_ns >= self.shutdown.began_ns + SHUTDOWN_TIMEOUT_NS / 2
+                    || self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers)
             };
             let late: Vec<GroupIdx> = self.writes.queued_groups().filter(is_late).collect();
-            late.into_iter().for_each(|at| self.writes.reject_open(at, Rejection::Stopping, &mut self.groups));
+            late.into_iter().for_each(|idx| self.writes.reject_open(idx, Rejection::Stopping, &mut self.groups));
         }
     }
 }

@@ -9,7 +9,7 @@
 //! operator can thus drain a node before stopping it, and the node regains its groups afterwards.
 //!
 //! Invariants:
-//! - A group has at most one transfer, and is then in [`Transfers::groups`].
+//! - A group has at most one transfer, and is then in [`LeaderTransfers::groups`].
 //! - The leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 pub(crate) mod evacuation;
@@ -38,77 +38,77 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use evacuation::Evacuation;
 use shutdown::Leaving;
-use slow_disk::DiskWatch;
+use slow_disk::SlowDiskDetector;
 
 /// The target keeps up if it acknowledges all outstanding slots within this time. Proposals pause for about as long.
 const KEEPS_UP_NS: u64 = 500_000_000;
 /// The longest that a transfer pauses proposals.
-const HOLD_NS: u64 = 5_000_000_000;
+const PAUSE_NS_MAX: u64 = 5_000_000_000;
 /// The time that the target gets to win its election, in an automatic transfer.
 pub(super) const TAKE_OVER_NS: u64 = 300_000_000;
 /// How often the request to campaign is repeated.
-pub(super) const ORDER_AGAIN_NS: u64 = 100_000_000;
+pub(super) const CAMPAIGN_RETRY_NS: u64 = 100_000_000;
 /// How often to check for groups to return to their preferred leaders.
-const HOME_NS: u64 = 250_000_000;
+const FAILBACK_INTERVAL_NS: u64 = 250_000_000;
 /// A preferred leader regains its groups after being healthy for this long.
-const WELL_NS: u64 = 5_000_000_000;
+const HEALTHY_NS: u64 = 5_000_000_000;
 /// After a failed transfer, no groups are returned to the target for this long.
-const UNWELL_NS: u64 = 30_000_000_000;
+const FAILBACK_BACKOFF_NS: u64 = 30_000_000_000;
 /// The timeout of a transfer to the preferred leader.
-const HOME_TRY_NS: u64 = 500_000_000;
+const FAILBACK_TIMEOUT_NS: u64 = 500_000_000;
 /// The initial limit on concurrent transfers to preferred leaders, so that an unhealthy target disrupts few groups.
-const HOME_GROUPS_MIN: usize = 4;
+const FAILBACK_GROUPS_MIN: usize = 4;
 /// The limit doubles after each fully successful round, up to this value.
-const HOME_GROUPS_MAX: usize = 256;
+const FAILBACK_GROUPS_MAX: usize = 256;
 /// No group is returned to a preferred leader that lags by more slots than this.
-const HOME_LAG_MAX: u64 = 64;
+const FAILBACK_LAG_MAX: u64 = 64;
 
 /// A leadership transfer in progress.
-pub(crate) struct Transfer {
+pub(crate) struct LeaderTransfer {
     pub(super) peer: usize,
     pub(super) ballot: Ballot,
-    pub(super) until_ns: u64,
+    pub(super) deadline_ns: u64,
     /// The last proposed slot at the start of the current check that the target keeps up, and that start time.
     round: (Slot, u64),
-    holds: bool,
-    pub(super) ordered_ns: Option<u64>,
+    pauses_proposals: bool,
+    pub(super) campaign_sent_ns: Option<u64>,
     /// `None` for an automatic transfer.
     pub(super) reply: Option<ReplyTo<Result<(), TransferError>>>,
 }
 
-impl Transfer {
+impl LeaderTransfer {
     /// Whether proposals are paused.
-    pub(crate) fn holds(&self) -> bool {
-        self.holds
+    pub(crate) fn pauses_proposals(&self) -> bool {
+        self.pauses_proposals
     }
 }
 
 /// A shard's leadership transfers, and the state that triggers automatic ones.
-pub(crate) struct Transfers {
+pub(crate) struct LeaderTransfers {
     pub(super) groups: Vec<GroupIdx>,
-    home_due_ns: u64,
+    failback_due_ns: u64,
     /// Groups led here whose preferred leader is another node, plus stale entries.
-    strays: Vec<GroupIdx>,
+    unpreferred: Vec<GroupIdx>,
     /// The current limit on concurrent transfers to preferred leaders.
-    home_groups: usize,
+    failback_limit: usize,
     /// Whether the last round reached that limit.
-    home_full: bool,
-    disk: DiskWatch,
+    failback_full: bool,
+    disk: SlowDiskDetector,
     pub(super) evacuation: Evacuation,
     pub(super) leaving: Option<Leaving>,
     /// When the latest shutdown announcement of a peer expires.
     pub(super) peers_leave_until_ns: u64,
 }
 
-impl Default for Transfers {
+impl Default for LeaderTransfers {
     fn default() -> Self {
         Self {
             groups: Vec::new(),
-            home_due_ns: 0,
-            strays: Vec::new(),
-            home_groups: HOME_GROUPS_MIN,
-            home_full: false,
-            disk: DiskWatch::default(),
+            failback_due_ns: 0,
+            unpreferred: Vec::new(),
+            failback_limit: FAILBACK_GROUPS_MIN,
+            failback_full: false,
+            disk: SlowDiskDetector::default(),
             evacuation: Evacuation::default(),
             leaving: None,
             peers_leave_until_ns: 0,
@@ -116,9 +116,9 @@ impl Default for Transfers {
     }
 }
 
-impl Transfers {
+impl LeaderTransfers {
     /// Whether any transfer is in progress.
-    pub(crate) fn is_any(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         !self.groups.is_empty()
     }
 }
@@ -129,9 +129,9 @@ pub(crate) struct Preference {
     /// The preferred leader's node; 0 for none.
     pub(super) preferred: u64,
     /// Set if a user transferred leadership here: the last known boot id of the preferred leader at that time.
-    pub(super) sent_here: Option<u64>,
+    pub(super) transferred_here: Option<u64>,
     /// In the shard's list of groups led here although another node is preferred.
-    stray: bool,
+    leads_unpreferred: bool,
 }
 
 impl Preference {
@@ -148,22 +148,22 @@ impl Leadership {
     /// Starts a transfer. Returns false if the target is this node.
     pub(crate) fn begin_transfer(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         to: NodeId,
         timeout_ns: u64,
         cx: &Context,
         groups: &mut Groups,
         peers: &Peers,
     ) -> Result<bool, TransferError> {
-        let group = &groups[at];
+        let group = &groups[idx];
         let Some(ballot) = group.replica.epoch() else {
-            return Err(TransferError::NotLeader { leader: groups[at].leader_of() });
+            return Err(TransferError::NotLeader { leader: groups[idx].leader_of() });
         };
         if group.transfer.is_some() {
             return Err(TransferError::Busy);
         }
         if to == cx.node {
-            keep(&mut groups[at], peers);
+            pin_leadership(&mut groups[idx], peers);
             return Ok(false);
         }
         if cx.config.is_witness(to) {
@@ -173,21 +173,21 @@ impl Leadership {
             let peer = &peers[*index];
             peer.connection.is_some()
                 && !peer.fitness.is_leaving()
-                && peers.address(&groups[at], *index).learner_peer().is_none()
+                && peers.member_id_of(&groups[idx], *index).learner_peer().is_none()
         };
-        let peer = peers.peer_on(&groups[at], to).filter(ready);
+        let peer = peers.peer_on(&groups[idx], to).filter(ready);
         let peer = peer.ok_or(TransferError::NotReady(to))?;
-        let transfer = Transfer {
+        let transfer = LeaderTransfer {
             peer,
             ballot,
-            until_ns: cx.now_ns.saturating_add(timeout_ns),
+            deadline_ns: cx.now_ns.saturating_add(timeout_ns),
             round: (group.replica.log().last(), cx.now_ns),
-            holds: false,
-            ordered_ns: None,
+            pauses_proposals: false,
+            campaign_sent_ns: None,
             reply: None,
         };
-        groups[at].transfer = Some(transfer);
-        self.transfers.groups.push(at);
+        groups[idx].transfer = Some(transfer);
+        self.transfers.groups.push(idx);
         Ok(true)
     }
 
@@ -214,7 +214,7 @@ impl Leadership {
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        let Some(Transfer { peer, reply, .. }) = group.transfer.take() else { return };
+        let Some(LeaderTransfer { peer, reply, .. }) = group.transfer.take() else { return };
         if end.is_ok() {
             mark(Mark::Transferred);
             self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(cx.now_ns));
@@ -222,80 +222,83 @@ impl Leadership {
             if reply.is_none() && !self.is_leaving() {
                 self.transfers.evacuation.back_off(cx.now_ns);
             }
-            (self.transfers.home_groups, self.transfers.home_full) = (HOME_GROUPS_MIN, false);
-            peers[peer].well_ns = cx.now_ns + UNWELL_NS - WELL_NS;
+            (self.transfers.failback_limit, self.transfers.failback_full) = (FAILBACK_GROUPS_MIN, false);
+            peers[peer].healthy_since_ns = cx.now_ns + FAILBACK_BACKOFF_NS - HEALTHY_NS;
         }
-        tracing::debug!(group = group.names.id, to = peers[peer].node, ?end, "handed over");
+        tracing::debug!(group = group.ids.id, to = peers[peer].node, ?end, "handed over");
         if let Some(reply) = reply {
-            clients.answer(reply, end, cx);
+            clients.send_response(reply, end, cx);
         }
     }
 
     /// Fails the transfer of a removed or frozen group.
-    pub(crate) fn forget_transfer(
+    pub(crate) fn cancel_transfer(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         error: TransferError,
         cx: &mut Context,
         groups: &mut Groups,
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        self.transfers.groups.retain(|of| *of != at);
-        self.end_transfer(&mut groups[at], Err(error), cx, clients, peers);
+        self.transfers.groups.retain(|of| *of != idx);
+        self.end_transfer(&mut groups[idx], Err(error), cx, clients, peers);
     }
 
     /// Tracks a group that this node leads, if its preferred leader is another node.
-    pub(crate) fn note_stray(&mut self, at: GroupIdx, cx: &Context, groups: &mut Groups) {
-        let group = &mut groups[at];
-        if group.preference.preferred != 0 && group.preference.preferred != cx.node && !group.preference.stray {
-            group.preference.stray = true;
-            self.transfers.strays.push(at);
+    pub(crate) fn track_unpreferred(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
+        let group = &mut groups[idx];
+        if group.preference.preferred != 0
+            && group.preference.preferred != cx.node
+            && !group.preference.leads_unpreferred
+        {
+            group.preference.leads_unpreferred = true;
+            self.transfers.unpreferred.push(idx);
         }
     }
 
     /// Returns groups to their preferred leaders: a few at first, more while the transfers succeed.
-    pub(crate) fn give_groups_home(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) {
-        if cx.now_ns < self.transfers.home_due_ns
+    pub(crate) fn return_to_preferred_leaders(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) {
+        if cx.now_ns < self.transfers.failback_due_ns
             || cx.stopping
             || self.is_leaving()
-            || self.transfers.strays.is_empty()
+            || self.transfers.unpreferred.is_empty()
         {
             return;
         }
-        self.transfers.home_due_ns = cx.now_ns + HOME_NS;
-        if !(0..peers.len()).any(|peer| is_peer_well(peer, cx, peers)) {
+        self.transfers.failback_due_ns = cx.now_ns + FAILBACK_INTERVAL_NS;
+        if !(0..peers.len()).any(|peer| is_peer_healthy(peer, cx, peers)) {
             return;
         }
-        if self.transfers.home_full && self.transfers.groups.is_empty() {
+        if self.transfers.failback_full && self.transfers.groups.is_empty() {
             // The last round was full and had no failure.
-            self.transfers.home_groups = (2 * self.transfers.home_groups).min(HOME_GROUPS_MAX);
+            self.transfers.failback_limit = (2 * self.transfers.failback_limit).min(FAILBACK_GROUPS_MAX);
         }
-        let (mut begun, most) = (self.transfers.groups.len(), self.transfers.home_groups);
-        let mut strays = std::mem::take(&mut self.transfers.strays);
-        strays.retain(|at| {
+        let (mut begun, most) = (self.transfers.groups.len(), self.transfers.failback_limit);
+        let mut strays = std::mem::take(&mut self.transfers.unpreferred);
+        strays.retain(|idx| {
             if begun >= most {
                 return true;
             }
-            let group = &mut groups[*at];
+            let group = &mut groups[*idx];
             if !group.replica.leads() || group.preference.preferred == cx.node {
-                group.preference.stray = false;
+                group.preference.leads_unpreferred = false;
                 return false;
             }
-            let (home, sent_here) = (group.preference.preferred, group.preference.sent_here);
+            let (home, sent_here) = (group.preference.preferred, group.preference.transferred_here);
             let stays = sent_here == Some(peers.boot_of(home));
             if !stays
-                && is_well(&groups[*at], home, cx, peers)
-                && self.begin_transfer(*at, home, HOME_TRY_NS, cx, groups, peers) == Ok(true)
+                && can_take_over(&groups[*idx], home, cx, peers)
+                && self.begin_transfer(*idx, home, FAILBACK_TIMEOUT_NS, cx, groups, peers) == Ok(true)
             {
                 mark(Mark::GroupGoesHome);
                 begun += 1;
             }
             true
         });
-        self.transfers.home_full = begun >= most;
-        strays.append(&mut self.transfers.strays);
-        self.transfers.strays = strays;
+        self.transfers.failback_full = begun >= most;
+        strays.append(&mut self.transfers.unpreferred);
+        self.transfers.unpreferred = strays;
     }
 
     /// Fails all transfers because the node is stopping.
@@ -306,62 +309,62 @@ impl Leadership {
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        for at in std::mem::take(&mut self.transfers.groups) {
-            self.end_transfer(&mut groups[at], Err(TransferError::Stopping), cx, clients, peers);
+        for idx in std::mem::take(&mut self.transfers.groups) {
+            self.end_transfer(&mut groups[idx], Err(TransferError::Stopping), cx, clients, peers);
         }
     }
 }
 
 /// Whether proposals are paused. They pause only once the target keeps up, so that a lagging or unreachable target
 /// cannot stall the group.
-pub(super) fn holds_proposals(group: &mut Group, lag: Option<u64>, cx: &Context) -> bool {
+pub(super) fn pauses_proposals(group: &mut Group, lag: Option<u64>, cx: &Context) -> bool {
     let now_ns = cx.now_ns;
     let (Some(transfer), Some(lag)) = (&mut group.transfer, lag) else { return false };
     let (last, (proposed, since_ns)) = (group.replica.log().last(), transfer.round);
-    if !transfer.holds && last.0 - lag >= proposed.0 {
+    if !transfer.pauses_proposals && last.0 - lag >= proposed.0 {
         if now_ns < since_ns + KEEPS_UP_NS {
-            transfer.holds = true;
-            transfer.until_ns = transfer.until_ns.min(now_ns + HOLD_NS);
+            transfer.pauses_proposals = true;
+            transfer.deadline_ns = transfer.deadline_ns.min(now_ns + PAUSE_NS_MAX);
         } else {
             transfer.round = (last, now_ns);
         }
     }
-    transfer.holds
+    transfer.pauses_proposals
 }
 
 /// Overrides the preferred leader if `message` is a manual transfer to this node.
-pub(crate) fn note_order(group: &mut Group, message: &Message<Payload>, peers: &Peers) {
+pub(crate) fn pin_if_manual_transfer(group: &mut Group, message: &Message<Payload>, peers: &Peers) {
     if let Message::Campaign { ballot, stays: true } = message
         && *ballot == group.replica.promised()
     {
-        keep(group, peers);
+        pin_leadership(group, peers);
     }
 }
 
 /// Keeps the leadership on this node rather than returning it to the preferred leader.
-fn keep(group: &mut Group, peers: &Peers) {
-    group.preference.sent_here = Some(peers.boot_of(group.preference.preferred));
+fn pin_leadership(group: &mut Group, peers: &Peers) {
+    group.preference.transferred_here = Some(peers.boot_of(group.preference.preferred));
 }
 
 /// Whether a node is healthy and caught up enough to take over the group at once.
-fn is_well(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bool {
+fn can_take_over(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bool {
     let Some(peer) = peers.peer_on(group, node) else { return false };
-    let member = peers.address(group, peer);
-    let lag = group.replica.lags(member);
-    lag.is_some_and(|lag| lag <= HOME_LAG_MAX) && is_peer_well(peer, cx, peers)
+    let member = peers.member_id_of(group, peer);
+    let lag = group.replica.lag_of(member);
+    lag.is_some_and(|lag| lag <= FAILBACK_LAG_MAX) && is_peer_healthy(peer, cx, peers)
 }
 
-fn is_peer_well(peer: usize, cx: &Context, peers: &Peers) -> bool {
+fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
     let peer = &peers[peer];
     let has_good_disk = peer.fitness.disk() == DiskSpeed::Normal
-        && cx.now_ns > peer.fitness.distrusted_until_ns().saturating_add(WELL_NS);
+        && cx.now_ns > peer.fitness.distrusted_until_ns().saturating_add(HEALTHY_NS);
     peer.connection.is_some()
         && !peer.lost
         && !peer.fitness.is_leaving()
         && (has_good_disk || is_any(AnyBug::GroupsReturnToSlowDisks))
         && !peer.disk_full
-        && cx.now_ns > peer.well_ns.saturating_add(WELL_NS)
-        && cx.now_ns < peer.answered_ns + cx.timeouts.scaled(PEER_LOST_NS)
+        && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
+        && cx.now_ns < peer.acked_ns + cx.timeouts.scaled(PEER_LOST_NS)
 }
 
 impl From<Result<(), TransferError>> for ReplyV1 {
@@ -379,7 +382,7 @@ impl From<Result<(), TransferError>> for ReplyV1 {
 impl Group {
     /// Sets the preferred leader from the config.
     pub(crate) fn prefer(&mut self, config: &Config) {
-        let id = self.names.id;
+        let id = self.ids.id;
         self.preference.preferred = config.preferred(id);
         self.election.set_early_tries(early_tries(config.prefers(id)));
     }

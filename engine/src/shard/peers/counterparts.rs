@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use synod_core::planted::{AnyBug, is_any};
 
 use super::Peers;
-use super::grants::Granted;
+use super::grants::IssuedGrant;
 use super::peer::Peer;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
@@ -25,20 +25,20 @@ pub(super) const PEERS_MAX: usize = 1 << 15;
 /// The other nodes. A node's index is stable for the life of the process, because the Paxos core addresses learners by
 /// it.
 #[derive(Default)]
-pub(crate) struct Nodes {
+pub(crate) struct NodeTable {
     /// By node index: the node's active peers, and its retired peers, whose entries are reused.
     pub(super) peers: Vec<Vec<usize>>,
-    pub(super) spare: Vec<Vec<usize>>,
-    pub(super) places: FxHashMap<NodeId, usize>,
+    pub(super) retired: Vec<Vec<usize>>,
+    pub(super) by_id: FxHashMap<NodeId, usize>,
 }
 
-impl Nodes {
+impl NodeTable {
     pub(crate) fn len(&self) -> usize {
         self.peers.len()
     }
 
-    pub(crate) fn place(&self, node: NodeId) -> Option<usize> {
-        self.places.get(&node).copied()
+    pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.by_id.get(&node).copied()
     }
 
     /// The active peers of the node with this index.
@@ -53,25 +53,25 @@ impl Peers {
     }
 
     /// Adds a node. Until it connects, it is assumed to have this node's shard count.
-    pub(super) fn add_node(&mut self, node: NodeId, granted: Granted) {
+    pub(super) fn add_node(&mut self, node: NodeId, granted: IssuedGrant) {
         let place = self.nodes.len();
-        assert_eq!(place, self.nodes.spare.len());
-        self.nodes.places.insert(node, place);
+        assert_eq!(place, self.nodes.retired.len());
+        self.nodes.by_id.insert(node, place);
         self.nodes.peers.push(vec![self.all.len()]);
-        self.nodes.spare.push(Vec::new());
+        self.nodes.retired.push(Vec::new());
         self.all.push(Peer::new((node, place), self.own_shard(), granted));
     }
 
     /// The peers on a node; none if it is unknown.
     pub(crate) fn peers_on(&self, node: NodeId) -> impl Iterator<Item = &Peer> {
-        self.nodes.place(node).into_iter().flat_map(|place| self.nodes.peers(place)).map(|peer| &self.all[*peer])
+        self.nodes.index_of(node).into_iter().flat_map(|place| self.nodes.peers(place)).map(|peer| &self.all[*peer])
     }
 
     /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
     /// count.
     pub(crate) fn is_counterpart(&self, group: &Group, peer: &Peer) -> bool {
         peer.shard.is_some_and(|ShardOf { shard, shards }| {
-            let home = group.names.home;
+            let home = group.ids.home;
             shards == self.shards
                 || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard
                 || is_any(AnyBug::AnyShardStandsForItsNode)
@@ -85,7 +85,7 @@ impl Peers {
 
     /// A group's counterpart on a node.
     pub(crate) fn peer_on(&self, group: &Group, node: NodeId) -> Option<usize> {
-        self.counterpart(group, self.nodes.place(node)?)
+        self.counterpart(group, self.nodes.index_of(node)?)
     }
 
     /// A group's counterparts on all nodes.
@@ -94,7 +94,7 @@ impl Peers {
     }
 
     /// Connected nodes with a different shard count, and that count. May contain duplicates.
-    pub(crate) fn other_sizes(&self) -> impl Iterator<Item = (NodeId, usize)> {
+    pub(crate) fn other_shard_counts(&self) -> impl Iterator<Item = (NodeId, usize)> {
         let connected = self.all.iter().filter(|peer| peer.connection.is_some());
         connected.filter_map(|peer| Some((peer.node, peer.shard?.shards))).filter(|(_, shards)| *shards != self.shards)
     }
@@ -108,16 +108,16 @@ impl Peers {
         cx: &mut Context,
     ) {
         for shard in self.own_shard().counterparts(shards) {
-            let granted = Granted::starting_at(cx.draw(0..u64::MAX));
+            let granted = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
             let mut peer = Peer::new((node, place), shard, granted);
             peer.needed = needed;
-            let at = self.nodes.spare[place].pop().unwrap_or(self.all.len());
-            assert!(self.all.get(at).is_none_or(|spare| spare.shard.is_none()), "only retired peers are reused");
-            match self.all.get_mut(at) {
+            let idx = self.nodes.retired[place].pop().unwrap_or(self.all.len());
+            assert!(self.all.get(idx).is_none_or(|spare| spare.shard.is_none()), "only retired peers are reused");
+            match self.all.get_mut(idx) {
                 Some(spare) => *spare = peer,
                 None => self.all.push(peer),
             }
-            self.nodes.peers[place].push(at);
+            self.nodes.peers[place].push(idx);
         }
     }
 }

@@ -11,12 +11,12 @@ pub(crate) const SUPPORT_NS: u64 = 500_000_000;
 
 /// The lease grant that this shard has issued to a peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Granted {
+pub(crate) struct IssuedGrant {
     pub(crate) epoch: u64,
     until_ns: u64,
 }
 
-impl Granted {
+impl IssuedGrant {
     /// Epochs must differ across restarts, so they start at a random number.
     pub(super) fn starting_at(random: u64) -> Self {
         Self { epoch: random >> 1, until_ns: 0 }
@@ -25,14 +25,14 @@ impl Granted {
     /// Extends the grant on a heartbeat. Returns its epoch, which is never 0.
     fn renew(&mut self, now_ns: u64) -> u64 {
         if now_ns >= self.until_ns {
-            self.void();
+            self.revoke();
         }
         self.until_ns = now_ns + SUPPORT_NS;
         self.epoch
     }
 
     /// Starts a new epoch, which ends all lease promises made under this grant.
-    fn void(&mut self) {
+    fn revoke(&mut self) {
         self.epoch += 1;
         self.until_ns = 0;
     }
@@ -44,14 +44,14 @@ impl Granted {
 
 /// The lease grant in a peer's latest heartbeat response.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Support {
+pub(crate) struct ReceivedGrant {
     pub(crate) epoch: u64,
     /// When the heartbeat was sent.
     pub(crate) sent_ns: u64,
 }
 
-impl Support {
-    pub(crate) fn answered(&mut self, epoch: u64, sent_ns: u64, now_ns: u64) {
+impl ReceivedGrant {
+    pub(crate) fn on_response(&mut self, epoch: u64, sent_ns: u64, now_ns: u64) {
         if sent_ns > now_ns {
             return; // Not a heartbeat that this process sent.
         }
@@ -66,9 +66,9 @@ impl Support {
 impl Peers {
     /// Discards all received grants. Called when the host and its clock may have been suspended, so that the grants may
     /// have expired unnoticed.
-    pub(crate) fn doubt_leases(&mut self, cx: &Context) {
+    pub(crate) fn discard_lease_grants(&mut self, cx: &Context) {
         for peer in &mut self.all {
-            peer.support = Support { epoch: 0, sent_ns: cx.now_ns };
+            peer.support = ReceivedGrant { epoch: 0, sent_ns: cx.now_ns };
         }
     }
 
@@ -79,17 +79,17 @@ impl Peers {
     }
 
     /// Handles a heartbeat response.
-    pub(crate) fn note_support(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
+    pub(crate) fn on_heartbeat_response(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
         let now_ns = cx.now_ns;
-        self.all[peer].answered_ns = now_ns;
+        self.all[peer].acked_ns = now_ns;
         self.all[peer].round_trip_ns = now_ns.checked_sub(sent_ns);
-        self.all[peer].support.answered(epoch, sent_ns, now_ns);
+        self.all[peer].support.on_response(epoch, sent_ns, now_ns);
     }
 
     /// Revokes the grants to and from a restarted peer, which no longer leads any group.
-    pub(super) fn void_support(&mut self, peer: usize) {
-        self.all[peer].granted.void();
-        self.all[peer].support = Support::default();
+    pub(super) fn revoke_support(&mut self, peer: usize) {
+        self.all[peer].granted.revoke();
+        self.all[peer].support = ReceivedGrant::default();
     }
 
     /// The epoch of this shard's grant to a peer; 0 if there is no valid grant.

@@ -53,7 +53,7 @@ impl Fitness {
         self.condition.map_or(0, |condition| condition.refusals)
     }
 
-    pub(crate) fn takes_forwarding(&self) -> bool {
+    pub(crate) fn supports_forwarding(&self) -> bool {
         self.condition.is_some_and(|condition| condition.forwarding)
     }
 
@@ -62,7 +62,7 @@ impl Fitness {
     }
 
     /// Whether the peer has yet to release this shard for shutdown. False for earlier releases, which never do.
-    pub(crate) fn is_consent_due(&self) -> bool {
+    pub(crate) fn is_release_pending(&self) -> bool {
         self.condition.is_some_and(|condition| !condition.releases)
     }
 

@@ -12,16 +12,18 @@ use super::peer::Peer;
 use crate::codec::wire;
 
 use crate::shard::context::Context;
-use crate::shard::group::{Group, GroupNames};
+use crate::shard::group::{Group, GroupIds};
 use crate::shard::leadership::elections::QUORUM_LOST_NS;
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 
 impl Peers {
     /// The member id by which a group addresses a peer's replica.
-    pub(crate) fn address(&self, group: &Group, peer: usize) -> MemberId {
+    pub(crate) fn member_id_of(&self, group: &Group, peer: usize) -> MemberId {
         let configuration = group.replica.configuration();
-        configuration.member_of(self.replica_of(group, peer)).unwrap_or_else(|| MemberId::learner(self.all[peer].place))
+        configuration
+            .member_of(self.replica_of(group, peer))
+            .unwrap_or_else(|| MemberId::learner(self.all[peer].node_idx))
     }
 
     /// The id of a group's replica on a peer.
@@ -35,9 +37,9 @@ impl Peers {
         if !self.is_counterpart(group, peer) {
             return ReplicaId(0);
         }
-        let GroupNames { uid, home, .. } = group.names;
-        let by_rule = || if self.shard_map.shard_of(home) == self.shard { peer.names.of(home) } else { 0 };
-        replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
+        let GroupIds { uid, home, .. } = group.ids;
+        let by_rule = || if self.shard_map.shard_of(home) == self.shard { peer.replica_ids.of(home) } else { 0 };
+        replica_in(ReplicaId(peer.replica_ids.override_of(uid).unwrap_or_else(by_rule)), peer.incarnation_of(uid))
     }
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
@@ -52,18 +54,18 @@ impl Peers {
     /// How many of a configuration's voters have responded recently, including this node.
     pub(crate) fn reachable(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
-            let lately = |peer: &Peer| cx.now_ns < peer.answered_ns + cx.timeouts.scaled(QUORUM_LOST_NS);
+            let lately = |peer: &Peer| cx.now_ns < peer.acked_ns + cx.timeouts.scaled(QUORUM_LOST_NS);
             node == cx.node || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && lately(peer))
         };
         configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()
     }
 
     /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.
-    pub(crate) fn works(&self, group: &Group, configuration: &Configuration, cx: &Context) -> bool {
+    pub(crate) fn has_quorums(&self, group: &Group, configuration: &Configuration, cx: &Context) -> bool {
         self.reachable(group, configuration, cx) >= configuration.quorums().both()
     }
 
-    pub(crate) fn send_name(&mut self, peer: usize, uid: u128, replica: u128, cx: &Context) {
+    pub(crate) fn send_replica_id(&mut self, peer: usize, uid: u128, replica: u128, cx: &Context) {
         let now_us = cx.now_us();
         if self.all[peer].connection.is_some() {
             self.all[peer].push_control(|out| wire::append_named(out, uid, replica), now_us);
@@ -71,31 +73,33 @@ impl Peers {
     }
 
     /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.
-    pub(crate) fn shares(&self, group: &Group, peer: usize) -> bool {
+    pub(crate) fn peer_has_replica(&self, group: &Group, peer: usize) -> bool {
         let node = self.all[peer].node;
         self.is_counterpart(group, &self.all[peer])
             && group.placed.as_ref().is_none_or(|placed| {
-                placed.assignment().stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
+                placed.assignment().incarnation_of(node).is_some()
+                    || group.replica.configuration().voter_on(node).is_some()
             })
     }
 
     /// The peers that have a replica of a group.
-    pub(crate) fn sharers(&self, group: &Group) -> Vec<usize> {
-        (0..self.all.len()).filter(|peer| self.shares(group, *peer)).collect()
+    pub(crate) fn replica_peers(&self, group: &Group) -> Vec<usize> {
+        (0..self.all.len()).filter(|peer| self.peer_has_replica(group, *peer)).collect()
     }
 
     /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
-    pub(crate) fn is_current(&self, group: &Group, peer: usize) -> bool {
+    pub(crate) fn is_current_incarnation(&self, group: &Group, peer: usize) -> bool {
         let peer = &self.all[peer];
-        let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
+        let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.catalog.followed() };
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let assignment = placed.assignment();
-            followed <= assignment.version && assignment.stay_of(peer.node) == Some(peer.stay_in(group.names.uid))
+            followed <= assignment.version
+                && assignment.incarnation_of(peer.node) == Some(peer.incarnation_of(group.ids.uid))
         })
     }
 
     /// The value to send to a peer: a witness gets no payload.
-    pub(crate) fn kept_by(&self, group: &Group, peer: u16, value: &Value<Payload>) -> Value<Payload> {
+    pub(crate) fn value_for_peer(&self, group: &Group, peer: u16, value: &Value<Payload>) -> Value<Payload> {
         if self.replica_of(group, peer as usize).is_witness() { value.stub() } else { value.clone() }
     }
 

@@ -12,11 +12,11 @@ use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHead
 use synod_transport::outbox::{Chunk, Outbox};
 use synod_wal::frame::SharedFrame;
 
-use super::grants::{Granted, Support};
+use super::grants::{IssuedGrant, ReceivedGrant};
 use super::health::Fitness;
-use super::udp_heartbeats::PeerLane;
+use super::udp_heartbeats::UdpChannel;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::shard_map::{Names, ShardOf};
+use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
 
@@ -49,33 +49,33 @@ impl RecordChunk {
 }
 
 /// The outbox of one connection.
-pub(crate) type Outgoing = Outbox<FrameRef>;
+pub(crate) type PeerOutbox = Outbox<FrameRef>;
 
 /// One shard of another node.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) node: u64,
     /// The node's index in `Shard::nodes`.
-    pub(crate) place: usize,
+    pub(crate) node_idx: usize,
     /// The peer's shard number and count; `None` if retired because its node was resharded or removed.
     pub(crate) shard: Option<ShardOf>,
     /// The id of the peer's WAL; 0 before the first connection.
     pub(crate) log: u128,
     /// The replica ids of the groups in that WAL.
-    pub(crate) names: Names,
+    pub(crate) replica_ids: ReplicaIds,
     /// The incarnations of replicas that have moved to the peer's node, by group uid.
-    pub(crate) stays: FxHashMap<u128, u64>,
+    pub(crate) incarnations: FxHashMap<u128, u64>,
     /// The profile from the peer's last connection, if its release supports placement.
     pub(crate) profile: Option<Profile>,
     /// When the profile was requested.
-    pub(crate) greeted_ns: u64,
+    pub(crate) profile_requested_ns: u64,
     /// Whether this shard needs the connection, and whether the peer does.
     pub(crate) needed: bool,
-    pub(crate) needs: bool,
+    pub(crate) needed_by_peer: bool,
     /// When either side last needed the connection.
     pub(crate) needed_ns: u64,
     /// Whether the peer has connected since startup.
-    pub(crate) met: bool,
+    pub(crate) has_connected: bool,
     /// The peer reports a full disk.
     pub(crate) disk_full: bool,
     /// The last frame of the peer's WAL that its votes depend on.
@@ -83,36 +83,36 @@ pub(crate) struct Peer {
     pub(crate) connection: Option<u64>,
     /// Identifies the peer's process: changes when the peer restarts.
     pub(crate) boot: u64,
-    pub(crate) outbox: Outgoing,
+    pub(crate) outbox: PeerOutbox,
     /// The UDP heartbeat channel, if both ends support one.
-    pub(crate) lane: Option<PeerLane>,
+    pub(crate) udp: Option<UdpChannel>,
     /// When anything last arrived over the connection.
-    pub(crate) heard_ns: u64,
+    pub(crate) received_ns: u64,
     /// When a heartbeat last arrived. Only heartbeats prove that the peer's clock, timers and WAL work, so that it can
     /// lead.
-    pub(crate) beat_ns: u64,
+    pub(crate) heartbeat_ns: u64,
     /// When the newest heartbeat was sent, on the peer's clock.
-    pub(crate) beat_sent_ns: u64,
+    pub(crate) heartbeat_sent_ns: u64,
     /// When to send the next heartbeat, which renews the peer's lease grant.
     pub(crate) heartbeat_due_ns: u64,
     /// When the peer last acknowledged a heartbeat.
-    pub(crate) answered_ns: u64,
+    pub(crate) acked_ns: u64,
     /// The round-trip time of that heartbeat.
     pub(crate) round_trip_ns: Option<u64>,
     /// The failure detector considers the peer down.
     pub(crate) lost: bool,
     /// Backpressure: the outbox overflowed, and replication to the peer pauses until it drains.
-    pub(crate) full: bool,
+    pub(crate) outbox_full: bool,
     /// Even a control message did not fit into the outbox: the connection must be closed.
-    pub(crate) stuck: bool,
+    pub(crate) send_stalled: bool,
     /// Why the connection is being closed, for the operator.
-    pub(crate) fault: Option<&'static str>,
+    pub(crate) close_reason: Option<&'static str>,
     /// This shard's lease grant to the peer's leaders.
-    pub(crate) granted: Granted,
+    pub(crate) granted: IssuedGrant,
     /// The peer's lease grant to this shard's leaders.
-    pub(crate) support: Support,
+    pub(crate) support: ReceivedGrant,
     /// Since when the peer has appeared healthy; may be in the future.
-    pub(crate) well_ns: u64,
+    pub(crate) healthy_since_ns: u64,
     pub(crate) fitness: Fitness,
     control: Vec<u8>,
     acks: Vec<u8>,
@@ -129,7 +129,7 @@ pub(crate) struct PeerHello {
     /// The id of the peer's WAL.
     pub(crate) log: u128,
     /// The replica ids of the peer's groups.
-    pub(crate) names: Names,
+    pub(crate) replica_ids: ReplicaIds,
     /// The last frame of this shard's current WAL that votes seen by the peer depend on; 0 for none.
     pub(crate) seen: u64,
     /// Set if the peer has seen votes from before a resharding that were not copied: (last frame copied, last frame
@@ -138,39 +138,39 @@ pub(crate) struct PeerHello {
 }
 
 impl Peer {
-    pub(crate) fn new((node, place): (u64, usize), shard: ShardOf, granted: Granted) -> Self {
+    pub(crate) fn new((node, place): (u64, usize), shard: ShardOf, granted: IssuedGrant) -> Self {
         Self {
             node,
-            place,
+            node_idx: place,
             shard: Some(shard),
             log: 0,
-            names: Names::all(0),
-            stays: FxHashMap::default(),
+            replica_ids: ReplicaIds::all(0),
+            incarnations: FxHashMap::default(),
             profile: None,
-            greeted_ns: 0,
+            profile_requested_ns: 0,
             needed: true,
-            needs: true,
+            needed_by_peer: true,
             needed_ns: 0,
-            met: false,
+            has_connected: false,
             disk_full: false,
             log_end: 0,
             connection: None,
             boot: 0,
-            outbox: Outgoing::new(PEER_OUTBOX_BYTES_MAX),
-            lane: None,
-            heard_ns: 0,
-            beat_ns: 0,
-            beat_sent_ns: 0,
+            outbox: PeerOutbox::new(PEER_OUTBOX_BYTES_MAX),
+            udp: None,
+            received_ns: 0,
+            heartbeat_ns: 0,
+            heartbeat_sent_ns: 0,
             heartbeat_due_ns: 0,
-            answered_ns: 0,
+            acked_ns: 0,
             round_trip_ns: None,
             lost: true,
-            full: false,
-            stuck: false,
-            fault: None,
+            outbox_full: false,
+            send_stalled: false,
+            close_reason: None,
             granted,
-            support: Support::default(),
-            well_ns: 0,
+            support: ReceivedGrant::default(),
+            healthy_since_ns: 0,
             fitness: Fitness::default(),
             control: Vec::new(),
             acks: Vec::new(),
@@ -183,18 +183,18 @@ impl Peer {
         self.connection.is_some() && !self.lost
     }
 
-    pub(super) fn stay_in(&self, uid: u128) -> u64 {
-        self.stays.get(&uid).copied().unwrap_or(0)
+    pub(super) fn incarnation_of(&self, uid: u128) -> u64 {
+        self.incarnations.get(&uid).copied().unwrap_or(0)
     }
 
     /// Resets the connection state and drops all queued messages.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
-        self.lane = None;
-        self.beat_sent_ns = 0;
-        self.full = false;
-        self.stuck = false;
-        self.fault = None;
+        self.udp = None;
+        self.heartbeat_sent_ns = 0;
+        self.outbox_full = false;
+        self.send_stalled = false;
+        self.close_reason = None;
         self.outbox.clear();
         self.control.clear();
         self.acks.clear();
@@ -224,7 +224,7 @@ impl Peer {
 
     /// Queues records that must arrive in order. Returns false if the outbox is full or there is no connection.
     pub(crate) fn push_bulk(&mut self, part: RecordChunk, now_us: u64) -> bool {
-        if self.connection.is_none() || self.full {
+        if self.connection.is_none() || self.outbox_full {
             return false;
         }
         if self.bulk_bytes + part.len() > FRAME_BODY_BYTES_MAX as usize && !self.flush_bulk(now_us) {
@@ -255,17 +255,17 @@ impl Peer {
             self.acks.splice(0..0, log_end.to_le_bytes());
             let frame = encode_frame(ACKS, 0, &self.acks);
             self.acks.clear();
-            self.stuck |= self.outbox.push_control(frame, now_us).is_err();
+            self.send_stalled |= self.outbox.push_control(frame, now_us).is_err();
         }
     }
 
     fn flush_control(&mut self, now_us: u64) {
         if !self.control.is_empty() {
-            let header = self_checked(self.control.len());
+            let header = records_frame_header(self.control.len());
             let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + self.control.len());
             frame.extend_from_slice(&header);
             frame.append(&mut self.control);
-            self.stuck |= self.outbox.push_control(frame, now_us).is_err();
+            self.send_stalled |= self.outbox.push_control(frame, now_us).is_err();
         }
     }
 
@@ -275,14 +275,14 @@ impl Peer {
             return true;
         }
         let mut chunks = Vec::with_capacity(self.bulk.len() + 1);
-        chunks.push(Chunk::Owned(self_checked(self.bulk_bytes).to_vec()));
+        chunks.push(Chunk::Owned(records_frame_header(self.bulk_bytes).to_vec()));
         chunks.extend(self.bulk.drain(..).map(|part| match part {
             RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
             RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
         }));
         self.bulk_bytes = 0;
         let fits = self.outbox.push_bulk(chunks, now_us).is_ok();
-        self.full |= !fits;
+        self.outbox_full |= !fits;
         fits
     }
 
@@ -299,13 +299,13 @@ impl Peer {
         }
         self.flush_acks(log_end, now_us);
         self.flush_control(now_us);
-        let was_full = self.full;
+        let was_full = self.outbox_full;
         self.flush_bulk(now_us) || was_full
     }
 }
 
 /// The header of a wire frame of records, which carry their own checksums.
-fn self_checked(body_len: usize) -> [u8; FRAME_HEADER_BYTES] {
+fn records_frame_header(body_len: usize) -> [u8; FRAME_HEADER_BYTES] {
     FrameHeader::of_self_checked(RECORDS, 0, body_len).encode()
 }
 
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn acknowledgements_of_very_many_groups_take_several_frames() {
         const GROUPS: u128 = 50_000;
-        let mut peer = Peer::new((2, 0), ShardOf { shard: 0, shards: 1 }, Granted::starting_at(7));
+        let mut peer = Peer::new((2, 0), ShardOf { shard: 0, shards: 1 }, IssuedGrant::starting_at(7));
         peer.connection = Some(1);
         let ballot = Ballot { round: 1, member: MemberId(1) };
         for uid in 0..GROUPS {

@@ -8,7 +8,7 @@ pub(crate) mod fences;
 pub(crate) mod forgetting;
 
 use super::Peers;
-use super::grants::Granted;
+use super::grants::IssuedGrant;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::introductions::INTRODUCTIONS;
 use crate::codec::wire::{Malformed, introductions};
@@ -20,7 +20,7 @@ use fences::Fences;
 
 /// The nodes registered at run time.
 #[derive(Debug)]
-pub(crate) struct Introduced {
+pub(crate) struct NodeRegistry {
     /// The nodes in the config, including this one. Registrations do not override them.
     pub(super) configured: Vec<NodeId>,
     /// All registrations and tombstones that the node has persisted.
@@ -28,20 +28,20 @@ pub(crate) struct Introduced {
     pub(super) fences: Fences,
 }
 
-impl Introduced {
-    pub(super) fn nobody(node: NodeId, peers: &[NodeId]) -> Self {
+impl NodeRegistry {
+    pub(super) fn new(node: NodeId, peers: &[NodeId]) -> Self {
         Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), fences: Fences::default() }
     }
 }
 
 impl Peers {
     /// All registrations, excluding forgotten nodes.
-    pub(crate) fn introductions(&self) -> Vec<Introduction> {
-        self.introduced.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
+    pub(crate) fn registrations(&self) -> Vec<Introduction> {
+        self.registry.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
     }
 
     /// Adds a registered node as a member, or updates its address and role.
-    pub(super) fn take_in(&mut self, entry: Introduction, cx: &mut Context) {
+    pub(super) fn register_node(&mut self, entry: Introduction, cx: &mut Context) {
         let Introduction { node, address, witness, .. } = entry;
         let config = &mut cx.config;
         config.witnesses.retain(|other| *other != node);
@@ -54,23 +54,23 @@ impl Peers {
         }
         config.members.push(Member { node, address });
         // Lease epochs must differ between processes.
-        let granted = Granted::starting_at(cx.draw(0..u64::MAX));
+        let granted = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
         self.add_node(node, granted);
     }
 
     /// Sends a peer all registrations. Shard 0 does this for the whole node.
-    pub(super) fn send_introductions(&mut self, peer: usize, cx: &Context) {
-        if self.shard == 0 && !self.introduced.list.is_empty() {
-            self.push_frame(peer, INTRODUCTIONS, &introductions::encode(&self.introduced.list), cx);
+    pub(super) fn send_registrations(&mut self, peer: usize, cx: &Context) {
+        if self.shard == 0 && !self.registry.list.is_empty() {
+            self.push_wire_frame(peer, INTRODUCTIONS, &introductions::encode(&self.registry.list), cx);
         }
     }
 
     /// Handles a peer's registrations. They take effect only after the node has persisted them.
-    pub(crate) fn on_introductions(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
+    pub(crate) fn on_registrations(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
         let received = introductions::decode(body)?;
-        let known = |entry: &Introduction| self.introduced.list.contains(entry);
+        let known = |entry: &Introduction| self.registry.list.contains(entry);
         if !received.iter().all(known) {
-            cx.notices.push(Notice::Heard(received));
+            cx.notices.push(Notice::Registrations(received));
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - A UDP channel ends with its connection, and its token is rejected from then on.
-//! - Only TCP traffic proves the connection alive, so a heartbeat uses TCP at least once per [`STREAM_NS`].
+//! - Only TCP traffic proves the connection alive, so a heartbeat uses TCP at least once per [`TCP_HEARTBEAT_NS`].
 //! - Every datagram is equivalent to a delayed or duplicated TCP message.
 
 use synod_transport::lane::{Lane, LaneOffer};
@@ -20,23 +20,23 @@ use crate::metrics::Datagrams;
 use crate::shard::context::Context;
 
 /// The interval of TCP heartbeats while UDP works. They detect a half-open connection.
-const STREAM_NS: u64 = 1_000_000_000;
+const TCP_HEARTBEAT_NS: u64 = 1_000_000_000;
 
-const _: () = assert!(2 * STREAM_NS < PEER_SILENT_NS);
+const _: () = assert!(2 * TCP_HEARTBEAT_NS < PEER_SILENT_NS);
 
 /// Generates an unguessable, nonzero token.
-pub(crate) type DrawToken = Box<dyn FnMut() -> u128>;
+pub(crate) type TokenGenerator = Box<dyn FnMut() -> u128>;
 
 /// The transport over which a heartbeat arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Way {
+pub(crate) enum HeartbeatPath {
     Connection,
     Datagram,
 }
 
 /// A datagram for the driver to send to the host at the other end of `connection`.
 #[derive(Clone, Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct OutgoingDatagram {
     pub(crate) connection: u64,
     pub(crate) port: u16,
     pub(crate) bytes: Vec<u8>,
@@ -44,32 +44,32 @@ pub(crate) struct Parcel {
 
 /// The UDP channel of one connection.
 #[derive(Debug)]
-pub(crate) struct PeerLane {
+pub(crate) struct UdpChannel {
     pub(super) lane: Lane,
     /// When a heartbeat was last sent over TCP.
-    streamed_ns: u64,
+    tcp_sent_ns: u64,
     /// The warning about unacknowledged datagrams has been logged.
-    told: bool,
+    warned: bool,
 }
 
 /// The state shared by a shard's UDP channels.
 #[derive(Default)]
-pub(crate) struct Lanes {
+pub(crate) struct UdpHeartbeats {
     /// The port of the driver's UDP socket, if any, and the token generator.
-    socket: Option<(u16, DrawToken)>,
+    socket: Option<(u16, TokenGenerator)>,
     /// Datagrams to send in this turn.
-    pub(crate) outgoing: Vec<Parcel>,
+    pub(crate) outgoing: Vec<OutgoingDatagram>,
     pub(super) counts: Datagrams,
 }
 
-impl Lanes {
+impl UdpHeartbeats {
     /// Enables UDP heartbeats. The driver receives datagrams on `port`.
-    pub(crate) fn open(&mut self, port: u16, draw_token: DrawToken) {
+    pub(crate) fn open(&mut self, port: u16, draw_token: TokenGenerator) {
         self.socket = Some((port, draw_token));
     }
 
     /// The value by which heartbeats advertise UDP support.
-    pub(crate) fn announcement(&self) -> u64 {
+    pub(crate) fn advertisement(&self) -> u64 {
         if self.socket.is_some() { TAKES_DATAGRAMS } else { 0 }
     }
 }
@@ -77,73 +77,73 @@ impl Lanes {
 impl Peers {
     /// Datagram counters, and the number of peers currently reachable by UDP.
     pub(crate) fn datagrams(&self) -> Datagrams {
-        let carries = |peer: &&Peer| peer.lane.as_ref().is_some_and(|udp| udp.lane.carries());
-        Datagrams { peers: self.all.iter().filter(carries).count(), ..self.lanes.counts }
+        let carries = |peer: &&Peer| peer.udp.as_ref().is_some_and(|udp| udp.lane.is_working());
+        Datagrams { peers: self.all.iter().filter(carries).count(), ..self.udp.counts }
     }
 
     /// Sends a peer this shard's UDP port and a token, once per connection.
-    pub(crate) fn offer_lane(&mut self, peer: usize, cx: &Context) {
-        let Some((port, draw_token)) = &mut self.lanes.socket else { return };
-        if self.all[peer].lane.is_none() {
+    pub(crate) fn offer_udp(&mut self, peer: usize, cx: &Context) {
+        let Some((port, draw_token)) = &mut self.udp.socket else { return };
+        if self.all[peer].udp.is_none() {
             assert!(self.all[peer].connection.is_some(), "a UDP channel needs a connection");
             let offer = LaneOffer { port: *port, token: draw_token() };
-            self.all[peer].lane = Some(PeerLane { lane: Lane::new(offer.token), streamed_ns: 0, told: false });
-            self.push_frame(peer, LANE, &offer.encode(), cx);
+            self.all[peer].udp = Some(UdpChannel { lane: Lane::new(offer.token), tcp_sent_ns: 0, warned: false });
+            self.push_wire_frame(peer, LANE, &offer.encode(), cx);
         }
     }
 
     /// Handles a peer's offer of a UDP port and token.
-    pub(crate) fn on_lane_offer(&mut self, peer: usize, body: &[u8], cx: &Context) -> Result<(), Malformed> {
+    pub(crate) fn on_udp_offer(&mut self, peer: usize, body: &[u8], cx: &Context) -> Result<(), Malformed> {
         let offer = LaneOffer::decode(body).ok_or(Malformed("a UDP heartbeat offer"))?;
-        self.offer_lane(peer, cx);
-        if let Some(udp) = &mut self.all[peer].lane {
+        self.offer_udp(peer, cx);
+        if let Some(udp) = &mut self.all[peer].udp {
             udp.lane.open(offer);
         }
         Ok(())
     }
 
     /// Sends a heartbeat by UDP if possible, and by TCP unless UDP alone suffices.
-    pub(crate) fn push_question(&mut self, peer: usize, body: &[u8], cx: &Context) {
+    pub(crate) fn push_heartbeat(&mut self, peer: usize, body: &[u8], cx: &Context) {
         let sent = self.push_datagram(peer, HEARTBEAT, body);
         let now_ns = cx.now_ns;
-        if let Some(udp) = &mut self.all[peer].lane {
-            let carried = udp.lane.carries();
+        if let Some(udp) = &mut self.all[peer].udp {
+            let carried = udp.lane.is_working();
             let enough = sent && udp.lane.ask();
             if carried && !enough {
                 mark(Mark::LaneFellSilent);
             }
-            if enough && now_ns < udp.streamed_ns + STREAM_NS {
+            if enough && now_ns < udp.tcp_sent_ns + TCP_HEARTBEAT_NS {
                 return;
             }
-            udp.streamed_ns = now_ns;
+            udp.tcp_sent_ns = now_ns;
         }
-        self.push_frame(peer, HEARTBEAT, body, cx);
+        self.push_wire_frame(peer, HEARTBEAT, body, cx);
     }
 
     /// Acknowledges a heartbeat over the transport on which it arrived.
-    pub(crate) fn push_answer(&mut self, peer: usize, body: &[u8], way: Way, cx: &Context) {
-        if way == Way::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
-            self.push_frame(peer, HEARTBEAT_ACK, body, cx);
+    pub(crate) fn push_heartbeat_ack(&mut self, peer: usize, body: &[u8], way: HeartbeatPath, cx: &Context) {
+        if way == HeartbeatPath::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
+            self.push_wire_frame(peer, HEARTBEAT_ACK, body, cx);
         }
     }
 
     /// Queues a datagram. Returns false if the peer has no UDP channel.
     fn push_datagram(&mut self, peer: usize, kind: u8, body: &[u8]) -> bool {
         let peer = &mut self.all[peer];
-        let (Some(connection), Some(udp)) = (peer.connection, &mut peer.lane) else { return false };
+        let (Some(connection), Some(udp)) = (peer.connection, &mut peer.udp) else { return false };
         let Some((port, bytes)) = udp.lane.next(kind, body) else { return false };
-        self.lanes.counts.sent += 1;
-        self.lanes.outgoing.push(Parcel { connection, port, bytes });
+        self.udp.counts.sent += 1;
+        self.udp.outgoing.push(OutgoingDatagram { connection, port, bytes });
         true
     }
 
     /// Called on a TCP acknowledgement, which shows that the peer is up. Warns once if its datagrams are not getting
     /// through.
-    pub(crate) fn note_silent_lane(&mut self, peer: usize) {
+    pub(crate) fn warn_if_udp_blocked(&mut self, peer: usize) {
         let peer = &mut self.all[peer];
-        if let Some(udp) = &mut peer.lane
+        if let Some(udp) = &mut peer.udp
             && udp.lane.is_silent()
-            && !std::mem::replace(&mut udp.told, true)
+            && !std::mem::replace(&mut udp.warned, true)
         {
             tracing::warn!(peer = peer.node, "UDP heartbeats are not acknowledged: also sending them over TCP");
         }

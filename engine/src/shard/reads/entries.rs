@@ -15,9 +15,9 @@ use crate::shard::apply::reassembly::part_of;
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::request::{Purpose, ReadRequest, ReplyTo};
+use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::shard::storage::Storage;
-use crate::shard::storage::records::read_back;
+use crate::shard::storage::records::split_value_record;
 use crate::state::group_idx::GroupIdx;
 
 /// A shard's pending reads.
@@ -41,7 +41,7 @@ impl Reads {
     /// Fails the readers of a removed group, and cancels its disk reads.
     pub(crate) fn forget_reads(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         waiters: Vec<ReadRequest>,
         error: &ReadError,
         cx: &mut Context,
@@ -49,16 +49,21 @@ impl Reads {
         storage: &mut Storage,
     ) {
         let mut requests = Vec::new();
-        for purpose in storage.cancel_reads(at) {
+        for purpose in storage.cancel_reads(idx) {
             match purpose {
-                Purpose::Entries { request, .. } => requests.push(request),
-                Purpose::Part { reply, .. } => clients.answer(reply, ReplyV1::Failed { text: error.to_string() }, cx),
-                Purpose::Learn { .. } | Purpose::Machine { .. } | Purpose::Gather { .. } => {}
-                Purpose::Leave { .. } | Purpose::Begin { .. } | Purpose::Clean => {}
+                ReadPurpose::Entries { request, .. } => requests.push(request),
+                ReadPurpose::Part { reply, .. } => {
+                    clients.send_response(reply, ReplyV1::Failed { text: error.to_string() }, cx)
+                }
+                ReadPurpose::Learn { .. } | ReadPurpose::StateMachine { .. } | ReadPurpose::Reassembly { .. } => {}
+                ReadPurpose::Migration { .. } | ReadPurpose::BaseState { .. } | ReadPurpose::Compaction => {}
             }
         }
-        requests.into_iter().chain(waiters).for_each(|request| clients.answer(request.reply, Err(error.clone()), cx));
-        self.tailing.waiting.retain(|other| *other != at);
+        requests
+            .into_iter()
+            .chain(waiters)
+            .for_each(|request| clients.send_response(request.reply, Err(error.clone()), cx));
+        self.tailing.waiting.retain(|other| *other != idx);
     }
 }
 
@@ -84,7 +89,7 @@ pub(crate) fn on_part_read(
         (Ok(_), answer) => answer,
         (Err(error), _) => ReplyV1::Failed { text: error.to_string() },
     };
-    clients.answer(reply, answer, cx);
+    clients.send_response(reply, answer, cx);
 }
 
 /// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
@@ -116,7 +121,7 @@ pub(crate) fn collect(
     let mut entries = Entries::new();
     for (record, first) in result.into_iter().zip(firsts) {
         let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
-        let batch = read_back(&record).and_then(|(_, body)| Batch::decode(body).ok());
+        let batch = split_value_record(&record).and_then(|(_, body)| Batch::decode(body).ok());
         let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
         let skip = request.from_index.saturating_sub(*first) as usize;
         batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));

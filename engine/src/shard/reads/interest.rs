@@ -20,24 +20,24 @@ use crate::shard::writes::forwarding::send_forwarding;
 use crate::state::group_idx::GroupIdx;
 
 /// The duration of a subscription. A follower renews it after half this time.
-const INTEREST_NS: u64 = 1_000_000_000;
+const SUBSCRIPTION_NS: u64 = 1_000_000_000;
 
 /// Expiry times, by group and peer.
-type Periods = BTreeMap<(GroupIdx, usize), u64>;
+type Expiries = BTreeMap<(GroupIdx, usize), u64>;
 
 #[derive(Default)]
-pub(crate) struct Interest {
+pub(crate) struct HintSubscriptions {
     /// The followers subscribed to this shard's leaders.
-    followers: Periods,
+    followers: Expiries,
     /// This shard's subscriptions to leaders, until their renewal is due.
-    leaders: Periods,
+    leaders: Expiries,
     sweep_ns: u64,
 }
 
-impl Interest {
+impl HintSubscriptions {
     pub(crate) fn expire(&mut self, now_ns: u64) {
         if now_ns >= self.sweep_ns {
-            self.sweep_ns = now_ns + INTEREST_NS;
+            self.sweep_ns = now_ns + SUBSCRIPTION_NS;
             [&mut self.followers, &mut self.leaders]
                 .into_iter()
                 .for_each(|periods| periods.retain(|_, until| *until > now_ns));
@@ -47,32 +47,33 @@ impl Interest {
 
 impl Reads {
     /// Subscribes to the leader's hints if a local reader waits for a value that may already be chosen.
-    pub(crate) fn show_interest(&mut self, at: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        if self.tailing.waiters + self.points.waiting() == 0 {
+    pub(crate) fn subscribe_to_hints(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        if self.tailing.waiters + self.read_index.waiting() == 0 {
             return;
         }
-        let group = &groups[at];
+        let group = &groups[idx];
         let log = group.replica.log();
         let is_awaited =
-            log.last() > log.chosen() && !(group.reads.waiters.is_empty() && group.reads.points.is_empty());
+            log.last() > log.chosen() && !(group.reads.waiters.is_empty() && group.reads.index_reads.is_empty());
         let Some(leader) = group.election.follows().filter(|_| is_awaited) else { return };
-        if self.interest.leaders.get(&(at, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
-            self.interest.leaders.insert((at, leader), cx.now_ns + INTEREST_NS / 2);
-            send_forwarding(leader, group.names.id, &ForwardMessage::Interest, cx, peers);
+        if self.interest.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
+            self.interest.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
+            send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, cx, peers);
         }
     }
 
     /// Subscribes a peer to a group's hints.
-    pub(crate) fn note_interest(&mut self, at: GroupIdx, peer: usize, cx: &Context) {
-        self.interest.followers.insert((at, peer), cx.now_ns + INTEREST_NS);
+    pub(crate) fn add_hint_subscriber(&mut self, idx: GroupIdx, peer: usize, cx: &Context) {
+        self.interest.followers.insert((idx, peer), cx.now_ns + SUBSCRIPTION_NS);
     }
 
     /// Sends hints to a group's subscribers after its commit index has advanced.
-    pub(crate) fn hint_interested(&self, at: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn hint_subscribers(&self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let mut from = 0;
-        while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((at, from)..=(at, usize::MAX)).next() {
+        while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((idx, from)..=(idx, usize::MAX)).next()
+        {
             if until_ns > cx.now_ns {
-                hint_now(&groups[at], peer, cx, peers);
+                send_hint_now(&groups[idx], peer, cx, peers);
             }
             from = peer + 1;
         }
@@ -80,11 +81,11 @@ impl Reads {
 }
 
 /// Sends a voter the commit index, if this replica leads.
-pub(crate) fn hint_now(group: &Group, peer: usize, cx: &Context, peers: &mut Peers) {
-    let votes = peers.address(group, peer).learner_peer().is_none();
-    if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.still) {
+pub(crate) fn send_hint_now(group: &Group, peer: usize, cx: &Context, peers: &mut Peers) {
+    let votes = peers.member_id_of(group, peer).learner_peer().is_none();
+    if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.frozen) {
         mark(Mark::HintAwaited);
-        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let (uid, now_us) = (group.ids.uid, cx.now_us());
         peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
     }
 }

@@ -24,26 +24,26 @@ use crate::client::protocol::ReplyV1;
 use crate::codec::wire::points;
 use crate::codec::wire::points::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
-use crate::shard::clients::Asker;
+use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
-use crate::shard::leadership::leases::{confirm, confirmed, confirmed_round, may_lease, tenure};
+use crate::shard::leadership::leases::{confirm_leader, confirmed_round, lease_state, may_lease, on_leader_confirmed};
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
 /// A request without a response is resent after this long.
-const ASK_AGAIN_NS: u64 = 50_000_000;
+const RESEND_NS: u64 = 50_000_000;
 /// How long a leader keeps a follower's request. The follower retries anyway.
-const FORWARDED_NS: u64 = 1_000_000_000;
+const FOLLOWER_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The argument of a query: the read index, and the state machine as of that index.
-pub(crate) type AtPoint<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
+pub(crate) type AtReadIndex<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
 /// The return address of a read.
-pub(crate) enum PointReply {
+pub(crate) enum IndexReadReply {
     /// A client's request: connection and request id.
     Client(u64, u64),
     /// A follower: its connection, and its request number.
@@ -51,13 +51,13 @@ pub(crate) enum PointReply {
     /// A caller that needs only the read index.
     Callback(Box<dyn FnOnce(Result<ReadPoint, ReadError>) + Send>),
     /// A closure that reads the state machine.
-    Query(Box<dyn FnOnce(AtPoint<'_>) + Send>),
+    Query(Box<dyn FnOnce(AtReadIndex<'_>) + Send>),
 }
 
 /// The request that a read is waiting on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Asked {
-    Nobody,
+pub(crate) enum ReadRequestSent {
+    None,
     /// A confirmation round: the leader's ballot, the round number, and when it was last sent.
     Voters(Ballot, u64, u64),
     /// A ReadIndex request to the leader: the request number, and when it was last sent.
@@ -65,25 +65,25 @@ pub(crate) enum Asked {
 }
 
 /// A waiting read.
-pub(crate) struct PointRead {
+pub(crate) struct IndexRead {
     pub(super) consistency: Consistency,
     pub(super) until_ns: u64,
-    pub(super) asked: Asked,
+    pub(super) sent: ReadRequestSent,
     /// The read index, and the ballot of the leader that issued it.
-    pub(super) target: Option<(u64, Ballot)>,
-    pub(super) asker: Asker,
-    pub(super) reply: PointReply,
+    pub(super) read_index: Option<(u64, Ballot)>,
+    pub(super) client: ClientLiveness,
+    pub(super) reply: IndexReadReply,
 }
 
-impl PointRead {
-    pub(crate) fn new(consistency: Consistency, until_ns: u64, asker: Asker, reply: PointReply) -> Self {
-        Self { consistency, until_ns, asked: Asked::Nobody, target: None, asker, reply }
+impl IndexRead {
+    pub(crate) fn new(consistency: Consistency, until_ns: u64, asker: ClientLiveness, reply: IndexReadReply) -> Self {
+        Self { consistency, until_ns, sent: ReadRequestSent::None, read_index: None, client: asker, reply }
     }
 }
 
 /// All waiting reads of a shard.
 #[derive(Debug)]
-pub(crate) struct Points {
+pub(crate) struct IndexReads {
     /// The groups with waiting reads.
     pub(super) groups: Vec<GroupIdx>,
     pub(super) waiting: usize,
@@ -95,23 +95,23 @@ pub(crate) struct Points {
     pub(super) forward: Vec<(usize, GroupIdx, bool)>,
 }
 
-impl Default for Points {
+impl Default for IndexReads {
     fn default() -> Self {
         Self { groups: Vec::new(), waiting: 0, next: 1, round: Vec::new(), forward: Vec::new() }
     }
 }
 
-impl Points {
+impl IndexReads {
     pub(crate) fn waiting(&self) -> usize {
         self.waiting
     }
 }
 
 impl Reads {
-    pub(super) fn wait_for_point(
+    pub(super) fn queue_index_read(
         &mut self,
-        at: GroupIdx,
-        mut read: PointRead,
+        idx: GroupIdx,
+        mut read: IndexRead,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
@@ -119,115 +119,118 @@ impl Reads {
         if cx.config.quorum_reads && read.consistency == Consistency::Linearizable {
             read.consistency = Consistency::Quorum;
         }
-        let reads = &mut groups[at].reads.points;
+        let reads = &mut groups[idx].reads.index_reads;
         if reads.is_empty() {
-            self.points.groups.push(at);
+            self.read_index.groups.push(idx);
         }
         reads.push(read);
-        debug_assert!(self.points.waiting < POINT_READS_MAX);
-        self.points.waiting += 1;
-        self.show_interest(at, cx, groups, peers);
+        debug_assert!(self.read_index.waiting < POINT_READS_MAX);
+        self.read_index.waiting += 1;
+        self.subscribe_to_hints(idx, cx, groups, peers);
     }
 
     /// Schedules the requests that waiting reads need: a confirmation round on the leader, otherwise a ReadIndex
     /// request.
-    pub(super) fn ask_point(
+    pub(super) fn request_read_index(
         &mut self,
-        at: GroupIdx,
-        reads: &mut [PointRead],
+        idx: GroupIdx,
+        reads: &mut [IndexRead],
         by_lease: bool,
         cx: &Context,
         groups: &mut Groups,
         peers: &Peers,
     ) {
-        let (now_ns, number) = (cx.now_ns, self.points.next);
-        let needs = |read: &PointRead| {
-            read.target.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
+        let (now_ns, number) = (cx.now_ns, self.read_index.next);
+        let needs = |read: &IndexRead| {
+            read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
-        let stale = |since: u64| since + ASK_AGAIN_NS <= now_ns;
-        if let Some(ballot) = groups[at].replica.epoch() {
+        let stale = |since: u64| since + RESEND_NS <= now_ns;
+        if let Some(ballot) = groups[idx].replica.epoch() {
             let mut due = false;
             let mut binds = by_lease;
             for read in reads.iter_mut().filter(|read| needs(read)) {
                 binds |= read.consistency == Consistency::Linearizable;
-                match &mut read.asked {
+                match &mut read.sent {
                     // Keep the round number: a later round also confirms an earlier read.
-                    Asked::Voters(of, _, since) if *of == ballot => {
+                    ReadRequestSent::Voters(of, _, since) if *of == ballot => {
                         if stale(*since) {
                             *since = now_ns;
                             due = true;
                         }
                     }
                     asked => {
-                        *asked = Asked::Voters(ballot, number, now_ns);
+                        *asked = ReadRequestSent::Voters(ballot, number, now_ns);
                         due = true;
                     }
                 }
             }
-            binds &= may_lease(&mut groups[at], peers);
-            if binds && let Some(tenure) = tenure(&mut groups[at], peers) {
+            binds &= may_lease(&mut groups[idx], peers);
+            if binds && let Some(tenure) = lease_state(&mut groups[idx], peers) {
                 // Renew a lease in use before the voters' promises expire.
                 due = tenure.ask_to_bind(due, now_ns);
             }
             if due {
-                self.points.round.push((at, binds));
+                self.read_index.round.push((idx, binds));
             }
             return;
         }
-        let to = who_may_lead(&groups[at], peers);
+        let to = possible_leaders(&groups[idx], peers);
         if to.is_empty() {
             return;
         }
         let (mut due, mut quorum) = (false, false);
         for read in reads.iter_mut().filter(|read| needs(read)) {
-            if matches!(read.reply, PointReply::Peer(..)) {
+            if matches!(read.reply, IndexReadReply::Peer(..)) {
                 // The requesting follower finds the new leader itself.
                 continue;
             }
             quorum |= read.consistency == Consistency::Quorum;
-            match &mut read.asked {
-                Asked::Leader(_, since) => {
+            match &mut read.sent {
+                ReadRequestSent::Leader(_, since) => {
                     if stale(*since) {
                         *since = now_ns;
                         due = true;
                     }
                 }
                 asked => {
-                    *asked = Asked::Leader(number, now_ns);
+                    *asked = ReadRequestSent::Leader(number, now_ns);
                     due = true;
                 }
             }
         }
         if due {
             mark(Mark::PointForwarded);
-            self.points.forward.extend(to.into_iter().map(|peer| (peer, at, quorum)));
+            self.read_index.forward.extend(to.into_iter().map(|peer| (peer, idx, quorum)));
         }
     }
 
     /// Sends this turn's requests: one message per peer and kind.
-    pub(crate) fn send_points(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        if self.points.round.is_empty() && self.points.forward.is_empty() {
+    pub(crate) fn send_read_index_requests(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        if self.read_index.round.is_empty() && self.read_index.forward.is_empty() {
             return;
         }
-        let header = ListHeader { number: self.points.next, sent_ns: cx.now_ns, epoch: 0 };
-        self.points.next += 1;
-        let round = std::mem::take(&mut self.points.round);
-        let entry = |(at, bind): &(GroupIdx, bool)| {
-            let group = &groups[*at];
+        let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, epoch: 0 };
+        self.read_index.next += 1;
+        let round = std::mem::take(&mut self.read_index.round);
+        let entry = |(idx, bind): &(GroupIdx, bool)| {
+            let group = &groups[*idx];
             let ballot = group.replica.epoch()?;
-            Some((*at, ListEntry { uid: group.names.uid, ballot, number: u64::from(*bind) }))
+            Some((*idx, ListEntry { uid: group.ids.uid, ballot, number: u64::from(*bind) }))
         };
         let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
         for peer in 0..peers.len() {
-            let entries: Vec<ListEntry> =
-                round.iter().filter(|(at, _)| peers.shares(&groups[*at], peer)).map(|(_, entry)| *entry).collect();
+            let entries: Vec<ListEntry> = round
+                .iter()
+                .filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer))
+                .map(|(_, entry)| *entry)
+                .collect();
             push_list(peer, points::ROUND, &header, &entries, cx, peers);
         }
-        let forward = std::mem::take(&mut self.points.forward);
+        let forward = std::mem::take(&mut self.read_index.forward);
         for peer in 0..peers.len() {
             let of_peer = forward.iter().filter(|(to, ..)| *to == peer);
-            let entry = |(_, at, quorum): &(usize, GroupIdx, bool)| ListEntry {
-                uid: groups[*at].names.uid,
+            let entry = |(_, idx, quorum): &(usize, GroupIdx, bool)| ListEntry {
+                uid: groups[*idx].ids.uid,
                 ballot: Ballot::ZERO,
                 number: u64::from(*quorum),
             };
@@ -236,7 +239,7 @@ impl Reads {
         }
     }
 
-    pub(super) fn on_round_answer(
+    pub(super) fn on_round_response(
         &self,
         peer: usize,
         header: ListHeader,
@@ -246,16 +249,24 @@ impl Reads {
         peers: &Peers,
     ) {
         for entry in entries {
-            let Some(at) = groups.find_uid(entry.uid) else { continue };
-            if header.number < self.points.next && peers.address(&groups[at], peer).learner_peer().is_none() {
+            let Some(idx) = groups.find_uid(entry.uid) else { continue };
+            if header.number < self.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none() {
                 let bound = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
-                confirmed(&mut groups[at], peer, entry.ballot, (header.number, header.sent_ns), bound, cx, peers);
+                on_leader_confirmed(
+                    &mut groups[idx],
+                    peer,
+                    entry.ballot,
+                    (header.number, header.sent_ns),
+                    bound,
+                    cx,
+                    peers,
+                );
             }
         }
     }
 
     /// Handles a follower's ReadIndex requests.
-    pub(super) fn on_points(
+    pub(super) fn on_read_index_request(
         &mut self,
         peer: usize,
         header: ListHeader,
@@ -267,16 +278,16 @@ impl Reads {
         // Respond on this connection only: a restarted peer reuses request numbers.
         let Some(connection) = peers[peer].connection else { return };
         for entry in entries {
-            let Some(at) = groups.find_uid(entry.uid) else { continue };
+            let Some(idx) = groups.find_uid(entry.uid) else { continue };
             // No response is needed: the follower retries, possibly with another node.
-            if groups[at].leader_of() != Some(cx.node) || self.points.waiting >= POINT_READS_MAX || cx.stopping {
+            if groups[idx].leader_of() != Some(cx.node) || self.read_index.waiting >= POINT_READS_MAX || cx.stopping {
                 continue;
             }
             let consistency = if entry.number == 1 { Consistency::Quorum } else { Consistency::Linearizable };
-            let reply = PointReply::Peer(connection, header.number);
-            self.wait_for_point(
-                at,
-                PointRead::new(consistency, cx.now_ns + FORWARDED_NS, Asker::default(), reply),
+            let reply = IndexReadReply::Peer(connection, header.number);
+            self.queue_index_read(
+                idx,
+                IndexRead::new(consistency, cx.now_ns + FOLLOWER_TIMEOUT_NS, ClientLiveness::default(), reply),
                 cx,
                 groups,
                 peers,
@@ -287,9 +298,9 @@ impl Reads {
 
 /// On the leader, assigns a read index to reads covered by the lease or a confirmed round. Returns whether any read
 /// used the lease.
-pub(super) fn set_targets(
+pub(super) fn assign_read_indexes(
     group: &Group,
-    reads: &mut [PointRead],
+    reads: &mut [IndexRead],
     cx: &Context,
     peers: &Peers,
     leadership: &Leadership,
@@ -299,33 +310,33 @@ pub(super) fn set_targets(
     };
     let (leased, confirmed, mut by_lease) =
         (leadership.holds_lease(group, cx, peers), confirmed_round(group, peers), false);
-    for read in reads.iter_mut().filter(|read| read.target.is_none()) {
-        match (read.consistency, read.asked) {
+    for read in reads.iter_mut().filter(|read| read.read_index.is_none()) {
+        match (read.consistency, read.sent) {
             (Consistency::Stale | Consistency::AtLeast(_), _) => continue,
             (Consistency::Linearizable, _) if leased => {
                 mark(Mark::LeaseRead);
                 by_lease = true;
             }
-            (_, Asked::Voters(at_ballot, round, _))
+            (_, ReadRequestSent::Voters(at_ballot, round, _))
                 if at_ballot == ballot && (round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0) =>
             {
                 mark(Mark::QuorumRead);
             }
             _ => continue,
         }
-        read.target = Some((group.apply.next_index - 1, ballot));
+        read.read_index = Some((group.apply.next_index - 1, ballot));
     }
     by_lease
 }
 
 /// The peers to send a ReadIndex request to. A voter uses its leader. A non-voter follows no leader and asks all
 /// replicas; only the leader responds.
-pub(super) fn who_may_lead(group: &Group, peers: &Peers) -> Vec<usize> {
+pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
     let replica = &group.replica;
     if replica.votes() {
         return replica.leader().and_then(|ballot| peers.peer_of(group, ballot.member)).into_iter().collect();
     }
-    peers.sharers(group).into_iter().filter(|peer| peers[*peer].connection.is_some()).collect()
+    peers.replica_peers(group).into_iter().filter(|peer| peers[*peer].connection.is_some()).collect()
 }
 
 pub(super) fn push_list(
@@ -337,7 +348,7 @@ pub(super) fn push_list(
     peers: &mut Peers,
 ) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
-        peers.push_frame(peer, kind, &points::encode(header, entries), cx);
+        peers.push_wire_frame(peer, kind, &points::encode(header, entries), cx);
     }
 }
 
@@ -356,8 +367,9 @@ pub(super) fn on_round(
     }
     let mut answers = Vec::new();
     for entry in entries {
-        if let Some(at) = groups.find_uid(entry.uid)
-            && let Some(bound) = confirm(&mut groups[at], peer, entry.ballot, entry.number == 1, cx, peers, storage)
+        if let Some(idx) = groups.find_uid(entry.uid)
+            && let Some(bound) =
+                confirm_leader(&mut groups[idx], peer, entry.ballot, entry.number == 1, cx, peers, storage)
         {
             answers.push(ListEntry { number: u64::from(bound), ..entry });
         }

@@ -2,8 +2,8 @@
 
 use synod_core::Slot;
 
-use super::refuse;
-use crate::api::groups::{GroupChange, GroupError, GroupOutcome, directory_number};
+use super::report_rejection;
+use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::placement::{Order, PlacementError, Replicas};
@@ -11,13 +11,13 @@ use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
-use crate::shard::group::{Reply, Run};
+use crate::shard::group::{ProposalReply, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::shard::request::{Callback, ReplyTo};
-use crate::shard::writes::sessions::Ask;
+use crate::shard::writes::sessions::SessionRequest;
 
 /// A response, or an error message.
-pub(crate) type Response = Result<AdminReply, String>;
+pub(crate) type AdminResult = Result<AdminReply, String>;
 
 pub(crate) fn retry(reason: impl ToString) -> AdminReply {
     AdminReply::Retry { reason: reason.to_string() }
@@ -26,15 +26,13 @@ pub(crate) fn retry(reason: impl ToString) -> AdminReply {
 impl Shard {
     /// `target` is the group, catalog or shard that the request was sent to.
     pub(super) fn on_admin(&mut self, target: GroupId, request: AdminRequest, reply: Callback<LogReply>) {
-        let respond: Callback<Response> =
+        let respond: Callback<AdminResult> =
             Box::new(|response| reply(response.map_or_else(|text| LogReply::Failed { text }, LogReply::Admin)));
         let now_ns = self.cx.now_ns;
         let after = |ms: u32| now_ns.saturating_add(u64::from(ms) * 1_000_000);
         match request {
-            AdminRequest::Create { group, .. }
-                if directory_number(target) != Some(self.cx.shard_map.directory(group)) =>
-            {
-                respond(Err(format!("group {group} belongs to directory {}", self.cx.shard_map.directory(group))));
+            AdminRequest::Create { group, .. } if catalog_number(target) != Some(self.cx.shard_map.catalog(group)) => {
+                respond(Err(format!("group {group} belongs to directory {}", self.cx.shard_map.catalog(group))));
             }
             AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
                 match earlier_creation(group, token, &self.cx, &self.groups, &self.catalog) {
@@ -45,7 +43,7 @@ impl Shard {
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
             AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, after(hold_ms)))),
             AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),
-            AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten().collect()))),
+            AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten_nodes().collect()))),
         }
     }
 
@@ -54,7 +52,7 @@ impl Shard {
         (group, phase_2, replicas): (GroupId, u16, Option<Replicas>),
         token: u64,
         until_ns: u64,
-        respond: Callback<Response>,
+        respond: Callback<AdminResult>,
     ) {
         if let Some(replicas) = replicas {
             let config = self.cx.config.clone();
@@ -66,7 +64,12 @@ impl Shard {
                     Err(PlacementError::Refused(text)) => Err(text),
                 });
             });
-            return self.place_with(&Order::Create { group, replicas, phase_2 }, Some(token), until_ns, reply);
+            return self.execute_placement_with(
+                &Order::Create { group, replicas, phase_2 },
+                Some(token),
+                until_ns,
+                reply,
+            );
         }
         let reply = Box::new(move |outcome: GroupOutcome| {
             respond(match outcome {
@@ -82,14 +85,14 @@ impl Shard {
         self.change_groups_with(GroupChange::Create(group, phase_2), Some(token), until_ns, ReplyTo::Callback(reply));
     }
 
-    fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<Response>) {
-        let Some(at) = self.groups.find(id) else {
-            return respond(Ok(retry(self.catalog.not_here(id, &self.cx, &self.groups, &self.peers))));
+    fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<AdminResult>) {
+        let Some(idx) = self.groups.find(id) else {
+            return respond(Ok(retry(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers))));
         };
-        if self.groups[at].names.uid != uid {
+        if self.groups[idx].ids.uid != uid {
             return respond(Err(format!("group {id} was dropped, and another group has its number now")));
         }
-        let reply = Reply::Callback(Box::new(move |outcome: Outcome| {
+        let reply = ProposalReply::Callback(Box::new(move |outcome: Outcome| {
             respond(match outcome {
                 Ok(_) => Ok(AdminReply::Done),
                 Err(ProposeError::Rejected(Rejection::GroupDropped)) => Err(Rejection::GroupDropped.to_string()),
@@ -97,9 +100,9 @@ impl Shard {
                 Err(error) => Ok(retry(error)),
             });
         }));
-        let run = Run { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
-        let proposed = self.ask(at, Ask::Keep(keep), run);
-        refuse(proposed, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
+        let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
+        let proposed = self.propose_session_request(idx, SessionRequest::Keep(keep), run);
+        report_rejection(proposed, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
     }
 }
 
@@ -115,12 +118,12 @@ fn earlier_creation(
     if let Some(slot) = receipts.find(group, token) {
         return Some(AdminReply::Created { uid: cx.config.uid_of_group(group, slot), version: slot.0 });
     }
-    let Some((at, directory)) = groups.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
-    let replica = &groups[at];
+    let Some((idx, directory)) = groups.catalog_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
+    let replica = &groups[idx];
     // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
     // that can take effect, and its own are pending or applied.
     if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
-        return Some(retry(Rejection::NotLeader { leader: groups[at].leader_of() }));
+        return Some(retry(Rejection::NotLeader { leader: groups[idx].leader_of() }));
     }
     match directory.find(group) {
         Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),

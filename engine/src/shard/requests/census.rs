@@ -8,10 +8,10 @@ use crate::shard::Shard;
 use crate::shard::catch_up::checkpoints::KEPT_MAX;
 use crate::shard::catch_up::fetch::TRANSFER_READS_MAX;
 use crate::shard::catch_up::limit::REQUESTS_MAX;
-use crate::shard::group::{Group, UnderWay};
+use crate::shard::group::{Group, PendingWork};
 use crate::shard::groups::Groups;
 use crate::shard::peers::peer::Peer;
-use crate::shard::writes::proposals::CLOSED_HANDLES_MAX;
+use crate::shard::writes::proposals::CLOSED_PROPOSERS_MAX;
 
 /// Allowance beyond the window: each new leader may adopt its predecessors' unchosen slots and append an epoch start.
 const ADOPTED_SLOTS_MAX: u64 = 64;
@@ -36,8 +36,8 @@ impl Shard {
             let log = group.replica.log();
             (log.last().0 - log.chosen().0) as usize
         };
-        let votes = self.storage.frames().filling.iter().map(|f| f.waits.votes.len()).sum::<usize>()
-            + self.storage.frames().flying.iter().map(|f| f.waits.votes.len()).sum::<usize>();
+        let votes = self.storage.frames().open.iter().map(|f| f.waits.votes.len()).sum::<usize>()
+            + self.storage.frames().in_flight.iter().map(|f| f.waits.votes.len()).sum::<usize>();
         let outbox = self.peers.iter().map(|peer| peer.outbox.queued_bytes()).max().unwrap_or(0);
         let unsent = self.peers.iter().map(Peer::unsent_bytes).max().unwrap_or(0);
         // One peer message may overshoot the memory limit by a wire frame's worth of records.
@@ -49,7 +49,7 @@ impl Shard {
             bound("outbox bytes", outbox, 2 * PEER_OUTBOX_BYTES_MAX),
             bound("unsent bytes after a turn", unsent, FRAME_BODY_BYTES_MAX as usize),
             bound("log memory bytes", self.storage.frames().bytes_in_use(), memory),
-            bound("frames in flight", self.storage.frames().flying.len(), FRAMES_IN_FLIGHT_MAX),
+            bound("frames in flight", self.storage.frames().in_flight.len(), FRAMES_IN_FLIGHT_MAX),
             bound(
                 "votes awaiting durability",
                 votes,
@@ -61,18 +61,18 @@ impl Shard {
             bound("open batch bytes of all groups", self.writes.queued_bytes(), SHARD_QUEUE_BYTES_MAX),
             bound("submitted bytes", submitted, SHARD_QUEUE_BYTES_MAX),
             bound("queued large entries", large, LARGE_ENTRIES_MAX),
-            bound("reassemblies", self.applier.reassembly().gathers(), self.groups.len() + LARGE_READS_MAX),
+            bound("reassemblies", self.applier.reassembly().jobs(), self.groups.len() + LARGE_READS_MAX),
             bound("timers", self.leadership.elections().timers(), self.groups.len()),
             bound("running elections", self.leadership.elections().running(), self.leadership.elections().max),
             bound("queued catch-up requests", self.catch_up.limit().waiting(), self.groups.len()),
-            bound("catch-up requests in flight", self.catch_up.limit().under_way(), REQUESTS_MAX),
-            bound("checksums that differ", most(&|group| group.agreement.claims()), self.peers.len()),
-            bound("closed proposers", closed_handles, CLOSED_HANDLES_MAX),
+            bound("catch-up requests in flight", self.catch_up.limit().in_flight(), REQUESTS_MAX),
+            bound("checksums that differ", most(&|group| group.agreement.peer_checksums()), self.peers.len()),
+            bound("closed proposers", closed_handles, CLOSED_PROPOSERS_MAX),
             bound("disk reads", self.storage.reads_in_flight(), READS_MAX),
             bound("ReadIndex reads", index_reads, POINT_READS_MAX),
             bound("reads that wait for entries", tailing_reads, LOG_READS_MAX),
-            bound("reads of checkpoints", self.catch_up.transfers_under_way(), TRANSFER_READS_MAX),
-            bound("checkpoints kept", most(&|group| group.checkpoints.kept.len()), KEPT_MAX + self.peers.len()),
+            bound("reads of checkpoints", self.catch_up.checkpoint_reads_in_flight(), TRANSFER_READS_MAX),
+            bound("checkpoints kept", most(&|group| group.checkpoints.retained.len()), KEPT_MAX + self.peers.len()),
             bound("undelivered outcomes", self.writes.completions(), 0),
             bound(
                 "unfinished groups on an idle shard",
@@ -87,7 +87,7 @@ impl Shard {
 /// The number of groups with unfinished work that needs ticks.
 fn unfinished_groups(groups: &Groups) -> usize {
     let is_unfinished = |group: &&Group| {
-        let UnderWay { proposals, reads, orders, state: _ } = group.under_way();
+        let PendingWork { proposals, reads, admin_commands: orders, state: _ } = group.pending_work();
         proposals || reads || orders
     };
     groups.iter().filter(is_unfinished).count()

@@ -1,6 +1,6 @@
 //! Decodes the requests of TCP clients, and collects the parts of large uploads.
 
-use super::translation::{Caller, needs_callback};
+use super::translation::{ClientCaller, needs_callback};
 use crate::api::batch::Entries;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{GroupId, ProposeError, Rejection};
@@ -10,8 +10,8 @@ use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
 use crate::client::texts::MALFORMED;
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::shard::Shard;
-use crate::shard::clients::Uploaded;
-use crate::shard::group::Reply;
+use crate::shard::clients::UploadKey;
+use crate::shard::group::ProposalReply;
 use crate::shard::request::{Notice, ShardRequest};
 use crate::state::large::LargePermit;
 
@@ -24,7 +24,7 @@ impl Shard {
                 self.clients.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
                 self.cx.notices.push(Notice::Close(connection));
             }
-            Some(decoded) if self.clients.denies(connection, request, decoded.needs(), &mut self.cx) => {}
+            Some(decoded) if self.clients.reject_unauthorized(connection, request, decoded.needs(), &mut self.cx) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
@@ -40,7 +40,7 @@ impl Shard {
                 if self.cx.placement.shard_for(target) != self.cx.shard || needs_callback(&decoded) {
                     return self.cx.notices.push(Notice::Forward(connection, request, decoded));
                 }
-                match self.request_of(decoded, Caller { connection, request, back: None }) {
+                match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
                     Ok(decoded) => self.on_request(target.number(), decoded),
                     Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
                 }
@@ -49,7 +49,7 @@ impl Shard {
     }
 
     /// Handles one part of a large entry. Proposes the entry after its last part.
-    fn on_append_part(&mut self, connection: u64, request: u64, entry: Uploaded, offset: usize, bytes: &[u8]) {
+    fn on_append_part(&mut self, connection: u64, request: u64, entry: UploadKey, offset: usize, bytes: &[u8]) {
         let (group, session, total) = entry;
         let now_ns = self.cx.now_ns;
         if offset == 0 {
@@ -73,7 +73,7 @@ impl Shard {
         };
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.cx.placement.shard(group) == self.cx.shard {
-            let (permit, reply, submitted_ns) = (Some(permit), Reply::Client(connection, request), now_ns);
+            let (permit, reply, submitted_ns) = (Some(permit), ProposalReply::Client(connection, request), now_ns);
             let entry = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
             self.on_request(group, entry);
         } else {
@@ -90,24 +90,24 @@ impl Shard {
             return Err(Rejection::TooLarge);
         }
         if self.cx.placement.shard(group) == self.cx.shard {
-            let at = self
+            let idx = self
                 .groups
                 .find(group)
-                .ok_or_else(|| self.catalog.not_here(group, &self.cx, &self.groups, &self.peers))?;
-            self.writes.admit(&self.groups[at], 0, self.cx.now_ns, &self.cx, &self.peers, &self.storage)?;
+                .ok_or_else(|| self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))?;
+            self.writes.admit(&self.groups[idx], 0, self.cx.now_ns, &self.cx, &self.peers, &self.storage)?;
         }
         self.writes.large_budget().take(bytes)
     }
 
     /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's
     /// groups with ids above `behind`.
-    pub(super) fn infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
+    pub(super) fn group_infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
         let places = if group >= SHARDS {
             self.groups.page_after(behind)
         } else {
             self.groups.find_group_or_catalog(group).into_iter().collect()
         };
-        let groups = places.into_iter().map(|at| self.group_info(at)).collect();
+        let groups = places.into_iter().map(|idx| self.group_info(idx)).collect();
         ReplyV1::Info { node: self.cx.node, process: std::process::id(), shards: self.cx.shards as u32, groups }
     }
 }

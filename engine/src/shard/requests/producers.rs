@@ -36,12 +36,12 @@ impl LocalShard<'_> {
 
     /// The epoch at which this node accepts proposals for `group`, or `None` if it is not the leader.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch_of())
+        self.shard.groups.find(group).and_then(|idx| self.shard.groups[idx].epoch_of())
     }
 
     /// The groups of this shard.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.shard.groups.iter().filter(|g| g.kind.is_visible()).map(|g| g.names.id)
+        self.shard.groups.iter().filter(|g| g.kind.is_user_group()).map(|g| g.ids.id)
     }
 
     /// Proposes an entry; its outcome is passed to [`Producer::completed`] under `tag`. A group's entries with
@@ -54,11 +54,10 @@ impl LocalShard<'_> {
     /// If called outside [`Producer::wake`].
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
         let producer = self.producer.expect("LocalShard::propose must be called from Producer::wake");
-        let at =
-            self.shard.groups.find(group).ok_or_else(|| {
-                self.shard.catalog.not_here(group, &self.shard.cx, &self.shard.groups, &self.shard.peers)
-            });
-        let proposed = at.and_then(|at| self.shard.propose_one(at, entry, producer, tag));
+        let idx = self.shard.groups.find(group).ok_or_else(|| {
+            self.shard.catalog.absent_rejection(group, &self.shard.cx, &self.shard.groups, &self.shard.peers)
+        });
+        let proposed = idx.and_then(|idx| self.shard.propose_one(idx, entry, producer, tag));
         proposed.inspect_err(|rejection| self.shard.cx.measures.count(1, Some((*rejection).into())))
     }
 
@@ -85,7 +84,7 @@ impl LocalShard<'_> {
 
     /// Elections won by this shard's groups since the start.
     pub fn elections(&self) -> u64 {
-        self.shard.groups.iter().filter(|g| g.kind.is_visible()).map(|g| g.election.won()).sum()
+        self.shard.groups.iter().filter(|g| g.kind.is_user_group()).map(|g| g.election.won()).sum()
     }
 }
 
@@ -110,8 +109,8 @@ impl Producers {
 }
 
 impl Shard {
-    pub(crate) fn complete_producer(&mut self, producer: u32, at: GroupIdx, tag: u64, count: u32, outcome: Outcome) {
-        let (group, now_ns) = (self.groups[at].names.id, self.cx.now_ns);
+    pub(crate) fn complete_producer(&mut self, producer: u32, idx: GroupIdx, tag: u64, count: u32, outcome: Outcome) {
+        let (group, now_ns) = (self.groups[idx].ids.id, self.cx.now_ns);
         if let Some(Some(producer)) = self.producers.all.get_mut(producer as usize) {
             producer.completed(group, tag, count, outcome, now_ns);
             self.producers.due = true;

@@ -13,7 +13,7 @@ pub(crate) struct Sleepers {
 }
 
 impl Sleepers {
-    pub(crate) fn is_any(&self) -> bool {
+    pub(crate) fn has_timers(&self) -> bool {
         !self.waiting.is_empty()
     }
 

@@ -23,22 +23,22 @@ use crate::shard::leadership::elections::QUORUM_LOST_NS;
 use crate::shard::leadership::refusals::leader_refuses;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
-use crate::shard::storage::pins::{PINS_MAX, pinned};
+use crate::shard::storage::pins::{PINS_MAX, pin_stats};
 use crate::state::group_idx::GroupIdx;
 
 /// An upper bound on the encoded size of one log or reader in a response, excluding its name.
-const TOLD_BYTES: usize = 128;
+const ITEM_BYTES_MAX: usize = 128;
 const _: () = assert!(
-    (GROUPS_TOLD_MAX + PINS_MAX) * (TOLD_BYTES + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
+    (GROUPS_TOLD_MAX + PINS_MAX) * (ITEM_BYTES_MAX + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
     "a full response must fit in one wire frame"
 );
 
 /// Limit on the unhealthy groups that a snapshot lists.
-const TROUBLED_MAX: usize = 20;
+const UNHEALTHY_GROUPS_MAX: usize = 20;
 
 impl Group {
     fn describe_risk(&self, risk: &Risk) -> String {
-        let name = name_of(self.names.id);
+        let name = name_of(self.ids.id);
         match risk {
             Risk::NoLeader => format!("{name} has no leader"),
             Risk::Unavailable(ReplicaHealth { voters, voters_available, .. }) => {
@@ -51,20 +51,20 @@ impl Group {
 
 impl Shard {
     /// Handles a request that needs neither the disk nor another node.
-    pub(super) fn tell_of_logs(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
+    pub(super) fn handle_log_query(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *request {
             LogRequest::Logs { group, after } => {
                 let places = if group >= SHARDS {
                     self.groups.page_after(after)
                 } else {
-                    place_of(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
+                    queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
                 };
                 self.logs_reply(places)
             }
             LogRequest::Hold { group, id, index, lease_ms } => {
-                let places = place_of(group, &self.cx, &self.groups, &self.peers, &self.catalog)?;
-                match places.iter().try_for_each(|at| {
-                    self.storage.hold(&mut self.groups[*at], id, index, u64::from(lease_ms) * 1_000_000, &self.cx)
+                let places = queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?;
+                match places.iter().try_for_each(|idx| {
+                    self.storage.hold(&mut self.groups[*idx], id, index, u64::from(lease_ms) * 1_000_000, &self.cx)
                 }) {
                     Ok(()) => self.logs_reply(places),
                     Err(text) => LogReply::Failed { text },
@@ -72,18 +72,18 @@ impl Shard {
             }
             LogRequest::Readers { group, after } => {
                 let places = if group >= SHARDS {
-                    read_after(after, &self.groups)
+                    groups_with_cursors_after(after, &self.groups)
                 } else {
-                    place_of(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
+                    queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
                 };
                 let mut readers = Vec::new();
-                for at in places {
+                for idx in places {
                     // A page never splits a group's readers, because the next request resumes after a group id.
                     if readers.len() >= GROUPS_TOLD_MAX {
                         break;
                     }
-                    let log = self.log_info(at, 0);
-                    readers.extend(self.groups[at].readers().map(|(name, index)| ReaderPlace::new(&log, name, index)));
+                    let log = self.log_info(idx, 0);
+                    readers.extend(self.groups[idx].cursors().map(|(name, index)| ReaderPlace::new(&log, name, index)));
                 }
                 LogReply::Readers { readers }
             }
@@ -101,45 +101,44 @@ impl Shard {
 
     fn logs_reply(&self, places: Vec<GroupIdx>) -> LogReply {
         let room_bytes = self.storage.room_until_trimmed(&self.cx, &self.groups);
-        LogReply::Logs { logs: places.into_iter().map(|at| self.log_info(at, room_bytes)).collect() }
+        LogReply::Logs { logs: places.into_iter().map(|idx| self.log_info(idx, room_bytes)).collect() }
     }
 
-    fn log_info(&self, at: GroupIdx, room_bytes: u64) -> LogInfo {
-        let group = &self.groups[at];
+    fn log_info(&self, idx: GroupIdx, room_bytes: u64) -> LogInfo {
+        let group = &self.groups[idx];
         LogInfo {
-            group: group.names.id,
-            uid: group.names.uid,
+            group: group.ids.id,
+            uid: group.ids.uid,
             keep: Some(group.apply.keep.unwrap_or(self.cx.config.keep)),
             first_index: group.first_index(),
             next_index: group.apply.next_index,
-            bytes: group.kept_bytes(),
+            bytes: group.retained_bytes(),
             refuses: self
                 .storage
-                .overload_for(&self.groups[at], self.writes.queued_bytes(), &self.cx)
+                .overload_for(&self.groups[idx], self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: Some(group.has_machine()),
-            room_bytes: (!group.checkpoints.taken).then_some(room_bytes),
-            health: Some(self.replica_health(at)),
+            room_bytes: (!group.checkpoints.supported).then_some(room_bytes),
+            health: Some(self.replica_health(idx)),
         }
     }
 
-    fn replica_health(&self, at: GroupIdx) -> ReplicaHealth {
+    fn replica_health(&self, idx: GroupIdx) -> ReplicaHealth {
         let is_available = |voter: &&Voter| {
             if voter.node == self.cx.node {
-                return self.groups[at].replica.votes() && self.storage.writer().starved().is_none();
+                return self.groups[idx].replica.votes() && self.storage.writer().out_of_space().is_none();
             }
             // A peer with a stalled WAL does not acknowledge heartbeats.
-            let answers = |peer: &Peer| {
-                peer.is_up() && self.cx.now_ns < peer.answered_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS)
-            };
+            let answers =
+                |peer: &Peer| peer.is_up() && self.cx.now_ns < peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
             let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
             self.peers.peers_on(voter.node).any(|peer| {
-                answers(peer) && is_fit(peer) && self.peers.replica_on(&self.groups[at], peer) == voter.replica
+                answers(peer) && is_fit(peer) && self.peers.replica_on(&self.groups[idx], peer) == voter.replica
             })
         };
-        let voters = &self.groups[at].replica.configuration().voters;
+        let voters = &self.groups[idx].replica.configuration().voters;
         ReplicaHealth {
-            catching_up: is_catching_up(at, &self.groups, &self.applier),
+            catching_up: is_catching_up(idx, &self.groups, &self.applier),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
@@ -147,23 +146,23 @@ impl Shard {
     }
 
     /// Only voters assess risk: other replicas need not be connected to every voter.
-    fn risk(&self, at: GroupIdx) -> Option<Risk> {
-        let group = &self.groups[at];
+    fn risk(&self, idx: GroupIdx) -> Option<Risk> {
+        let group = &self.groups[idx];
         if !group.replica.votes() {
             return None;
         }
-        if self.groups[at].leader_of().is_none() {
+        if self.groups[idx].leader_of().is_none() {
             return Some(Risk::NoLeader);
         }
-        let (configuration, health) = (group.replica.configuration(), self.replica_health(at));
+        let (configuration, health) = (group.replica.configuration(), self.replica_health(idx));
         let quorum = configuration.quorums().both();
         if health.voters_available < health.voters.min(quorum + 1) {
             return Some(Risk::Unavailable(health));
         }
         let learns = |peer: &&Peer| !group.is_placed() && peer.is_up() && configuration.voter_on(peer.node).is_none();
-        let is_introduced = |node| self.peers.introductions().iter().any(|introduction| introduction.node == node);
+        let is_introduced = |node| self.peers.registrations().iter().any(|introduction| introduction.node == node);
         let learners =
-            self.peers.counterparts(&self.groups[at]).filter(learns).map(|peer| (peer.node, is_introduced(peer.node)));
+            self.peers.counterparts(&self.groups[idx]).filter(learns).map(|peer| (peer.node, is_introduced(peer.node)));
         match FaultTolerance::of(configuration.version, health.voters, quorum, learners) {
             FaultTolerance::Survives | FaultTolerance::FewCopies => None,
             FaultTolerance::UnusedReplica(_) | FaultTolerance::QuorumOfAll => Some(Risk::Configuration(health.voters)),
@@ -199,19 +198,21 @@ impl Shard {
                 .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
                 .collect(),
         };
-        for (at, group) in self.groups.indexed().filter(|(_, group)| group.kind != GroupKind::Gone && !group.ending) {
-            if let Some(risk) = self.risk(at) {
+        for (idx, group) in
+            self.groups.indexed().filter(|(_, group)| group.kind != GroupKind::Vacant && !group.dropping)
+        {
+            if let Some(risk) = self.risk(idx) {
                 metrics.groups_at_risk += 1;
-                metrics.first_risk.get_or_insert_with(|| self.groups[at].describe_risk(&risk));
+                metrics.first_risk.get_or_insert_with(|| self.groups[idx].describe_risk(&risk));
             }
-            if !group.kind.is_visible() {
-                metrics.directory_catching_up |= is_catching_up(at, &self.groups, &self.applier);
+            if !group.kind.is_user_group() {
+                metrics.directory_catching_up |= is_catching_up(idx, &self.groups, &self.applier);
                 continue;
             }
-            let (leader, lag, checkpoints) = (self.groups[at].leader_of(), group.replica.lag(), &group.checkpoints);
+            let (leader, lag, checkpoints) = (self.groups[idx].leader_of(), group.replica.lag(), &group.checkpoints);
             let state = match leader {
                 None => GroupState::NoLeader,
-                _ if is_catching_up(at, &self.groups, &self.applier) => GroupState::CatchingUp,
+                _ if is_catching_up(idx, &self.groups, &self.applier) => GroupState::CatchingUp,
                 Some(leader) if leader == self.cx.node => GroupState::Leader,
                 _ if group.replica.votes() => GroupState::Follower,
                 _ => GroupState::Learner,
@@ -220,23 +221,23 @@ impl Shard {
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;
             }
-            let lacks_room = self.storage.overload_for(&self.groups[at], self.writes.queued_bytes(), &self.cx);
+            let lacks_room = self.storage.overload_for(&self.groups[idx], self.writes.queued_bytes(), &self.cx);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
             metrics.groups_refusing_writes +=
-                u64::from(lacks_room.is_some() || leader_refuses(&self.groups[at], &self.cx, &self.peers));
+                u64::from(lacks_room.is_some() || leader_refuses(&self.groups[idx], &self.cx, &self.peers));
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.measures.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
             }
-            if each_group || state.is_trouble() && metrics.groups.len() < TROUBLED_MAX {
+            if each_group || state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX {
                 metrics.groups.push(GroupMetrics {
-                    group: group.names.id,
+                    group: group.ids.id,
                     state,
                     leader,
                     lag,
                     first_index: group.first_index(),
                     next_index: group.apply.next_index,
-                    log_bytes: group.kept_bytes(),
+                    log_bytes: group.retained_bytes(),
                 });
             }
         }
@@ -244,16 +245,16 @@ impl Shard {
     }
 
     /// This node's view of one group.
-    pub(crate) fn group_info(&self, at: GroupIdx) -> GroupInfoV1 {
-        let group = &self.groups[at];
-        let (pinned_index, pins, pin_seconds) = pinned(&self.groups[at], &self.cx);
+    pub(crate) fn group_info(&self, idx: GroupIdx) -> GroupInfoV1 {
+        let group = &self.groups[idx];
+        let (pinned_index, pins, pin_seconds) = pin_stats(&self.groups[idx], &self.cx);
         let quorums = group.replica.quorums();
         GroupInfoV1 {
             phase_1: quorums.phase_1 as u32,
             phase_2: quorums.phase_2 as u32,
-            group: group.names.id,
-            leader: self.groups[at].leader_of().unwrap_or(0),
-            epoch: self.groups[at].epoch_of().map_or(0, |e| e.number()),
+            group: group.ids.id,
+            leader: self.groups[idx].leader_of().unwrap_or(0),
+            epoch: self.groups[idx].epoch_of().map_or(0, |e| e.number()),
             chosen_slot: group.replica.log().chosen().0,
             applied_slot: group.apply.slot.0,
             next_index: group.apply.next_index,
@@ -263,7 +264,7 @@ impl Shard {
             configuration: group.replica.configuration().version,
             votes: group.replica.votes(),
             witness: group.replica.is_witness(),
-            lease: self.leadership.holds_lease(&self.groups[at], &self.cx, &self.peers),
+            lease: self.leadership.holds_lease(&self.groups[idx], &self.cx, &self.peers),
             checkpoint_index: group.checkpoints.index(),
             pinned_index,
             pins,
@@ -276,34 +277,38 @@ impl Shard {
 }
 
 /// The index of a group or catalog; empty if there is no such group.
-fn place_of(
+fn queried_group(
     group: GroupId,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
     catalog: &Catalog,
 ) -> Result<Vec<GroupIdx>, ReadError> {
-    match (groups.find_group_or_catalog(group), catalog.not_readable_here(group, cx, groups, peers)) {
+    match (groups.find_group_or_catalog(group), catalog.absent_read_error(group, cx, groups, peers)) {
         (None, ReadError::Moving) => Err(ReadError::Moving),
-        (at, _) => Ok(at.into_iter().collect()),
+        (idx, _) => Ok(idx.into_iter().collect()),
     }
 }
 
 /// The indexes of the groups with cursors and ids above `after`, sorted by id.
-fn read_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
-    let number = |at: GroupIdx| groups[at].names.id;
-    let is_read = |at: &GroupIdx| number(*at) > after && groups[*at].readers().next().is_some();
+fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
+    let number = |idx: GroupIdx| groups[idx].ids.id;
+    let is_read = |idx: &GroupIdx| number(*idx) > after && groups[*idx].cursors().next().is_some();
     let mut places: Vec<GroupIdx> = groups.indexes().filter(is_read).collect();
-    places.sort_unstable_by_key(|at| number(*at));
+    places.sort_unstable_by_key(|idx| number(*idx));
     places
 }
 
-fn is_catching_up(at: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
-    let group = &groups[at];
+fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
+    let group = &groups[idx];
     let checkpoints = &group.checkpoints;
-    let is_fed = group.delivery.feeding() || applier.is_applying(at, groups);
+    let is_fed = group.delivery.feeding() || applier.is_applying(idx, groups);
     let replays = is_fed && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
-    group.replica.lag() > LAG_MAX || replays || checkpoints.away || checkpoints.lacks || checkpoints.is_fetching()
+    group.replica.lag() > LAG_MAX
+        || replays
+        || checkpoints.restoring
+        || checkpoints.needs_fetch
+        || checkpoints.is_fetching()
 }
 
 /// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.

@@ -10,7 +10,7 @@ use crate::api::reads::{Consistency, ReadError};
 use crate::client::protocol::{ReplyV1, Request, SHARDS};
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::shard::Shard;
-use crate::shard::reads::read_index::PointReply;
+use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{Notice, ReplyTo, ShardRequest};
 use crate::shard::tests::started_with;
 use crate::state::group_idx::GroupIdx;
@@ -105,14 +105,14 @@ fn one_group_is_told_of_alone() {
 fn wait_for_ever(shard: &mut Shard, id: u64) {
     ask(shard, id, &Request::Read { group: 1, from_index: 1, bytes_max: 1, wait_ms: u32::MAX });
     ask(shard, id, &Request::ReadPoint { group: 1, consistency: Consistency::AtLeast(1), wait_ms: u32::MAX });
-    let asker = shard.clients.asker(CLIENT);
+    let asker = shard.clients.liveness(CLIENT);
     let (bytes_max, wait_ns) = (1, u64::MAX);
     let reply = ReplyTo::Callback(Box::new(drop));
     shard.on_request(
         1,
         ShardRequest::Read { from_index: 1, bytes_max, wait_ns, whole: false, asker: asker.clone(), reply },
     );
-    let (consistency, reply) = (Consistency::AtLeast(1), PointReply::Callback(Box::new(|_| ())));
+    let (consistency, reply) = (Consistency::AtLeast(1), IndexReadReply::Callback(Box::new(|_| ())));
     shard.on_request(1, ShardRequest::ReadPoint { consistency, wait_ns, asker, reply });
 }
 
@@ -122,11 +122,11 @@ fn reads_that_wait_end_with_their_connection() {
     shard.cx.started = true;
     wait_for_ever(&mut shard, 1);
     shard.tick();
-    shard.serve_points();
+    shard.serve_index_reads();
     assert_eq!(shard.reads.sizes(), [2, 2]);
     shard.disconnected(CLIENT);
     shard.tick();
-    shard.serve_points();
+    shard.serve_index_reads();
     assert_eq!(shard.reads.sizes(), [0, 0]);
 }
 

@@ -13,42 +13,46 @@ use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::clients::submissions::submit_response;
 use crate::shard::context::Context;
-use crate::shard::group::Reply;
-use crate::shard::reads::read_index::PointReply;
+use crate::shard::group::ProposalReply;
+use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{Callback, ReplyTo, ShardRequest};
 use crate::shard::writes::Writes;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
-use crate::shard::writes::sessions::Ask;
+use crate::shard::writes::sessions::SessionRequest;
 
 /// The return address of a client request.
-pub(crate) struct Caller {
+pub(crate) struct ClientCaller {
     pub(crate) connection: u64,
     pub(crate) request: u64,
     /// For a request that arrived through the mailbox: sends the response to the shard that owns the connection.
-    pub(crate) back: Option<Callback<Response>>,
+    pub(crate) mailbox_reply: Option<Callback<Response>>,
 }
 
-impl Caller {
+impl ClientCaller {
     pub(crate) fn reply<T: 'static>(self) -> ReplyTo<T>
     where
         ReplyV1: From<T>,
     {
-        if self.back.is_some() { self.callback().into() } else { ReplyTo::Client(self.connection, self.request) }
-    }
-
-    pub(crate) fn outcome(self) -> Reply {
-        if self.back.is_some() {
-            Reply::Callback(self.callback())
+        if self.mailbox_reply.is_some() {
+            self.callback().into()
         } else {
-            Reply::Client(self.connection, self.request)
+            ReplyTo::Client(self.connection, self.request)
         }
     }
 
-    fn point(self) -> PointReply {
-        if self.back.is_none() {
-            return PointReply::Client(self.connection, self.request);
+    pub(crate) fn proposal_reply(self) -> ProposalReply {
+        if self.mailbox_reply.is_some() {
+            ProposalReply::Callback(self.callback())
+        } else {
+            ProposalReply::Client(self.connection, self.request)
         }
-        PointReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
+    }
+
+    fn read_index_reply(self) -> IndexReadReply {
+        if self.mailbox_reply.is_none() {
+            return IndexReadReply::Client(self.connection, self.request);
+        }
+        IndexReadReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
     }
 
     fn callback<T: 'static>(self) -> Callback<T>
@@ -59,7 +63,7 @@ impl Caller {
     }
 
     fn callback_with<T: 'static>(self, response: fn(T) -> Response) -> Callback<T> {
-        let back = self.back.expect("a request that needs a callback comes by mail");
+        let back = self.mailbox_reply.expect("a request that needs a callback comes by mail");
         Box::new(move |answer| back(response(answer)))
     }
 }
@@ -76,14 +80,14 @@ impl Shard {
         match asked {
             ClientRequest::V1(asked) => match asked {
                 Request::CreateGroup { .. } | Request::DropGroup { .. } | Request::PlaceGroup { .. } => {
-                    Target::Directory(asked.group())
+                    Target::Catalog(asked.group())
                 }
                 Request::Groups { .. } | Request::Info { .. } => named(asked.group()),
                 _ => Target::Group(asked.group()),
             },
             ClientRequest::Log(asked) => match asked {
                 LogRequest::Place { .. } | LogRequest::Layout { .. } | LogRequest::DropGroup { .. } => {
-                    Target::Directory(asked.group())
+                    Target::Catalog(asked.group())
                 }
                 _ => named(asked.group()),
             },
@@ -98,7 +102,11 @@ impl Shard {
     ///
     /// # Panics
     /// On `AppendPart` and `Terms`, which the connection's own shard handles.
-    pub(crate) fn request_of(&self, asked: ClientRequest, caller: Caller) -> Result<ShardRequest, Rejection> {
+    pub(crate) fn translate_request(
+        &self,
+        asked: ClientRequest,
+        caller: ClientCaller,
+    ) -> Result<ShardRequest, Rejection> {
         match asked {
             ClientRequest::V1(asked) => translate_v1(asked, caller, &self.cx, &self.clients, &self.writes),
             ClientRequest::Log(asked) => Ok(translate_log(asked, caller, &self.cx)),
@@ -113,13 +121,13 @@ impl Shard {
 
 fn translate_v1(
     asked: Request,
-    caller: Caller,
+    caller: ClientCaller,
     cx: &Context,
     clients: &Clients,
     writes: &Writes,
 ) -> Result<ShardRequest, Rejection> {
     let submitted_ns = cx.now_ns;
-    let groups = |change, wait_ms, caller: Caller| ShardRequest::ChangeGroups {
+    let groups = |change, wait_ms, caller: ClientCaller| ShardRequest::ChangeGroups {
         change,
         wait_ns: nanoseconds(wait_ms),
         reply: caller.reply(),
@@ -127,28 +135,30 @@ fn translate_v1(
     Ok(match asked {
         Request::Append { session, entries, .. } => {
             let permit = writes.large_budget().admit(&entries)?;
-            let reply = caller.outcome();
+            let reply = caller.proposal_reply();
             ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
         }
         Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
-        Request::OpenSession { .. } => ShardRequest::Session { ask: Ask::Open, submitted_ns, reply: caller.outcome() },
+        Request::OpenSession { .. } => {
+            ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply: caller.proposal_reply() }
+        }
         Request::CloseSession { session, .. } => {
-            ShardRequest::Session { ask: Ask::Close(session), submitted_ns, reply: caller.outcome() }
+            ShardRequest::Session { ask: SessionRequest::Close(session), submitted_ns, reply: caller.proposal_reply() }
         }
         Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
             from_index,
             bytes_max: bytes_max as usize,
             wait_ns: nanoseconds(wait_ms),
             whole: false,
-            asker: clients.asker(caller.connection),
+            asker: clients.liveness(caller.connection),
             reply: caller.reply(),
         },
         Request::ReadPart { index, part, .. } => ShardRequest::ReadPart { index, part, reply: caller.reply() },
         Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
             consistency,
             wait_ns: nanoseconds(wait_ms),
-            asker: clients.asker(caller.connection),
-            reply: caller.point(),
+            asker: clients.liveness(caller.connection),
+            reply: caller.read_index_reply(),
         },
         Request::Transfer { to, timeout_ms, .. } => {
             ShardRequest::Transfer { to, timeout_ns: nanoseconds(timeout_ms), reply: caller.reply() }
@@ -160,7 +170,7 @@ fn translate_v1(
             groups(GroupChange::Create(group, phase_2), wait_ms, caller)
         }
         Request::PlaceGroup { group, shard, wait_ms } => {
-            groups(GroupChange::Place(group, shard as usize), wait_ms, caller)
+            groups(GroupChange::Migrate(group, shard as usize), wait_ms, caller)
         }
         Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group, None), wait_ms, caller),
         Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
@@ -176,11 +186,13 @@ fn translate_v1(
     })
 }
 
-fn translate_log(asked: LogRequest, caller: Caller, cx: &Context) -> ShardRequest {
+fn translate_log(asked: LogRequest, caller: ClientCaller, cx: &Context) -> ShardRequest {
     match asked {
-        LogRequest::Keep { keep, .. } => {
-            ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns: cx.now_ns, reply: caller.outcome() }
-        }
+        LogRequest::Keep { keep, .. } => ShardRequest::Session {
+            ask: SessionRequest::Keep(keep),
+            submitted_ns: cx.now_ns,
+            reply: caller.proposal_reply(),
+        },
         LogRequest::Place { order, wait_ms } => {
             let reply = caller.callback_with(|outcome| Response::V1(placement::reply(outcome)));
             ShardRequest::Place { order, wait_ns: nanoseconds(wait_ms), reply }

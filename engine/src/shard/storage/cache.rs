@@ -14,13 +14,13 @@ use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::Work;
+use crate::shard::groups::prefetch::PrefetchFor;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Memory limits for a shard's values, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryLimits {
     /// The cache of applied values, for peers and readers.
     pub(crate) cache_bytes: usize,
     /// See [`SHARD_WINDOW_BYTES`].
@@ -31,7 +31,7 @@ pub(crate) struct Memory {
     pub(crate) replaced_bytes: usize,
 }
 
-impl Memory {
+impl MemoryLimits {
     /// The limits of a shard with a cache of this size.
     pub(crate) fn new(cache_bytes: usize) -> Self {
         Self {
@@ -68,9 +68,9 @@ impl Memory {
 const WITNESS_FRAMES_MAX: usize = 256;
 /// The cache size while no reader or follower needs the cache. Promptly reused memory stays in the CPU cache, and each
 /// new huge page delays a commit while the kernel zeroes it.
-const UNWANTED_BYTES_MAX: usize = 4 << 20;
+const IDLE_CACHE_BYTES_MAX: usize = 4 << 20;
 /// How long the full cache size applies after a log read.
-const WANTED_NS: u64 = 10_000_000_000;
+const FULL_CACHE_NS: u64 = 10_000_000_000;
 
 // The pool must hold `full_bytes` plus the reserve.
 const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
@@ -95,72 +95,72 @@ impl Storage {
     }
 
     /// Evicts values, oldest first, while the cache is over its limit.
-    pub(crate) fn release_cache(&mut self, cx: &Context, groups: &mut Groups) {
+    pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
         // A witness's values use no buffers, so they are limited by frame count.
         let frames_max = if cx.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
         while let Some(oldest) = self.cached.front() {
             let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
-            if !is_full && !self.is_unwanted(oldest, cx, groups) {
+            if !is_full && !self.may_evict_early(oldest, cx, groups) {
                 return;
             }
             // The parts of a large entry stay until reassembled, unless memory is nearly full.
-            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= groups[*at].spare();
+            let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].evictable_to();
             // Values stay until they are durable and applied.
-            let durable = self.cached.len() > self.frames.flying.len() || is(Bug::ValuesLeaveEarly);
+            let durable = self.cached.len() > self.frames.in_flight.len() || is(Bug::ValuesLeaveEarly);
             if !durable || !oldest.iter().all(applied) {
                 return;
             }
             mark(Mark::CacheReleased);
             let oldest = self.cached.pop_front().expect("the cache is not empty");
-            self.release_values(&oldest, groups);
+            self.evict_values(&oldest, groups);
         }
     }
 
     /// Enables the full cache size for a while: one log read predicts more.
-    pub(crate) fn want_cache(&mut self, cx: &Context) {
-        self.cache_wanted_until_ns = cx.now_ns + WANTED_NS;
+    pub(crate) fn enable_full_cache(&mut self, cx: &Context) {
+        self.full_cache_until_ns = cx.now_ns + FULL_CACHE_NS;
     }
 
     /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
     /// leader.
-    fn is_unwanted(&self, held: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
-        let is_everywhere = |(at, slot): &(GroupIdx, Slot)| {
-            let replica = &groups[*at].replica;
+    fn may_evict_early(&self, held: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
+        let is_everywhere = |(idx, slot): &(GroupIdx, Slot)| {
+            let replica = &groups[*idx].replica;
             !replica.leads() || *slot <= replica.low()
         };
-        self.frames.bytes_in_use() > UNWANTED_BYTES_MAX.min(self.memory.cache_bytes / 2)
-            && cx.now_ns >= self.cache_wanted_until_ns
+        self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
+            && cx.now_ns >= self.full_cache_until_ns
             && held.iter().all(is_everywhere)
     }
 
     /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
-    pub(crate) fn release_cache_behind(&mut self, groups: &mut Groups) {
+    pub(crate) fn evict_out_of_order(&mut self, groups: &mut Groups) {
         if self.frames.bytes_in_use() <= self.memory.cache_bytes + self.memory.unapplied_bytes / 2 {
             return;
         }
-        let durable = self.cached.len().saturating_sub(self.frames.flying.len());
+        let durable = self.cached.len().saturating_sub(self.frames.in_flight.len());
         for place in 0..durable {
-            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= groups[*at].apply.slot;
+            let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].apply.slot;
             if !self.cached[place].is_empty() && self.cached[place].iter().all(applied) {
                 mark(Mark::CacheReleasedBehind);
                 let held = std::mem::take(&mut self.cached[place]);
-                self.release_values(&held, groups);
+                self.evict_values(&held, groups);
             }
         }
     }
 
-    fn release_values(&mut self, held: &[(GroupIdx, Slot)], groups: &mut Groups) {
-        for (step, (at, slot)) in held.iter().enumerate() {
-            groups.prefetch(Work::Release, step, |step| held.get(step).map(|(at, _)| *at));
-            let group = &mut groups[*at];
+    fn evict_values(&mut self, held: &[(GroupIdx, Slot)], groups: &mut Groups) {
+        for (step, (idx, slot)) in held.iter().enumerate() {
+            groups.prefetch(PrefetchFor::Release, step, |step| held.get(step).map(|(idx, _)| *idx));
+            let group = &mut groups[*idx];
             debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
-            if let Some((lowest, frame)) = group.records.recorded_again
+            if let Some((lowest, frame)) = group.records.reappended
                 && *slot >= lowest
             {
                 if !self.is_durable(frame) {
                     continue;
                 }
-                group.records.recorded_again = None;
+                group.records.reappended = None;
             }
             if *slot > group.replica.log().floor() {
                 group.replica.release(*slot);

@@ -3,7 +3,7 @@
 //! Groups share segments, which are reclaimed whole, oldest first. Without compaction, an idle group or reader would
 //! either pin everything its neighbors write or lose its entries. Compaction copies a group's chosen values, preceded
 //! by a *base*: the apply state before the first of them. Recovery orders the copies before the rest of the log
-//! (`crate::state::kept`).
+//! (`crate::state::compacted`).
 //!
 //! Invariants:
 //! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
@@ -15,41 +15,41 @@
 use std::collections::VecDeque;
 
 use synod_core::{Ballot, Slot};
-use synod_wal::index::Place as IndexPlace;
+use synod_wal::index::SlotLocation;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
-use super::frames::Tracked;
-use super::records::{read_back, record_of};
-use super::retention::Window;
+use super::frames::TrackedRecord;
+use super::records::{split_record, split_value_record};
+use super::retention::RetentionWindow;
 use crate::codec::persist::{base_of, base_record, kept_header};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
-use crate::shard::request::Purpose;
+use crate::shard::request::ReadPurpose;
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
-const LOT_BYTES: u64 = 128 << 10;
+const BATCH_BYTES_MAX: u64 = 128 << 10;
 /// The record limit of a compaction batch.
-const LOT_RECORDS: usize = 1024;
+const BATCH_RECORDS_MAX: usize = 1024;
 /// Bounds write amplification: the WAL must write this many bytes, including the copy, per byte copied. Otherwise
 /// groups that retain all entries would be copied endlessly without freeing anything.
-const COST: i64 = 3;
+const COPY_COST: i64 = 3;
 /// The longest pause between batches. A batch can appear to take hours if the host was suspended or the disk stalled,
 /// and the WAL would fill during a proportional pause.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The retry delay after a failed copy.
-const AGAIN_NS: u64 = 5_000_000_000;
+const RETRY_NS: u64 = 5_000_000_000;
 
 /// The copy plan for one group with live records in the segment.
 #[derive(Clone, Copy, Debug)]
-struct Copying {
-    at: GroupIdx,
+struct CopyPlan {
+    idx: GroupIdx,
     uid: u128,
     /// The slot after which the group's log will begin, with the next index and the bytes written at that slot.
     base: (Slot, u64, u64),
@@ -63,19 +63,19 @@ struct Copying {
 
 /// A record to copy.
 #[derive(Clone, Copy, Debug)]
-enum Item {
+enum CopyItem {
     /// The group's apply state at the new start of its log. `is_read` is false if the WAL has no record of that state.
-    Base { at: GroupIdx, uid: u128, base: (Slot, u64, u64), is_read: bool },
+    Base { idx: GroupIdx, uid: u128, base: (Slot, u64, u64), is_read: bool },
     /// A chosen value, and the index of the first entry that took effect with it, or 0.
-    Value { at: GroupIdx, uid: u128, slot: Slot, first_index: u64 },
+    Value { idx: GroupIdx, uid: u128, slot: Slot, first_index: u64 },
 }
 
 /// The compaction batch in flight.
 #[derive(Debug)]
-struct Lot {
-    items: Vec<Item>,
+struct CompactionBatch {
+    items: Vec<CopyItem>,
     /// Groups whose copy this batch completes, each with its last copied slot.
-    ended: Vec<(GroupIdx, u128, Slot)>,
+    completed: Vec<(GroupIdx, u128, Slot)>,
     since_ns: u64,
     /// The last WAL frame with a copy; `None` while the records are being read.
     frame: Option<u64>,
@@ -83,225 +83,234 @@ struct Lot {
 
 /// The state of compaction.
 #[derive(Debug, Default)]
-pub(crate) struct Cleaning {
+pub(crate) struct Compaction {
     generation: u64,
-    queue: VecDeque<Copying>,
-    lot: Option<Lot>,
+    queue: VecDeque<CopyPlan>,
+    batch: Option<CompactionBatch>,
     /// The WAL locations of copies that may not be durable yet.
-    placed: Vec<(GroupIdx, Tracked, RecordPlace, u64)>,
-    again_ns: u64,
-    /// Bytes written to the WAL, minus [`COST`] times the bytes copied: see [`Shard::is_worth_copying`].
+    pending_locations: Vec<(GroupIdx, TrackedRecord, RecordPlace, u64)>,
+    resume_ns: u64,
+    /// Bytes written to the WAL, minus [`COPY_COST`] times the bytes copied: see [`Shard::is_worth_copying`].
     credit: i64,
 }
 
-impl Cleaning {
-    pub(crate) fn is_any(&self) -> bool {
-        self.lot.is_some() || !self.queue.is_empty()
+impl Compaction {
+    pub(crate) fn is_active(&self) -> bool {
+        self.batch.is_some() || !self.queue.is_empty()
     }
 
     /// Whether compaction is idle and its pause ended after `before_ns`.
-    pub(super) fn has_rested(&self, before_ns: u64, now_ns: u64) -> bool {
-        !self.is_any() && (before_ns + 1..=now_ns).contains(&self.again_ns)
+    pub(super) fn resumed_since(&self, before_ns: u64, now_ns: u64) -> bool {
+        !self.is_active() && (before_ns + 1..=now_ns).contains(&self.resume_ns)
     }
 
     /// Earns credit for a filled segment, capped at the WAL's `live` bytes.
-    pub(super) fn segment_filled(&mut self, bytes: u64, live: u64) {
+    pub(super) fn on_segment_filled(&mut self, bytes: u64, live: u64) {
         self.credit = (self.credit + bytes as i64).min(live as i64);
     }
 
     /// Drops the pending copies of a removed group.
-    pub(crate) fn forget(&mut self, at: GroupIdx) {
-        self.queue.retain(|copy| copy.at != at);
-        self.placed.retain(|(group, ..)| *group != at);
+    pub(crate) fn remove_group(&mut self, idx: GroupIdx) {
+        self.queue.retain(|copy| copy.idx != idx);
+        self.pending_locations.retain(|(group, ..)| *group != idx);
     }
 }
 
 impl Group {
     /// The index of the first entry that took effect with the value in a slot; 0 when none did.
     fn index_at(&self, slot: Slot) -> u64 {
-        let at = self.indexes.partition_point(|(first, _)| *first <= slot);
-        let found = at.checked_sub(1).map(|at| self.indexes[at]);
+        let idx = self.indexes.partition_point(|(first, _)| *first <= slot);
+        let found = idx.checked_sub(1).map(|idx| self.indexes[idx]);
         found.filter(|(first, _)| first.0 + self.indexes.slots(*first) - 1 == slot.0).map_or(0, |(_, index)| index)
     }
 }
 
 impl Group {
-    fn is_copied(&self, uid: u128) -> bool {
-        self.names.uid == uid && self.kind != GroupKind::Gone && !self.still
+    fn may_copy(&self, uid: u128) -> bool {
+        self.ids.uid == uid && self.kind != GroupKind::Vacant && !self.frozen
     }
 }
 
 impl Storage {
     /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
-    pub(super) fn begin_cleaning(
+    pub(super) fn start_compaction(
         &mut self,
         oldest: SegmentInfo,
         retaining: &[GroupIdx],
-        window: Window,
+        window: RetentionWindow,
         cx: &Context,
         groups: &Groups,
     ) {
         assert!(oldest.sealed, "only sealed segments are compacted");
-        if self.cleaning.is_any() || cx.now_ns < self.cleaning.again_ns || cx.stopping {
+        if self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping {
             return;
         }
-        let plan: VecDeque<Copying> =
-            retaining.iter().filter_map(|at| self.plan_copy(*at, oldest.generation, window, cx, groups)).collect();
+        let plan: VecDeque<CopyPlan> =
+            retaining.iter().filter_map(|idx| self.plan_copy(*idx, oldest.generation, window, cx, groups)).collect();
         if plan.len() == retaining.len() && self.is_worth_copying(oldest, &plan, window, cx, groups) {
             mark(Mark::SegmentCleaned);
-            (self.cleaning.generation, self.cleaning.queue) = (oldest.generation, plan);
+            (self.compaction.generation, self.compaction.queue) = (oldest.generation, plan);
         }
     }
 
     fn plan_copy(
         &self,
-        at: GroupIdx,
+        idx: GroupIdx,
         generation: u64,
-        window: Window,
+        window: RetentionWindow,
         cx: &Context,
         groups: &Groups,
-    ) -> Option<Copying> {
-        let group = &groups[at];
-        let (uid, durable) = (group.names.uid, self.writer.durable_through());
-        let to = self.begin_uncopied(group, generation)?;
+    ) -> Option<CopyPlan> {
+        let group = &groups[idx];
+        let (uid, durable) = (group.ids.uid, self.writer.durable_through());
+        let to = self.log_start_without_copies(group, generation)?;
         let may_begin = |anchor: &Anchor| {
-            (group.retention.gone..to).contains(&anchor.slot)
+            (group.retention.reclaimed_to..to).contains(&anchor.slot)
                 && anchor.sequence <= durable
-                && (anchor.slot == group.retention.gone || self.needs(&groups[at], anchor, window, cx).is_none())
+                && (anchor.slot == group.retention.reclaimed_to
+                    || self.trim_blocker(&groups[idx], anchor, window, cx).is_none())
         };
-        let base = match group.last_states(may_begin).max_by_key(|anchor| anchor.slot) {
+        let base = match group.last_anchors(may_begin).max_by_key(|anchor| anchor.slot) {
             Some(anchor) => (anchor.slot, anchor.next_index, anchor.written),
             // The group has no summary at the start of its log.
-            None => (group.retention.gone, group.first_index(), group.beginning().1),
+            None => (group.retention.reclaimed_to, group.first_index(), group.log_start().1),
         };
-        assert!((group.retention.gone..=to).contains(&base.0), "copies start within the retained log");
+        assert!((group.retention.reclaimed_to..=to).contains(&base.0), "copies start within the retained log");
         let next = base.0.next();
         let has_copies = self.index.get(uid, next.0).is_some_and(|place| place.generation > generation);
-        let from = if has_copies { group.retention.kept_to.max(base.0) } else { base.0 };
+        let from = if has_copies { group.retention.copied_to.max(base.0) } else { base.0 };
         let written_at = |slot: Slot| {
             group.retention.anchors.last_that(|anchor| anchor.slot <= slot).map_or(base.2, |anchor| anchor.written)
         };
         let bytes = group.copy_bytes((from, written_at(from)), (to, written_at(to)));
-        Some(Copying { at, uid, base, next, to, begun: false, bytes })
+        Some(CopyPlan { idx, uid, base, next, to, begun: false, bytes })
     }
 
     /// Whether freeing the oldest segment is worth these copies.
     fn is_worth_copying(
         &self,
         oldest: SegmentInfo,
-        plan: &VecDeque<Copying>,
-        window: Window,
+        plan: &VecDeque<CopyPlan>,
+        window: RetentionWindow,
         cx: &Context,
         groups: &Groups,
     ) -> bool {
         let bytes: u64 = plan.iter().map(|copy| copy.bytes).sum();
         let total = self.writer.bytes_live();
         // These bytes are copied once per full turnover of the WAL.
-        let live: u64 = plan.iter().map(|copy| groups[copy.at].live_bytes(|_| false)).sum();
-        let is_replaced = 4 * live <= total && 0 <= self.cleaning.credit;
+        let live: u64 = plan.iter().map(|copy| groups[copy.idx].live_bytes(|_| false)).sum();
+        let is_replaced = 4 * live <= total && 0 <= self.compaction.credit;
         let is_full =
-            total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some() || self.is_shrinking();
-        let fits = self.writer.starved().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
+            total >= self.writer.bytes_max() / 8 * 7 || self.writer.out_of_space().is_some() || self.is_shrinking();
+        let fits = self.writer.out_of_space().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
-        let is_awaited =
-            plan.iter().any(|copy| copy.base.0 > groups[copy.at].retention.gone && self.has_trim_order(copy.at));
+        let is_awaited = plan
+            .iter()
+            .any(|copy| copy.base.0 > groups[copy.idx].retention.reclaimed_to && self.has_trim_request(copy.idx));
         fits && (is_little
             || is_awaited
-            || (is_full || self.trim_is_ordered(oldest.generation, groups))
+            || (is_full || self.is_trim_requested(oldest.generation, groups))
                 && self.compaction_frees(window, cx, groups))
     }
 
     /// Advances compaction. Called on every tick.
-    pub(crate) fn clean(&mut self, is_migrating: bool, cx: &Context, groups: &mut Groups) {
-        if !self.cleaning.is_any() {
+    pub(crate) fn step_compaction(&mut self, is_migrating: bool, cx: &Context, groups: &mut Groups) {
+        if !self.compaction.is_active() {
             return;
         }
-        self.end_lot(cx, groups);
-        let waits = self.cleaning.lot.is_some() || cx.now_ns < self.cleaning.again_ns || is_migrating;
+        self.finish_compaction_batch(cx, groups);
+        let waits = self.compaction.batch.is_some() || cx.now_ns < self.compaction.resume_ns || is_migrating;
         if !waits && !self.memory_full() && self.writer.open_generation().is_some() {
-            self.begin_lot(cx, groups);
+            self.start_compaction_batch(cx, groups);
         }
     }
 
     /// Once the batch's copies are durable, points the index at them.
-    fn end_lot(&mut self, cx: &Context, groups: &mut Groups) {
-        let Some(Lot { frame: Some(frame), since_ns, .. }) = self.cleaning.lot else { return };
+    fn finish_compaction_batch(&mut self, cx: &Context, groups: &mut Groups) {
+        let Some(CompactionBatch { frame: Some(frame), since_ns, .. }) = self.compaction.batch else { return };
         if !self.is_durable(frame) {
             return;
         }
-        let lot = self.cleaning.lot.take().expect("a batch is in flight");
-        for (at, tracked, place, sequence) in std::mem::take(&mut self.cleaning.placed) {
-            let group = &mut groups[at];
+        let lot = self.compaction.batch.take().expect("a batch is in flight");
+        for (idx, tracked, place, sequence) in std::mem::take(&mut self.compaction.pending_locations) {
+            let group = &mut groups[idx];
             match tracked {
-                Tracked::Copy { slot, ballot } => {
+                TrackedRecord::Copy { slot, ballot } => {
                     let RecordPlace { generation, offset, bytes } = place;
-                    let place = IndexPlace { generation, offset, bytes, ballot: ballot.pack() };
-                    self.index.insert(group.names.uid, slot.0, place);
+                    let place = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
+                    self.index.insert(group.ids.uid, slot.0, place);
                 }
-                Tracked::Base { slot, next_index, written } | Tracked::State { slot, next_index, written } => {
-                    group.retention.bases.insert(Anchor { slot, next_index, written, place, sequence });
+                TrackedRecord::Base { slot, next_index, written }
+                | TrackedRecord::State { slot, next_index, written } => {
+                    group.retention.bases.insert(Anchor { slot, next_index, written, location: place, sequence });
                 }
             }
         }
-        for (at, uid, to) in lot.ended {
-            if groups[at].is_copied(uid) {
-                let group = &mut groups[at];
-                group.retention.kept_to = to.max(group.retention.kept_to);
+        for (idx, uid, to) in lot.completed {
+            if groups[idx].may_copy(uid) {
+                let group = &mut groups[idx];
+                group.retention.copied_to = to.max(group.retention.copied_to);
                 group.retention.old_copy.set(None);
             }
         }
-        let is_full = self.writer.bytes_over_limit() || self.writer.starved().is_some();
+        let is_full = self.writer.bytes_over_limit() || self.writer.out_of_space().is_some();
         let pause_ns = if is_full { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
-        self.cleaning.again_ns = cx.now_ns + pause_ns;
-        if self.cleaning.queue.is_empty() {
-            self.look_soon();
+        self.compaction.resume_ns = cx.now_ns + pause_ns;
+        if self.compaction.queue.is_empty() {
+            self.schedule_retention_scan();
         }
     }
 
-    fn begin_lot(&mut self, cx: &Context, groups: &Groups) {
-        assert!(self.cleaning.lot.is_none(), "one compaction batch at a time");
-        let generation = self.cleaning.generation;
+    fn start_compaction_batch(&mut self, cx: &Context, groups: &Groups) {
+        assert!(self.compaction.batch.is_none(), "one compaction batch at a time");
+        let generation = self.compaction.generation;
         let (mut items, mut places, mut ended, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-        while let Some(mut copy) = self.cleaning.queue.pop_front() {
-            let Copying { at, uid, base, to, .. } = copy;
-            if !groups[at].is_copied(uid) || groups[at].retention.gone > base.0 {
+        while let Some(mut copy) = self.compaction.queue.pop_front() {
+            let CopyPlan { idx, uid, base, to, .. } = copy;
+            if !groups[idx].may_copy(uid) || groups[idx].retention.reclaimed_to > base.0 {
                 // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
             }
-            let group = &groups[at];
+            let group = &groups[idx];
             if !copy.begun {
                 copy.begun = true;
                 let anchor = group.anchor_at(base.0);
-                bytes += anchor.map_or(0, |anchor| u64::from(anchor.place.bytes));
-                places.extend(anchor.map(|anchor| anchor.place));
-                items.push(Item::Base { at, uid, base, is_read: anchor.is_some() });
+                bytes += anchor.map_or(0, |anchor| u64::from(anchor.location.bytes));
+                places.extend(anchor.map(|anchor| anchor.location));
+                items.push(CopyItem::Base { idx, uid, base, is_read: anchor.is_some() });
             }
-            while copy.next <= to && bytes < LOT_BYTES && items.len() < LOT_RECORDS {
+            while copy.next <= to && bytes < BATCH_BYTES_MAX && items.len() < BATCH_RECORDS_MAX {
                 let slot = copy.next;
                 copy.next = slot.next();
                 let Some(place) = self.index.get(uid, slot.0) else {
-                    return self.cleaning_failed(at, &format!("slot {slot} is missing from the WAL index"), cx, groups);
+                    return self.fail_compaction(
+                        idx,
+                        &format!("slot {slot} is missing from the WAL index"),
+                        cx,
+                        groups,
+                    );
                 };
-                if slot > group.retention.kept_to || place.generation <= generation {
+                if slot > group.retention.copied_to || place.generation <= generation {
                     bytes += u64::from(place.bytes);
                     places.push(place.record());
-                    items.push(Item::Value { at, uid, slot, first_index: group.index_at(slot) });
+                    items.push(CopyItem::Value { idx, uid, slot, first_index: group.index_at(slot) });
                 }
                 // Copy intermediate states too, so that a prefix of the copies can be trimmed later.
-                let passed = group.anchor_at(slot).filter(|anchor| slot < to && anchor.place.generation <= generation);
-                if let Some(Anchor { place, next_index, written, .. }) = passed.copied() {
+                let passed =
+                    group.anchor_at(slot).filter(|anchor| slot < to && anchor.location.generation <= generation);
+                if let Some(Anchor { location: place, next_index, written, .. }) = passed.copied() {
                     bytes += u64::from(place.bytes);
                     places.push(place);
-                    items.push(Item::Base { at, uid, base: (slot, next_index, written), is_read: true });
+                    items.push(CopyItem::Base { idx, uid, base: (slot, next_index, written), is_read: true });
                 }
             }
             if copy.next <= to {
-                self.cleaning.queue.push_front(copy);
+                self.compaction.queue.push_front(copy);
                 break;
             }
-            ended.push((at, uid, to));
-            if bytes >= LOT_BYTES || items.len() >= LOT_RECORDS {
+            ended.push((idx, uid, to));
+            if bytes >= BATCH_BYTES_MAX || items.len() >= BATCH_RECORDS_MAX {
                 break;
             }
         }
@@ -310,58 +319,63 @@ impl Storage {
         }
         debug_assert_eq!(
             places.len(),
-            items.iter().filter(|item| !matches!(item, Item::Base { is_read: false, .. })).count()
+            items.iter().filter(|item| !matches!(item, CopyItem::Base { is_read: false, .. })).count()
         );
-        self.cleaning.credit -= COST * bytes as i64;
-        self.cleaning.lot = Some(Lot { items, ended, since_ns: cx.now_ns, frame: None });
+        self.compaction.credit -= COPY_COST * bytes as i64;
+        self.compaction.batch = Some(CompactionBatch { items, completed: ended, since_ns: cx.now_ns, frame: None });
         if places.is_empty() {
-            self.on_clean_read(Vec::new(), cx, groups);
+            self.on_compaction_read(Vec::new(), cx, groups);
         } else {
-            self.read_disk(places, Purpose::Clean);
+            self.read_disk(places, ReadPurpose::Compaction);
         }
     }
 
-    fn cleaning_failed(&mut self, at: GroupIdx, reason: &str, cx: &Context, groups: &Groups) {
-        let group = groups[at].names.id;
+    fn fail_compaction(&mut self, idx: GroupIdx, reason: &str, cx: &Context, groups: &Groups) {
+        let group = groups[idx].ids.id;
         tracing::error!(group, reason, "compaction failed: the WAL keeps growing until a retry succeeds");
-        self.cleaning.queue.clear();
-        self.cleaning.lot = None;
-        self.cleaning.again_ns = cx.now_ns + AGAIN_NS;
+        self.compaction.queue.clear();
+        self.compaction.batch = None;
+        self.compaction.resume_ns = cx.now_ns + RETRY_NS;
     }
 
     /// Appends the copies once their records have been read.
-    pub(super) fn on_clean_read(&mut self, result: Vec<Result<Vec<u8>, DiskError>>, cx: &Context, groups: &Groups) {
-        let Some(items) = self.cleaning.lot.as_mut().map(|lot| std::mem::take(&mut lot.items)) else { return };
+    pub(super) fn on_compaction_read(
+        &mut self,
+        result: Vec<Result<Vec<u8>, DiskError>>,
+        cx: &Context,
+        groups: &Groups,
+    ) {
+        let Some(items) = self.compaction.batch.as_mut().map(|lot| std::mem::take(&mut lot.items)) else { return };
         let mut records = result.into_iter();
         let mut frame = 0;
         for item in items {
-            let (Item::Base { at, uid, .. } | Item::Value { at, uid, .. }) = item;
-            let is_read = !matches!(item, Item::Base { is_read: false, .. });
+            let (CopyItem::Base { idx, uid, .. } | CopyItem::Value { idx, uid, .. }) = item;
+            let is_read = !matches!(item, CopyItem::Base { is_read: false, .. });
             let record = if is_read { records.next() } else { None };
-            if !groups[at].is_copied(uid) {
+            if !groups[idx].may_copy(uid) {
                 continue;
             }
             let copied = match record.transpose() {
-                Ok(record) => self.copy(item, record.as_deref()),
+                Ok(record) => self.append_copy(item, record.as_deref()),
                 Err(error) => Err(error.to_string()),
             };
             match copied {
                 Ok(id) => frame = id,
-                Err(reason) => return self.cleaning_failed(at, &reason, cx, groups),
+                Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
             }
         }
-        if let Some(lot) = &mut self.cleaning.lot {
+        if let Some(lot) = &mut self.compaction.batch {
             assert!(lot.frame.is_none(), "a batch is read once");
             lot.frame = Some(frame);
         }
     }
 
     /// Appends the copy of one record, and returns the id of its WAL frame.
-    fn copy(&mut self, item: Item, record: Option<&[u8]>) -> Result<u64, String> {
-        let (at, header, body, tracked) = match item {
-            Item::Base { at, uid, base: (slot, next_index, written), .. } => {
+    fn append_copy(&mut self, item: CopyItem, record: Option<&[u8]>) -> Result<u64, String> {
+        let (idx, header, body, tracked) = match item {
+            CopyItem::Base { idx, uid, base: (slot, next_index, written), .. } => {
                 let read = record.map(|record| {
-                    let (header, body) = record_of(record).filter(|(header, _)| header.uid == uid)?;
+                    let (header, body) = split_record(record).filter(|(header, _)| header.uid == uid)?;
                     base_of(&header, body).filter(|(state, _)| state.slot == slot)
                 });
                 let (state, known) = match read {
@@ -369,40 +383,46 @@ impl Storage {
                     None => (ApplyState::unknown(slot, next_index), slot == Slot::ZERO),
                 };
                 let (header, body) = base_record(uid, &state, known);
-                (at, header, body, Tracked::Base { slot, next_index, written })
+                (idx, header, body, TrackedRecord::Base { slot, next_index, written })
             }
-            Item::Value { at, uid, slot, first_index } => {
-                let found = record.and_then(read_back);
+            CopyItem::Value { idx, uid, slot, first_index } => {
+                let found = record.and_then(split_value_record);
                 let (header, body) = found
                     .filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, slot.0))
                     .ok_or_else(|| format!("the record of slot {slot} does not match the WAL index"))?;
                 let ballot = Ballot::unpack(header.numbers[1]);
-                (at, kept_header(&header, first_index), body.to_vec(), Tracked::Copy { slot, ballot })
+                (idx, kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
             }
         };
         let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((at, tracked, span));
+        filling.tracked.push((idx, tracked, span));
         Ok(filling.id)
     }
 
     /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
-    pub(super) fn note_places(
+    pub(super) fn record_locations(
         &mut self,
-        tracked: &[(GroupIdx, Tracked, synod_wal::frame::RecordSpan)],
+        tracked: &[(GroupIdx, TrackedRecord, synod_wal::frame::RecordSpan)],
         (generation, offset): (u64, u64),
         sequence: u64,
         groups: &mut Groups,
     ) {
-        for (at, tracked, span) in tracked {
+        for (idx, tracked, span) in tracked {
             let place =
                 RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
             match *tracked {
-                Tracked::State { slot, next_index, written } => {
-                    groups[*at].retention.anchors.insert(Anchor { slot, next_index, written, place, sequence });
-                    self.retention.looked.anchored = sequence;
+                TrackedRecord::State { slot, next_index, written } => {
+                    groups[*idx].retention.anchors.insert(Anchor {
+                        slot,
+                        next_index,
+                        written,
+                        location: place,
+                        sequence,
+                    });
+                    self.retention.last_scan.last_summary_frame = sequence;
                 }
-                Tracked::Base { .. } | Tracked::Copy { .. } => {
-                    self.cleaning.placed.push((*at, *tracked, place, sequence))
+                TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
+                    self.compaction.pending_locations.push((*idx, *tracked, place, sequence))
                 }
             }
         }
@@ -418,12 +438,13 @@ mod tests {
     fn copying_pauses_three_times_as_long_as_it_took_unless_the_machine_slept_meanwhile() {
         let pause_after = |took_ns: u64| {
             let mut shard = started_with(1);
-            let lot = Lot { items: Vec::new(), ended: Vec::new(), since_ns: shard.cx.now_ns, frame: Some(0) };
-            shard.storage.cleaning.lot = Some(lot);
+            let lot =
+                CompactionBatch { items: Vec::new(), completed: Vec::new(), since_ns: shard.cx.now_ns, frame: Some(0) };
+            shard.storage.compaction.batch = Some(lot);
             shard.cx.now_ns += took_ns;
-            shard.storage.clean(false, &shard.cx, &mut shard.groups);
-            assert!(!shard.storage.cleaning.is_any());
-            shard.storage.cleaning.again_ns - shard.cx.now_ns
+            shard.storage.step_compaction(false, &shard.cx, &mut shard.groups);
+            assert!(!shard.storage.compaction.is_active());
+            shard.storage.compaction.resume_ns - shard.cx.now_ns
         };
         assert_eq!(pause_after(2_000_000), 6_000_000);
         assert_eq!(pause_after(3_600_000_000_000), PAUSE_NS_MAX);

@@ -7,39 +7,39 @@ use synod_wal::ops::{DiskOp, RecordPlace};
 
 use super::Storage;
 use crate::shard::group::Group;
-use crate::shard::request::Purpose;
+use crate::shard::request::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
 #[derive(Default)]
 pub(crate) struct DiskReads {
     /// Disk reads in flight, by request id.
-    pub(super) under_way: HashMap<u64, Purpose>,
+    pub(super) in_flight: HashMap<u64, ReadPurpose>,
     /// The id of the last disk read.
-    pub(super) last: u64,
+    pub(super) last_request_id: u64,
 }
 
 impl Storage {
     /// The purpose of a read that has completed, unless its group was removed meanwhile.
-    pub(crate) fn finish_read(&mut self, request: u64) -> Option<Purpose> {
-        self.disk_reads.under_way.remove(&request)
+    pub(crate) fn finish_read(&mut self, request: u64) -> Option<ReadPurpose> {
+        self.disk_reads.in_flight.remove(&request)
     }
 
     /// Cancels the reads for a group that is removed.
-    pub(crate) fn cancel_reads(&mut self, at: GroupIdx) -> Vec<Purpose> {
-        let cancelled = self.disk_reads.under_way.extract_if(|_, purpose| purpose.group() == Some(at));
+    pub(crate) fn cancel_reads(&mut self, idx: GroupIdx) -> Vec<ReadPurpose> {
+        let cancelled = self.disk_reads.in_flight.extract_if(|_, purpose| purpose.group() == Some(idx));
         cancelled.map(|(_, purpose)| purpose).collect()
     }
 
-    pub(crate) fn read_disk(&mut self, places: Vec<RecordPlace>, purpose: Purpose) {
-        self.disk_reads.last += 1;
-        let request = self.disk_reads.last;
-        self.disk_reads.under_way.insert(request, purpose);
+    pub(crate) fn read_disk(&mut self, places: Vec<RecordPlace>, purpose: ReadPurpose) {
+        self.disk_reads.last_request_id += 1;
+        let request = self.disk_reads.last_request_id;
+        self.disk_reads.in_flight.insert(request, purpose);
         self.disk_ops.push(DiskOp::Read { request, places });
     }
 
     /// The evicted slots from position `start` in the group's `indexes`, up to about `bytes_max`, and their WAL
     /// locations. Stops at a large entry, and at the floor, above which slots may not be on disk yet.
-    pub(crate) fn places_from(
+    pub(crate) fn locations_from(
         &self,
         group: &Group,
         start: usize,
@@ -52,7 +52,7 @@ impl Storage {
             if *slot > group.replica.log().floor() || group.indexes.slots(*slot) > 1 {
                 break;
             }
-            let Some(place) = self.index.get(group.names.uid, slot.0) else { break };
+            let Some(place) = self.index.get(group.ids.uid, slot.0) else { break };
             bytes += place.bytes as usize;
             if bytes > bytes_max && !slots.is_empty() {
                 break;
@@ -65,6 +65,6 @@ impl Storage {
 
     #[cfg(feature = "simulation")]
     pub(crate) fn reads_in_flight(&self) -> usize {
-        self.disk_reads.under_way.len()
+        self.disk_reads.in_flight.len()
     }
 }

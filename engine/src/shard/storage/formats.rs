@@ -18,7 +18,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::apply::ApplyState;
-use crate::state::directory::Order;
+use crate::state::catalog::CatalogCommand;
 use crate::state::formats::{of_header, of_state};
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::sessions::command::{Command, is_command, is_session};
@@ -90,7 +90,7 @@ impl Storage {
     fn guard_header(&mut self, BatchHeader { client, sequence, .. }: BatchHeader, cx: &mut Context) {
         of_header(client, sequence).into_iter().for_each(|format| self.require_format(format, cx));
         let sets_retention = matches!(Command::of(client, sequence), Some(Command::Keep(_)));
-        self.fence_if(sets_retention || matches!(Order::of(client, sequence), Some(Order::Piece(_))));
+        self.fence_if(sets_retention || matches!(CatalogCommand::of(client, sequence), Some(CatalogCommand::Piece(_))));
     }
 
     fn guard_entries(&mut self, group: &mut Group, payload: &Payload, received: &[u8], cx: &mut Context) {

@@ -30,17 +30,17 @@ pub(crate) struct Pin {
     /// When the pin expires unless renewed; `None` for a cursor.
     pub(super) until_ns: Option<u64>,
     /// False for a new cursor until it is durable.
-    pub(super) is_noted: bool,
+    pub(super) is_durable: bool,
     pub(super) is_hold: bool,
 }
 
-/// A step in updating a cursor. The new position is persisted between `Hold` and `MoveOn`.
+/// A step in updating a cursor. The new position is persisted between `Hold` and `Advance`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PlaceStep {
+pub(crate) enum CursorStep {
     /// Pin the log from this index, or from the previous position if that is lower.
     Hold(u64),
     /// The new position is durable: earlier entries may be trimmed.
-    MoveOn(u64),
+    Advance(u64),
     /// Delete the cursor.
     Drop,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Pins {
 impl Group {
     /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
     pub(super) fn pinned_below(&self, before: u64) -> Option<String> {
-        let (id, retention) = (self.names.id, &self.retention);
+        let (id, retention) = (self.ids.id, &self.retention);
         if retention.pins.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
@@ -74,30 +74,30 @@ impl Group {
     }
 
     /// A group's cursors: (reader name, index), sorted by name.
-    pub(crate) fn readers(&self) -> impl Iterator<Item = (&str, u64)> {
+    pub(crate) fn cursors(&self) -> impl Iterator<Item = (&str, u64)> {
         let pins = self.retention.pins.by_name.iter();
         pins.filter(|(_, pin)| pin.until_ns.is_none()).map(|(name, pin)| (&**name, pin.index))
     }
 
     /// Asserts that the trim from `first_before` removed no pinned entry.
-    pub(super) fn check_pins(&self, first_before: u64) {
+    pub(super) fn assert_pins_intact(&self, first_before: u64) {
         let first_index = self.first_index();
         let lost = |index: u64| (first_before..first_index).contains(&index);
         assert!(
             !self.retention.pins.by_name.values().any(|pin| lost(pin.index)),
             "group {} is trimmed up to index {first_index}, past a reader that has pinned it",
-            self.names.id
+            self.ids.id
         );
     }
 
     /// Whether this replica has persisted a cursor for each of these readers.
     pub(crate) fn has_cursors(&self, readers: &[(String, u64)]) -> bool {
-        readers.iter().all(|(name, _)| self.retention.pins.by_name.get(name).is_some_and(|pin| pin.is_noted))
+        readers.iter().all(|(name, _)| self.retention.pins.by_name.get(name).is_some_and(|pin| pin.is_durable))
     }
 
     /// Whether the persisted cursor of a reader is missing, or before this index.
     pub(crate) fn cursor_is_behind(&self, name: &str, index: u64) -> bool {
-        self.retention.pins.by_name.get(name).is_none_or(|pin| !pin.is_noted || pin.index < index)
+        self.retention.pins.by_name.get(name).is_none_or(|pin| !pin.is_durable || pin.index < index)
     }
 }
 
@@ -124,9 +124,9 @@ impl Storage {
             return Err("its WAL or disk is nearly full: raise `wal_mib_max`, or free disk space".into());
         }
         if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
-            return Err(format!("too many readers hold the log of group {}", group.names.id));
+            return Err(format!("too many readers hold the log of group {}", group.ids.id));
         }
-        pins.insert(name, Pin { index, until_ns, is_noted: true, is_hold: true });
+        pins.insert(name, Pin { index, until_ns, is_durable: true, is_hold: true });
         debug_assert!(pins.values().filter(|pin| pin.is_hold).count() <= HOLDS_MAX);
         Ok(())
     }
@@ -135,7 +135,7 @@ impl Storage {
     fn has_room_for_holds(&self) -> bool {
         self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
             && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
-            && self.writer.starved().is_none()
+            && self.writer.out_of_space().is_none()
     }
 
     pub(crate) fn expire_pins(&self, group: &mut Group, cx: &Context) {
@@ -143,7 +143,7 @@ impl Storage {
             return;
         }
         let (now_ns, has_room) = (cx.now_ns, self.has_room_for_holds());
-        let id = group.names.id;
+        let id = group.ids.id;
         group.retention.pins.by_name.retain(|name, pin| {
             let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
             if pin.is_hold {
@@ -166,20 +166,20 @@ impl Storage {
 
 /// Pauses the trimming of a group's log, or resumes it.
 pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> Result<(), String> {
-    let at = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-    groups[at].retention.pins.trimming_paused = paused;
+    let idx = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+    groups[idx].retention.pins.trimming_paused = paused;
     Ok(())
 }
 
 /// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).
-pub(crate) fn pinned(group: &Group, cx: &Context) -> (u64, u64, u64) {
+pub(crate) fn pin_stats(group: &Group, cx: &Context) -> (u64, u64, u64) {
     let pins = &group.retention.pins.by_name;
     let until_ns = pins.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);
     let left = until_ns.saturating_sub(cx.now_ns).div_ceil(1_000_000_000);
     (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
 }
 
-pub(super) fn too_many() -> String {
+pub(super) fn too_many_pins() -> String {
     format!(
         "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
          that is no longer used"
@@ -193,30 +193,30 @@ mod tests {
     use crate::shard::tests::started_with;
     use crate::state::group_idx::GroupIdx;
 
-    fn place(shard: &mut Shard, name: &str, step: PlaceStep) -> Result<u128, String> {
-        shard.place_reader(1, name.into(), step)
+    fn place(shard: &mut Shard, name: &str, step: CursorStep) -> Result<u128, String> {
+        shard.update_cursor(1, name.into(), step)
     }
 
     fn places(shard: &Shard) -> Vec<(&str, u64)> {
-        shard.groups[GroupIdx::new(0)].readers().collect()
+        shard.groups[GroupIdx::new(0)].cursors().collect()
     }
 
     #[test]
     fn the_log_is_held_up_to_the_place_that_is_durable() {
         let mut shard = started_with(1);
-        assert!(place(&mut shard, "reader", PlaceStep::Hold(5)).is_ok());
+        assert!(place(&mut shard, "reader", CursorStep::Hold(5)).is_ok());
         assert_eq!(places(&shard), [("reader", 5)]);
-        assert!(place(&mut shard, "reader", PlaceStep::Hold(9)).is_ok());
+        assert!(place(&mut shard, "reader", CursorStep::Hold(9)).is_ok());
         assert_eq!(places(&shard), [("reader", 5)], "a start would find it there still");
-        assert!(place(&mut shard, "reader", PlaceStep::MoveOn(9)).is_ok());
+        assert!(place(&mut shard, "reader", CursorStep::Advance(9)).is_ok());
         assert_eq!(places(&shard), [("reader", 9)]);
-        assert!(place(&mut shard, "reader", PlaceStep::Hold(7)).is_ok());
+        assert!(place(&mut shard, "reader", CursorStep::Hold(7)).is_ok());
         assert_eq!(places(&shard), [("reader", 7)], "a reader that goes back needs it at once");
         shard.cx.now_ns = u64::MAX;
         shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
-        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), (7, 1, 0), "it never runs out");
-        assert!(place(&mut shard, "reader", PlaceStep::Drop).is_ok());
-        assert!(place(&mut shard, "reader", PlaceStep::MoveOn(11)).is_ok());
+        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), (7, 1, 0), "it never runs out");
+        assert!(place(&mut shard, "reader", CursorStep::Drop).is_ok());
+        assert!(place(&mut shard, "reader", CursorStep::Advance(11)).is_ok());
         assert_eq!(places(&shard), [], "it was dropped while its place was written down");
     }
 
@@ -225,15 +225,15 @@ mod tests {
         let mut shard = started_with(1);
         shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 0, u64::MAX, &shard.cx).unwrap();
         assert_eq!(
-            pinned(&shard.groups[GroupIdx::new(0)], &shard.cx),
+            pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx),
             (1, 1, 60),
             "from the log's beginning, for a minute at most"
         );
         shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 2_000_000_000, &shard.cx).unwrap();
-        assert_eq!((pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), places(&shard)), ((5, 1, 2), vec![]));
+        assert_eq!((pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), places(&shard)), ((5, 1, 2), vec![]));
         assert!(shard.groups[GroupIdx::new(0)].pinned_below(6).unwrap().contains("an export holds"));
         shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 0, &shard.cx).unwrap();
-        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx).1, 0);
+        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx).1, 0);
         (0..HOLDS_MAX as u64)
             .for_each(|id| shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], id, 5, 1_000, &shard.cx).unwrap());
         assert!(
@@ -243,39 +243,39 @@ mod tests {
                 .unwrap_err()
                 .contains("too many")
         );
-        place(&mut shard, "reader", PlaceStep::Hold(9)).unwrap();
+        place(&mut shard, "reader", CursorStep::Hold(9)).unwrap();
         shard.cx.now_ns += 1_000;
         shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
-        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), (9, 1, 0));
+        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), (9, 1, 0));
     }
 
     #[test]
     fn places_and_pins_do_not_take_each_others_names() {
         let mut shard = started_with(1);
         shard.pin(1, "pinned".into(), Some((5, 1_000))).unwrap();
-        for step in [PlaceStep::Hold(5), PlaceStep::Drop] {
+        for step in [CursorStep::Hold(5), CursorStep::Drop] {
             assert!(place(&mut shard, "pinned", step).unwrap_err().contains("choose another"));
         }
-        place(&mut shard, "reader", PlaceStep::Hold(5)).unwrap();
+        place(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
         assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().contains("another name"));
         assert_eq!(places(&shard), [("reader", 5)]);
-        assert!(place(&mut shard, "two\nlines", PlaceStep::Hold(5)).unwrap_err().contains("line breaks"));
-        assert!(shard.place_reader(2, "reader".into(), PlaceStep::Hold(5)).unwrap_err().contains("no group 2"));
+        assert!(place(&mut shard, "two\nlines", CursorStep::Hold(5)).unwrap_err().contains("line breaks"));
+        assert!(shard.update_cursor(2, "reader".into(), CursorStep::Hold(5)).unwrap_err().contains("no group 2"));
         for number in 2..PINS_MAX {
-            place(&mut shard, &number.to_string(), PlaceStep::Hold(5)).unwrap();
+            place(&mut shard, &number.to_string(), CursorStep::Hold(5)).unwrap();
         }
-        assert!(place(&mut shard, "one too many", PlaceStep::Hold(5)).unwrap_err().contains("at most 64"));
+        assert!(place(&mut shard, "one too many", CursorStep::Hold(5)).unwrap_err().contains("at most 64"));
     }
 
     #[test]
     fn a_start_finds_places_as_they_are_and_none_of_an_earlier_group() {
         let mut shard = started_with(1);
-        let uid = place(&mut shard, "reader", PlaceStep::Hold(5)).unwrap();
+        let uid = place(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let pins = crate::data_dir::pins::Pins::open(dir.path());
-        pins.place([(1, uid, "reader", Some(5)), (1, uid ^ 1 << 64, "of another", Some(6))]).unwrap();
+        pins.persist_cursors([(1, uid, "reader", Some(5)), (1, uid ^ 1 << 64, "of another", Some(6))]).unwrap();
         let mut shard = started_with(1);
-        shard.pin_again(pins.all());
+        shard.restore_pins(pins.all());
         assert_eq!(places(&shard), [("reader", 5)]);
     }
 }

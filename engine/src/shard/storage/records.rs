@@ -6,12 +6,12 @@ use std::mem::offset_of;
 use std::rc::Rc;
 
 use synod_core::{Body, MemberId, Message, RecordSeq, Slot, Vote};
-use synod_wal::index::Place as IndexPlace;
+use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
-use super::frames::Tracked;
-use super::frames::{Flying, Held};
+use super::frames::TrackedRecord;
+use super::frames::{FramedValue, InFlightFrame};
 use crate::api::batch::Entries;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
@@ -32,20 +32,20 @@ use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
-use crate::state::sessions::command::is_of_users;
+use crate::state::sessions::command::has_user_entries;
 use synod_core::Ballot;
 use synod_core::Record;
 use synod_core::planted::{Bug, is};
 
 /// Splits a record read from the WAL into its header and body.
-pub(crate) fn record_of(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
+pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
     let header = RecordHeader::decode(record).ok()?;
     Some((header, record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + header.body_len as usize)?))
 }
 
-/// Like [`record_of`], for a record that holds a value. A compaction copy is returned as a learned value.
-pub(crate) fn read_back(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
-    let (header, body) = record_of(record)?;
+/// Like [`split_record`], for a record that holds a value. A compaction copy is returned as a learned value.
+pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
+    let (header, body) = split_record(record)?;
     match header.kind {
         kind::ACCEPT | kind::LEARNED => Some((header, body)),
         kind::KEPT => {
@@ -75,7 +75,7 @@ pub(crate) struct GroupRecords {
     last_recorded: Slot,
     /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
     /// cannot be read back until that frame is durable.
-    pub(super) recorded_again: Option<(Slot, u64)>,
+    pub(super) reappended: Option<(Slot, u64)>,
     /// The state machine's formats that no entry has needed since startup.
     pub(super) unused_formats: Formats,
 }
@@ -108,7 +108,7 @@ impl GroupRecords {
     }
 
     pub(crate) fn recorded_again(&self) -> &Option<(Slot, u64)> {
-        &self.recorded_again
+        &self.reappended
     }
 
     pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
@@ -128,19 +128,19 @@ impl Storage {
     /// Returns the buffer that the WAL frame has replaced, for reuse.
     pub(crate) fn persist(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         (seq, chosen): (RecordSeq, Slot),
         record: &synod_core::Record<Payload>,
         received: &[u8],
         cx: &mut Context,
         groups: &mut Groups,
     ) -> Option<Entries> {
-        self.guard_record(&mut groups[at], record, received, cx);
-        let group = &mut groups[at];
+        self.guard_record(&mut groups[idx], record, received, cx);
+        let group = &mut groups[idx];
         debug_assert!(seq > group.records.durable, "a new record cannot be durable already");
         let (header, mut encoded) = match record {
-            synod_core::Record::Installed { .. } => group.summary(),
-            _ => (record_header(group.names.uid, chosen, record), Vec::new()),
+            synod_core::Record::Installed { .. } => group.summary_record(),
+            _ => (record_header(group.ids.uid, chosen, record), Vec::new()),
         };
         let stored = match record {
             synod_core::Record::Accept { slot, ballot, value, .. } => Some((*slot, *ballot, value)),
@@ -163,7 +163,7 @@ impl Storage {
         });
         if let Some(payload) = payload
             && let Some((frame, _)) = payload.framed()
-            && self.frames.filling.iter().any(|filling| std::rc::Rc::ptr_eq(&filling.frame, &frame))
+            && self.frames.open.iter().any(|filling| std::rc::Rc::ptr_eq(&filling.frame, &frame))
         {
             // A new leader is re-proposing, at its own ballot, a value that was just re-appended. A value cannot be
             // copied out of a frame that is still open.
@@ -179,27 +179,27 @@ impl Storage {
                 (filling.id, span)
             }
         };
-        let back = self.frames.filling.back_mut().expect("the record was just pushed");
+        let back = self.frames.open.back_mut().expect("the record was just pushed");
         debug_assert_eq!(back.id, filling);
         let spare = payload.and_then(|payload| payload.set_framed(std::rc::Rc::clone(&back.frame), span));
         if matches!(record, synod_core::Record::Installed { .. }) {
             let state = group.anchor();
-            back.tracked.push((at, state, span));
+            back.tracked.push((idx, state, span));
         }
         if let Some((slot, ballot, _)) = stored {
-            let counts = is_of_users(header.flags, header.numbers[5]);
-            back.held.push(Held { group: at, slot, ballot, span, counts });
+            let counts = has_user_entries(header.flags, header.numbers[5]);
+            back.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries: counts });
             let frame = back.id;
             if slot <= group.records.last_recorded {
-                let lowest = group.records.recorded_again.map_or(slot, |(lowest, _)| lowest.min(slot));
-                group.records.recorded_again = Some((lowest, frame));
+                let lowest = group.records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
+                group.records.reappended = Some((lowest, frame));
             } else {
                 group.records.last_recorded = slot;
             }
         }
-        match back.waits.marks.last_mut() {
-            Some((marked, last)) if *marked == at => *last = seq,
-            _ => back.waits.marks.push((at, seq)),
+        match back.waits.last_records.last_mut() {
+            Some((marked, last)) if *marked == idx => *last = seq,
+            _ => back.waits.last_records.push((idx, seq)),
         }
         group.records.appended = seq;
         group.records.last_frame = filling;
@@ -215,7 +215,7 @@ impl Storage {
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let (uid, now_us) = (group.ids.uid, cx.now_us());
         let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
         let framed = match &value.body {
             Body::Batch(payload) => payload.framed(),
@@ -234,7 +234,7 @@ impl Storage {
             return group.replica.disconnected(to);
         };
         // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
-        if let Some(filling) = self.frames.filling.back_mut() {
+        if let Some(filling) = self.frames.open.back_mut() {
             filling.sends.push((peer as u16, part));
         } else if !peers[peer].push_bulk(part, now_us) {
             group.replica.disconnected(to);
@@ -250,7 +250,7 @@ impl Storage {
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let (uid, now_us) = (group.ids.uid, cx.now_us());
         let log_end = self.writer.durable_through();
         let peer = &mut peers[peer as usize];
         match vote {
@@ -264,46 +264,46 @@ impl Storage {
 
     /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
     /// overlap.
-    fn prefetch_places(&self, held: &[Held], groups: &Groups) {
+    fn prefetch_locations(&self, held: &[FramedValue], groups: &Groups) {
         if groups.len() < groups.prefetch_min {
             return;
         }
         for value in held {
-            groups[value.group].fetch_fields(offset_of!(Group, names), offset_of!(Group, records.has_unused_formats));
+            groups[value.group].fetch_fields(offset_of!(Group, ids), offset_of!(Group, records.has_unused_formats));
         }
         for value in held {
-            self.index.visit_place(groups[value.group].names.uid, value.slot.0, fetch);
+            self.index.visit_location(groups[value.group].ids.uid, value.slot.0, fetch);
         }
     }
 
     /// Seals a frame, hands it to the disk and its Accepts to the peers, and enters its values into the index and the cache.
     /// `alone`: nothing else waits for the shard's thread, so the write may block it.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
-        let filling = self.frames.filling.pop_front().expect("a frame is open");
-        self.own_log.quiet_since = (cx.now_ns, filling.mark);
+        let filling = self.frames.open.pop_front().expect("a frame is open");
+        self.own_log.idle_since = (cx.now_ns, filling.is_marker);
         let frame = Rc::clone(&filling.frame);
         let used = frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&frame), alone, &mut self.disk_ops);
-        self.prefetch_places(&filling.held, groups);
-        let counts = |held: &&Held| held.counts && held.slot > groups[held.group].records.counted;
-        let values = filling.held.iter().filter(counts).count();
+        self.prefetch_locations(&filling.values, groups);
+        let counts = |held: &&FramedValue| held.has_user_entries && held.slot > groups[held.group].records.counted;
+        let values = filling.values.iter().filter(counts).count();
         let padding = padding(frame.sealed_bytes().len() as u64, used, values);
-        let mut cached: Vec<(GroupIdx, Slot)> = Vec::with_capacity(filling.held.len());
-        for Held { group, slot, ballot, span, counts } in &filling.held {
-            let place = IndexPlace {
+        let mut cached: Vec<(GroupIdx, Slot)> = Vec::with_capacity(filling.values.len());
+        for FramedValue { group, slot, ballot, span, has_user_entries: counts } in &filling.values {
+            let place = SlotLocation {
                 generation,
                 offset: offset + u64::from(span.start),
                 bytes: span.end - span.start,
                 ballot: ballot.pack(),
             };
             let of = &mut groups[*group];
-            self.index.insert(of.names.uid, slot.0, place);
+            self.index.insert(of.ids.uid, slot.0, place);
             if *counts && *slot > of.records.counted {
                 (of.records.counted, of.records.written) =
                     (*slot, of.records.written + u64::from(place.bytes) + padding);
             }
             // A removed or still arriving group has no values in memory.
-            if !groups[*group].is_gone() {
+            if !groups[*group].is_vacant() {
                 cached.push((*group, *slot));
             }
         }
@@ -312,14 +312,14 @@ impl Storage {
         for (peer, part) in filling.sends {
             if !peers[peer as usize].push_bulk(part, now_us) {
                 // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
-                for Held { group, .. } in &filling.held {
-                    let member = peers.address(&groups[*group], peer as usize);
+                for FramedValue { group, .. } in &filling.values {
+                    let member = peers.member_id_of(&groups[*group], peer as usize);
                     groups[*group].replica.disconnected(member);
                 }
             }
         }
-        self.note_places(&filling.tracked, (generation, offset), sequence, groups);
-        self.frames.flying.push_back(Flying {
+        self.record_locations(&filling.tracked, (generation, offset), sequence, groups);
+        self.frames.in_flight.push_back(InFlightFrame {
             id: filling.id,
             sequence,
             submitted_ns: cx.now_ns,
@@ -330,14 +330,14 @@ impl Storage {
     /// Sends a vote once the group's record `seq` is durable. There is no other way to send a vote.
     pub(crate) fn send_vote_after(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         seq: RecordSeq,
         (peer, vote): (u16, Vote<Payload>),
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let group = &groups[at];
+        let group = &groups[idx];
         let early = match &vote {
             Vote::Prepare { .. } => is(Bug::PrepareLeavesEarly),
             Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
@@ -345,48 +345,57 @@ impl Storage {
         };
         if seq > group.records.durable
             && !early
-            && let Some(waits) = self.frames.waits(group.records.last_frame)
+            && let Some(waits) = self.frames.waiters(group.records.last_frame)
         {
-            waits.push_vote(peer, at, vote);
+            waits.push_vote(peer, idx, vote);
         } else {
             self.send_vote(group, peer, &vote, 0, cx, peers);
         }
     }
 
     /// Removes the oldest frame in flight, if the WAL is durable up to it.
-    pub(crate) fn pop_durable(&mut self, through: u64) -> Option<Flying> {
+    pub(crate) fn pop_durable(&mut self, through: u64) -> Option<InFlightFrame> {
         assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
-        self.frames.flying.front().filter(|frame| frame.sequence <= through)?;
-        let frame = self.frames.flying.pop_front()?;
-        assert!(self.frames.flying.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
+        self.frames.in_flight.front().filter(|frame| frame.sequence <= through)?;
+        let frame = self.frames.in_flight.pop_front()?;
+        assert!(
+            self.frames.in_flight.front().is_none_or(|next| next.id == frame.id + 1),
+            "frames complete in id order"
+        );
         Some(frame)
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
-    pub(crate) fn append_migrated(&mut self, at: GroupIdx, header: &RecordHeader, body: &[u8], groups: &Groups) -> u64 {
-        let written = groups[at].records.written;
+    pub(crate) fn append_migrated(
+        &mut self,
+        idx: GroupIdx,
+        header: &RecordHeader,
+        body: &[u8],
+        groups: &Groups,
+    ) -> u64 {
+        let written = groups[idx].records.written;
         let begin = base_of(header, body).filter(|_| header.kind == kind::BASE);
         let (filling, span) = self.frames.push(header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = begin {
-            filling.tracked.push((at, Tracked::State { slot, next_index, written }, span));
+            filling.tracked.push((idx, TrackedRecord::State { slot, next_index, written }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
             let [slot, ballot, ..] = header.numbers;
             let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
-            let counts = is_of_users(header.flags, header.numbers[5]);
-            filling.held.push(Held { group: at, slot, ballot, span, counts });
+            let counts = has_user_entries(header.flags, header.numbers[5]);
+            filling.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries: counts });
         }
         filling.id
     }
 
     /// Writes an empty frame, to measure how long a sync takes.
     pub(crate) fn probe_disk(&mut self) {
-        self.frames.push_mark();
+        self.frames.push_marker();
     }
 
     /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
-    pub(crate) fn record_directory(&mut self, directory: &Group) -> u64 {
-        self.frames.push(&record_header(directory.names.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
+    pub(crate) fn persist_catalog_slot(&mut self, directory: &Group) -> u64 {
+        self.frames.push(&record_header(directory.ids.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
     }
 
     /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
@@ -397,8 +406,8 @@ impl Storage {
 
 impl Group {
     /// The anchor for a summary written now.
-    pub(crate) fn anchor(&self) -> Tracked {
-        let (slot, next_index) = (self.apply.settled_slot(), self.apply.next_index);
-        Tracked::State { slot, next_index, written: self.records.written }
+    pub(crate) fn anchor(&self) -> TrackedRecord {
+        let (slot, next_index) = (self.apply.entry_boundary(), self.apply.next_index);
+        TrackedRecord::State { slot, next_index, written: self.records.written }
     }
 }

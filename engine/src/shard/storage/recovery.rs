@@ -14,7 +14,7 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Record, Recovered, Slot, Value};
 use synod_wal::PAGE_BYTES;
 use synod_wal::frame::FRAME_HEADER_BYTES;
-use synod_wal::index::{Index, Place as IndexPlace};
+use synod_wal::index::{Index, SlotLocation};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
@@ -25,11 +25,11 @@ use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
+use crate::state::compacted::{CompactedValue, CompactedValues, LogStart};
 use crate::state::indexes::Indexes;
-use crate::state::kept::{Beginning, Kept, KeptValue};
 use crate::state::large::PartOf;
-use crate::state::payload::{BATCH, PART, Payload, Place};
-use crate::state::sessions::command::is_of_users;
+use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
+use crate::state::sessions::command::has_user_entries;
 
 /// One group's state, as recovered from the WAL.
 #[derive(Default)]
@@ -41,11 +41,11 @@ pub(crate) struct RecoveredGroup {
     values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
     pub(crate) indexes: Indexes,
     /// Slots up to this one may be missing from the WAL.
-    pub(crate) gone: Slot,
+    pub(crate) reclaimed_to: Slot,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
-    pub(crate) arrival: u64,
+    pub(crate) migration: u64,
     /// The replica incarnation that the records belong to.
-    pub(crate) stay: u64,
+    pub(crate) incarnation: u64,
     /// The migration's `ARRIVAL` record was replayed, so all `READABLE` records after it are present too.
     arrived: bool,
     /// The next summary is the migration's: chosen values that it already covers follow it.
@@ -57,14 +57,14 @@ pub(crate) struct RecoveredGroup {
     written: u64,
     pub(crate) counted: Slot,
     /// Compaction copies.
-    kept: Kept,
+    copies: CompactedValues,
     /// All values up to this slot are compaction copies.
-    pub(crate) kept_to: Slot,
+    pub(crate) copied_to: Slot,
 }
 
 /// The values of one WAL frame, which are charged equal shares of its padding.
 #[derive(Default)]
-struct Padding {
+struct FramePadding {
     sequence: u64,
     /// The offset of the frame's first record.
     start: u64,
@@ -79,7 +79,7 @@ pub(crate) struct Recoverer {
     pub(crate) index: Index,
     /// The location and group uid of the first malformed record.
     pub(crate) malformed: Option<(RecordPlace, u128)>,
-    padding: Padding,
+    padding: FramePadding,
 }
 
 /// The WAL's records are intact, but a group's slots have a gap.
@@ -100,24 +100,24 @@ impl Recoverer {
     pub(crate) fn record_in(&mut self, sequence: u64, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
         if sequence != self.padding.sequence {
             self.share_padding();
-            self.padding = Padding { sequence, start: place.offset, ..Padding::default() };
+            self.padding = FramePadding { sequence, start: place.offset, ..FramePadding::default() };
         }
         self.padding.end = place.offset + u64::from(place.bytes);
-        let gone = self.gone(header.uid);
-        self.note(place, header, body);
+        let gone = self.reclaimed_to(header.uid);
+        self.replay_unindexed(place, header, body);
         if header.kind == kind::ARRIVAL {
             self.index.remove(header.uid);
         }
-        if self.gone(header.uid) > gone {
+        if self.reclaimed_to(header.uid) > gone {
             // Values stored for these slots may never have been chosen, so they must not be served.
-            self.index.trim(header.uid, self.gone(header.uid).0);
+            self.index.trim(header.uid, self.reclaimed_to(header.uid).0);
         }
         if header.kind == kind::ACCEPT || header.kind == kind::LEARNED {
             let RecordPlace { generation, offset, bytes } = place;
-            let place = IndexPlace { generation, offset, bytes, ballot: header.numbers[1] };
+            let place = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
             self.index.insert(header.uid, header.numbers[0], place);
             let group = self.groups.get_mut(&header.uid).expect("it was noted");
-            if header.numbers[0] > group.counted.0 && is_of_users(header.flags, header.numbers[5]) {
+            if header.numbers[0] > group.counted.0 && has_user_entries(header.flags, header.numbers[5]) {
                 group.counted = Slot(header.numbers[0]);
                 group.written += u64::from(bytes);
                 self.padding.uids.push(header.uid);
@@ -126,7 +126,7 @@ impl Recoverer {
     }
 
     fn share_padding(&mut self) {
-        let Padding { start, end, uids, .. } = std::mem::take(&mut self.padding);
+        let FramePadding { start, end, uids, .. } = std::mem::take(&mut self.padding);
         let begin = start.saturating_sub(FRAME_HEADER_BYTES as u64);
         let used = end.saturating_sub(begin);
         let each = padding(used.next_multiple_of(PAGE_BYTES as u64), used, uids.len());
@@ -138,9 +138,9 @@ impl Recoverer {
     }
 
     /// Like [`Recoverer::record`], without updating the WAL index.
-    pub(crate) fn note(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+    pub(crate) fn replay_unindexed(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
         let group = self.groups.entry(header.uid).or_default();
-        if group.take((self.padding.sequence, place), header, body).is_none() && self.malformed.is_none() {
+        if group.replay((self.padding.sequence, place), header, body).is_none() && self.malformed.is_none() {
             self.malformed = Some((place, header.uid));
         }
     }
@@ -171,9 +171,9 @@ impl Recoverer {
         self.share_padding();
         let mut recovered = self.groups.remove(&uid).unwrap_or_default();
         recovered.advance();
-        let kept = std::mem::take(&mut recovered.kept);
-        let RecoveredGroup { gone, indexes, anchors, bases, .. } = &mut recovered;
-        recovered.kept_to = kept.restore(uid, Beginning { gone, indexes, anchors, bases }, &mut self.index);
+        let kept = std::mem::take(&mut recovered.copies);
+        let RecoveredGroup { reclaimed_to: gone, indexes, anchors, bases, .. } = &mut recovered;
+        recovered.copied_to = kept.restore(uid, LogStart { gone, indexes, anchors, bases }, &mut self.index);
         let floor = recovered.apply.slot;
         debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
         let mut entries = Vec::new();
@@ -198,15 +198,15 @@ impl Recoverer {
     }
 
     /// The last slot of a group that may be missing from the WAL, according to the records so far.
-    pub(crate) fn gone(&self, uid: u128) -> Slot {
-        self.groups.get(&uid).map_or(Slot::ZERO, |group| group.gone)
+    pub(crate) fn reclaimed_to(&self, uid: u128) -> Slot {
+        self.groups.get(&uid).map_or(Slot::ZERO, |group| group.reclaimed_to)
     }
 }
 
 impl Recoverer {
     /// The replica incarnation that a group's records belong to.
-    pub(crate) fn stay(&self, uid: u128) -> u64 {
-        self.groups.get(&uid).map_or(0, |group| group.stay)
+    pub(crate) fn incarnation(&self, uid: u128) -> u64 {
+        self.groups.get(&uid).map_or(0, |group| group.incarnation)
     }
 
     /// The uids of placed groups without a replica on this node. Their remaining records are incomplete. Call this
@@ -214,12 +214,12 @@ impl Recoverer {
     pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
         let mut absent = HashSet::new();
         for number in 0..config.first_shards() as u64 {
-            let Some(directory) = self.group(config.directory_uid(number)).map(|group| &group.apply.directory) else {
+            let Some(directory) = self.group(config.catalog_uid(number)).map(|group| &group.apply.catalog) else {
                 continue;
             };
             for (id, assignment) in directory.placements().into_iter().flat_map(|all| &all.groups) {
                 let uid = config.uid_of_group(*id, directory.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
-                if assignment.stay_of(config.node) != Some(self.stay(uid)) {
+                if assignment.incarnation_of(config.node) != Some(self.incarnation(uid)) {
                     absent.insert(uid);
                 }
             }
@@ -228,7 +228,7 @@ impl Recoverer {
     }
 
     /// Discards the groups that were not finished: they have been dropped.
-    pub(crate) fn forget_others(&mut self) {
+    pub(crate) fn discard_unfinished(&mut self) {
         for (uid, _) in self.groups.drain() {
             self.index.remove(uid);
         }
@@ -237,33 +237,33 @@ impl Recoverer {
 
 /// A group's essential state, which must be equal before and after its WAL is copied.
 #[derive(PartialEq, Debug)]
-pub(crate) struct Digest {
+pub(crate) struct GroupDigest {
     promised: Ballot,
-    told: Slot,
-    gone: Slot,
+    recorded_chosen: Slot,
+    reclaimed_to: Slot,
     apply: ApplyState,
     indexes: Indexes,
     /// The values accepted above the apply state, as record headers.
     accepted: Vec<RecordHeader>,
     /// Compaction copies: their slots with their entries, and the slots of their bases.
-    kept: (Vec<(Slot, u64, u64)>, Vec<Slot>),
+    copies: (Vec<(Slot, u64, u64)>, Vec<Slot>),
 }
 
 impl RecoveredGroup {
     /// The group's essential state, for comparison.
-    pub(crate) fn digest(&self, uid: u128) -> Digest {
+    pub(crate) fn digest(&self, uid: u128) -> GroupDigest {
         let record = |(slot, (ballot, value)): (&Slot, &(Ballot, Value<Payload>))| {
             let record = Record::Accept { slot: *slot, ballot: *ballot, first: Slot::ZERO, value: value.clone() };
             record_header(uid, Slot::ZERO, &record)
         };
-        Digest {
+        GroupDigest {
             promised: self.promised,
-            told: self.chosen,
-            gone: self.gone,
+            recorded_chosen: self.chosen,
+            reclaimed_to: self.reclaimed_to,
             apply: self.apply.clone(),
             indexes: self.indexes.clone(),
             accepted: self.values.iter().map(record).collect(),
-            kept: self.kept.digest(),
+            copies: self.copies.digest(),
         }
     }
 
@@ -284,19 +284,19 @@ impl RecoveredGroup {
         Summary {
             promised: self.promised,
             chosen: self.chosen,
-            apply: self.apply.settled(),
-            arrival: self.arrival,
-            stay: self.stay,
+            apply: self.apply.at_entry_boundary(),
+            arrival: self.migration,
+            stay: self.incarnation,
             accepted: accepted.collect(),
         }
     }
 
     /// The highest commit index in the records. Values below it may be missing.
-    pub(crate) fn told(&self) -> Slot {
+    pub(crate) fn recorded_chosen(&self) -> Slot {
         self.chosen
     }
 
-    pub(crate) fn take(
+    pub(crate) fn replay(
         &mut self,
         (sequence, place): (u64, RecordPlace),
         header: &RecordHeader,
@@ -316,13 +316,14 @@ impl RecoveredGroup {
                 }
                 self.promised = self.promised.max(ballot);
                 if slot > self.apply.slot {
-                    self.values.insert(slot, (ballot, value_with(header, body, Place::Owned(body.into())).ok()?));
+                    self.values
+                        .insert(slot, (ballot, value_with(header, body, PayloadLocation::Owned(body.into())).ok()?));
                 }
             }
             kind::SUMMARY => {
                 let summary = Summary::decode(header, body)?;
                 let (slot, next_index) = (summary.apply.slot, summary.apply.next_index);
-                let anchor = Anchor { slot, next_index, written: self.written(), place, sequence };
+                let anchor = Anchor { slot, next_index, written: self.written(), location: place, sequence };
                 self.promised = self.promised.max(summary.promised);
                 self.advance_to(summary.apply.slot);
                 if summary.apply.slot > self.apply.slot
@@ -332,7 +333,7 @@ impl RecoveredGroup {
                     // and its own values for those slots were never chosen.
                     self.apply = summary.apply;
                     if !self.arriving {
-                        self.gone = self.apply.slot;
+                        self.reclaimed_to = self.apply.slot;
                     }
                     self.indexes.clear();
                     self.anchors.clear();
@@ -342,17 +343,21 @@ impl RecoveredGroup {
                     self.anchors.insert(anchor);
                 }
                 self.chosen = self.chosen.max(summary.chosen);
-                (self.arrival, self.stay, self.arriving) = (summary.arrival, summary.stay, false);
+                (self.migration, self.incarnation, self.arriving) = (summary.arrival, summary.stay, false);
             }
             // All earlier records belong to a previous incarnation of the group in this WAL.
-            kind::ARRIVAL if header.numbers[5] > 0 => *self = Self { stay: header.numbers[5], ..Self::default() },
+            kind::ARRIVAL if header.numbers[5] > 0 => {
+                *self = Self { incarnation: header.numbers[5], ..Self::default() }
+            }
             kind::ARRIVAL => {
-                *self = Self { arrival: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
+                *self = Self { migration: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
             }
             kind::BASE => {
                 let (apply, _) = base_of(header, body)?;
                 let (slot, next_index) = (apply.slot, apply.next_index);
-                self.kept.bases.insert(slot, Anchor { slot, next_index, written: self.written(), place, sequence });
+                self.copies
+                    .bases
+                    .insert(slot, Anchor { slot, next_index, written: self.written(), location: place, sequence });
             }
             kind::KEPT => {
                 self.promised = self.promised.max(ballot);
@@ -361,17 +366,18 @@ impl RecoveredGroup {
                     _ => 1,
                 };
                 let RecordPlace { generation, offset, bytes } = place;
-                let place = IndexPlace { generation, offset, bytes, ballot: header.numbers[1] };
+                let place = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
                 let first_index = header.numbers[3];
-                self.kept.values.insert(slot, KeptValue { place, slots, first_index });
+                self.copies.values.insert(slot, CompactedValue { location: place, slots, first_index });
                 if slot > self.apply.slot {
-                    self.values.insert(slot, (ballot, value_with(header, body, Place::Owned(body.into())).ok()?));
+                    self.values
+                        .insert(slot, (ballot, value_with(header, body, PayloadLocation::Owned(body.into())).ok()?));
                     self.chosen = self.chosen.max(slot);
                 }
             }
             // The `ARRIVAL` record was in a reclaimed segment, so a later summary defines the readable range.
             kind::READABLE if !self.arrived => {}
-            kind::READABLE => self.take_readable(Slot(header.numbers[0]), body)?,
+            kind::READABLE => self.replay_readable(Slot(header.numbers[0]), body)?,
             _ => return None,
         }
         // Every record carries a commit index, and a learned value is itself chosen.
@@ -384,7 +390,7 @@ impl RecoveredGroup {
     }
 
     /// Replays a migrated group's readable slots after `gone`. Its summary has already been replayed.
-    fn take_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
+    fn replay_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
             let behind = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
@@ -393,7 +399,7 @@ impl RecoveredGroup {
             }
             self.indexes.push(Slot(last), slots, index);
         }
-        self.gone = gone;
+        self.reclaimed_to = gone;
         Some(())
     }
 
@@ -441,7 +447,7 @@ mod tests {
         let crc = body_crc(&entries.parts(&mut Vec::new()));
         let header =
             BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client: 0, sequence: 0, part: None };
-        Value { origin, body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+        Value { origin, body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries))) }
     }
 
     fn feed(recoverer: &mut Recoverer, chosen: u64, record: &Record<Payload>) {
@@ -494,7 +500,7 @@ mod tests {
         assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
-        assert_eq!((group.arrival, group.gone, group.apply.next_index), (3, Slot(2), 4));
+        assert_eq!((group.migration, group.reclaimed_to, group.apply.next_index), (3, Slot(2), 4));
         assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
         assert_eq!(recoverer.malformed, None);
     }
@@ -515,7 +521,7 @@ mod tests {
         feed_raw(&mut recoverer, summary.encode(7));
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
-        assert_eq!((group.arrival, group.gone), (3, Slot(4)));
+        assert_eq!((group.migration, group.reclaimed_to), (3, Slot(4)));
         assert!(recoverer.malformed.is_none() && group.indexes.is_empty());
     }
 
@@ -545,7 +551,7 @@ mod tests {
     #[test]
     fn what_was_written_again_is_the_beginning_of_the_log() {
         let (recoverer, group) = copied(&[4, 3, 4]);
-        assert_eq!((group.gone, group.kept_to), (Slot(2), Slot(4)));
+        assert_eq!((group.reclaimed_to, group.copied_to), (Slot(2), Slot(4)));
         assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
         assert!((3..=4).all(|slot| recoverer.index.get(7, slot).is_some()));
     }
@@ -554,7 +560,7 @@ mod tests {
     fn copies_with_a_gap_before_the_rest_of_the_log_do_not_count() {
         for slots in [&[3][..], &[4], &[]] {
             let (recoverer, group) = copied(slots);
-            assert_eq!(group.gone, Slot(4), "{slots:?}");
+            assert_eq!(group.reclaimed_to, Slot(4), "{slots:?}");
             assert!(group.indexes.is_empty() && (1..=4).all(|slot| recoverer.index.get(7, slot).is_none()));
         }
     }
@@ -624,7 +630,7 @@ mod tests {
         let entries = Entries::one(b"").unwrap();
         let crc = body_crc(&entries.parts(&mut Vec::new()));
         let header = BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
-        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries))) }
     }
 
     #[test]
@@ -667,7 +673,7 @@ mod tests {
     fn part(number: u16) -> Value<Payload> {
         let (bytes, crc, part) = (2, body_crc(&[b"xy"]), Some(PartOf { number, count: 3 }));
         let header = BatchHeader { entries: 1, bytes, crc, client: 0, sequence: 0, part };
-        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, Place::Owned((*b"xy").into()))) }
+        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, PayloadLocation::Owned((*b"xy").into()))) }
     }
 
     /// The summary was written while an entry was unfinished: what is before it may be gone, but not the entry's parts.
@@ -680,7 +686,7 @@ mod tests {
         let summary = Summary {
             promised: ballot(1),
             chosen: Slot(3),
-            apply: apply.settled(),
+            apply: apply.at_entry_boundary(),
             arrival: 0,
             stay: 0,
             accepted: vec![],

@@ -27,50 +27,50 @@ use crate::state::group_idx::GroupIdx;
 use std::cell::Cell;
 
 /// The interval between reports of what blocks trimming a full WAL.
-const LOG_FULL_AGAIN_NS: u64 = 60_000_000_000;
+const LOG_FULL_REPORT_NS: u64 = 60_000_000_000;
 /// The minimum interval, per group, between reports of entries deleted unread.
-const UNREAD_AGAIN_NS: u64 = 3_600_000_000_000;
+const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
 /// Index memory per slot, in bytes.
 const SLOT_BYTES: u64 = 40;
 
 /// The minimum interval between retention scans, per group scanned. Without it, scanning thousands of groups would
 /// monopolize the shard.
-pub(super) const LOOK_NS: u64 = 10_000;
+pub(super) const SCAN_NS_PER_GROUP: u64 = 10_000;
 /// Multiplies the scan interval if no relevant change is known, and again if nothing was written.
-pub(super) const LOOK_IDLE_TIMES: u64 = 10;
+pub(super) const SCAN_IDLE_FACTOR: u64 = 10;
 
 /// Why a group blocks reclaiming the oldest segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Keeps {
+pub(crate) enum TrimBlocker {
     /// A voter may still request the segment's values, and has no other way to catch up.
     Voter,
     /// The segment holds values that are accepted but not chosen.
     Unchosen,
     /// The state machine needs a newer checkpoint.
-    Machine,
+    StateMachine,
     /// A reader or a peer catching up from a checkpoint needs the segment, or trimming is paused.
     Reader,
     /// The group's retention policy covers entries in the segment.
-    Promise,
+    Retention,
     /// The group has no durable summary in a newer segment yet.
     Summary,
 }
 
-impl Keeps {
+impl TrimBlocker {
     /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
     fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
         match self {
             Self::Voter => "an unreachable voter still needs the oldest segment: restart or replace it",
             Self::Unchosen => "the oldest segment holds uncommitted values: a quorum of voters must be up",
-            Self::Machine if is_periodic => "the state machine needs a newer checkpoint, but none has been taken",
-            Self::Machine => {
+            Self::StateMachine if is_periodic => "the state machine needs a newer checkpoint, but none has been taken",
+            Self::StateMachine => {
                 "the state machine exists only in the log: it must take checkpoints or report a durable index"
             }
             Self::Reader => "a reader has pinned it, or its trimming is paused",
-            Self::Promise if keep == Some(Keep::Window) => {
+            Self::Retention if keep == Some(Keep::Window) => {
                 "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
             }
-            Self::Promise => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
+            Self::Retention => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
             Self::Summary => "the group's summary is being rewritten",
         }
     }
@@ -78,32 +78,32 @@ impl Keeps {
 
 /// How far a group's log was read, and which entries were deleted unread.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Unread {
+pub(crate) struct UnreadEntries {
     /// All entries before this index were read on this node.
     pub(super) next: u64,
     /// The half-open range of indexes deleted unread since the last report; zeros for none.
     lost: (u64, u64),
-    told_ns: u64,
+    reported_ns: u64,
 }
 
 /// Where a group's log begins in the WAL, and what keeps it from being trimmed.
 #[derive(Default)]
 pub(crate) struct GroupRetention {
     /// Slots up to and including this one have been removed from the WAL.
-    pub(super) gone: Slot,
+    pub(super) reclaimed_to: Slot,
     /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(super) anchors: Anchors,
     pub(super) bases: Anchors,
     /// Compaction has copied all values up to this slot.
-    pub(super) kept_to: Slot,
+    pub(super) copied_to: Slot,
     /// Caches `Shard::last_old_copy`: (segment generation, last copied slot, result).
     pub(super) old_copy: Cell<Option<(u64, Slot, Slot)>>,
     /// Segments before this generation hold no records of the group.
-    begins: u64,
+    first_generation: u64,
     /// Entries before this index were trimmed on request and may be reclaimed.
-    pub(super) trimmed: u64,
+    pub(super) trim_index: u64,
     /// Tracks entries that were reclaimed without being read.
-    unread: Unread,
+    unread: UnreadEntries,
     /// Readers' pins, by name. Each retains the log from an index on.
     pub(super) pins: Pins,
     /// The oldest segment at the time when accepted but unchosen values were last rewritten.
@@ -112,11 +112,11 @@ pub(crate) struct GroupRetention {
 
 impl GroupRetention {
     pub(crate) fn new(gone: Slot) -> Self {
-        Self { gone, ..Self::default() }
+        Self { reclaimed_to: gone, ..Self::default() }
     }
 
-    pub(crate) fn gone(&self) -> Slot {
-        self.gone
+    pub(crate) fn reclaimed_to(&self) -> Slot {
+        self.reclaimed_to
     }
 
     pub(crate) fn anchors(&self) -> &Anchors {
@@ -125,12 +125,12 @@ impl GroupRetention {
 
     /// Takes over what recovery has found.
     pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, kept_to: Slot) {
-        (self.anchors, self.bases, self.kept_to) = (anchors, bases, kept_to);
+        (self.anchors, self.bases, self.copied_to) = (anchors, bases, kept_to);
     }
 
     /// Declares that no segment before this generation holds a record of the group.
     pub(crate) fn begin_in(&mut self, generation: u64) {
-        self.begins = generation;
+        self.first_generation = generation;
     }
 
     /// Records that a reader has asked for this index.
@@ -146,7 +146,7 @@ impl GroupRetention {
 
 impl Group {
     /// The last summary anchor and the last compaction base that satisfy a predicate.
-    pub(super) fn last_states(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
+    pub(super) fn last_anchors(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
         [self.retention.anchors.last_that(&predicate), self.retention.bases.last_that(&predicate)].into_iter().flatten()
     }
 
@@ -179,13 +179,13 @@ impl Group {
     pub(crate) fn continue_migrated(&mut self, tombstone: &mut Self, generation: u64, pins: Pins) {
         self.records.resume(tombstone.records.written, tombstone.records.counted);
         self.retention.bases = std::mem::take(&mut tombstone.retention.anchors);
-        (self.retention.begins, self.retention.pins) = (generation, pins);
+        (self.retention.first_generation, self.retention.pins) = (generation, pins);
     }
 }
 
 /// The minimum retention of a group with `Keep::Window`: its newest `bytes` or `slots`, whichever is less.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Window {
+pub(crate) struct RetentionWindow {
     pub(super) bytes: u64,
     /// The number of slots that fit in the group's share of index memory.
     slots: u64,
@@ -193,13 +193,13 @@ pub(crate) struct Window {
 
 /// The last retention scan.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Looked {
+pub(crate) struct LastScan {
     pub(super) at_ns: u64,
     /// The last durable WAL frame at the time of the scan.
     pub(super) durable: u64,
     /// The last WAL frame with a summary. Once it is durable, segments may become reclaimable, and their files
     /// reusable.
-    pub(super) anchored: u64,
+    pub(super) last_summary_frame: u64,
 }
 
 /// The WAL's retention budget.
@@ -208,7 +208,7 @@ pub(crate) struct Retention {
     /// The target WAL size, unless retention policies require more.
     pub(super) bytes: u64,
     pub(super) index_bytes_max: usize,
-    pub(super) looked: Looked,
+    pub(super) last_scan: LastScan,
     /// Entries to retain in the log although a checkpoint covers them.
     hold_entries: u64,
     /// `hold_entries` applies only while the WAL is at most this large.
@@ -218,11 +218,11 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    pub(crate) fn within(bytes: u64, index_bytes_max: usize, config: &Config) -> Self {
+    pub(crate) fn new(bytes: u64, index_bytes_max: usize, config: &Config) -> Self {
         Self {
             bytes,
             index_bytes_max,
-            looked: Looked::default(),
+            last_scan: LastScan::default(),
             hold_entries: config.hold_entries,
             hold_bytes_max: config.wal_mib_max * MIB / 2,
             log_full_again_ns: 0,
@@ -242,20 +242,20 @@ impl Retention {
 
 impl Storage {
     /// Schedules a retention scan for the next maintenance tick.
-    pub(crate) fn look_soon(&mut self) {
-        self.retention.looked.at_ns = 0;
+    pub(crate) fn schedule_retention_scan(&mut self) {
+        self.retention.last_scan.at_ns = 0;
     }
 
     /// Whether the WAL uses more disk space than it should.
-    pub(super) fn wants_disk_back(&self) -> bool {
-        self.writer.bytes_live() > self.retention.bytes || self.writer.starved().is_some() || self.is_shrinking()
+    pub(super) fn is_over_disk_budget(&self) -> bool {
+        self.writer.bytes_live() > self.retention.bytes || self.writer.out_of_space().is_some() || self.is_shrinking()
     }
 
     /// Whether the WAL should reclaim segments: for disk space, index memory or a trim request.
     pub(super) fn is_over_budget(&self, groups: &Groups) -> bool {
-        self.wants_disk_back()
+        self.is_over_disk_budget()
             || self.index_bytes() > self.retention.index_bytes_max
-            || self.writer.oldest().is_some_and(|oldest| self.trim_is_ordered(oldest.generation, groups))
+            || self.writer.oldest().is_some_and(|oldest| self.is_trim_requested(oldest.generation, groups))
     }
 
     /// Reclaims the oldest segments while the WAL is over budget and no group blocks them.
@@ -263,15 +263,16 @@ impl Storage {
         while self.is_over_budget(groups)
             && let Some(oldest) = self.writer.oldest()
             && oldest.sealed
-            && self.may_release(oldest.generation, cx, groups)
+            && self.may_reclaim(oldest.generation, cx, groups)
         {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
-            for at in groups.indexes() {
-                if let Some(begin) =
-                    self.begin_without(&groups[at], generation).filter(|begin| *begin > groups[at].retention.gone)
+            for idx in groups.indexes() {
+                if let Some(begin) = self
+                    .log_start_after_reclaim(&groups[idx], generation)
+                    .filter(|begin| *begin > groups[idx].retention.reclaimed_to)
                 {
-                    self.forget_entries(&mut groups[at], begin, cx);
+                    self.advance_log_start(&mut groups[idx], begin, cx);
                 }
             }
             let slots: Vec<(u128, u64)> = self.index.segment_slots(generation).collect();
@@ -283,46 +284,46 @@ impl Storage {
                 group.retention.bases.forget(generation);
             }
             self.index.forget(generation);
-            self.release_segment(oldest);
+            self.reclaim_segment(oldest);
         }
     }
 
     /// Advances the start of a group's log to the slot after `gone`.
-    fn forget_entries(&mut self, group: &mut Group, gone: Slot, cx: &Context) {
-        assert!(gone > group.retention.gone, "the start of a log only advances");
+    fn advance_log_start(&mut self, group: &mut Group, gone: Slot, cx: &Context) {
+        assert!(gone > group.retention.reclaimed_to, "the start of a log only advances");
         let first_before = group.first_index();
-        self.index.trim(group.names.uid, gone.0);
-        group.retention.gone = gone;
+        self.index.trim(group.ids.uid, gone.0);
+        group.retention.reclaimed_to = gone;
         group.indexes.trim(gone);
         group.retention.anchors.trim(gone);
         group.retention.bases.trim(gone);
-        group.check_pins(first_before);
-        note_unread(group, first_before, cx);
+        group.assert_pins_intact(first_before);
+        report_unread(group, first_before, cx);
     }
 
     /// Whether the oldest segment, `generation`, can be reclaimed.
-    fn may_release(&self, generation: u64, cx: &Context, groups: &Groups) -> bool {
-        let window = self.window(groups);
-        groups.indexes().all(|at| self.keeps(&groups[at], generation, window, cx).is_none())
+    fn may_reclaim(&self, generation: u64, cx: &Context, groups: &Groups) -> bool {
+        let window = self.retention_window(groups);
+        groups.indexes().all(|idx| self.segment_blocker(&groups[idx], generation, window, cx).is_none())
     }
 
     /// The retention window of each group on this shard.
-    pub(super) fn window(&self, groups: &Groups) -> Window {
-        let count = groups.visible().count().max(1) as u64;
+    pub(super) fn retention_window(&self, groups: &Groups) -> RetentionWindow {
+        let count = groups.user_groups().count().max(1) as u64;
         // The same estimate as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
         // If the WAL cannot hold both the windows and the segments' unused tails, the windows shrink. The oldest and
         // the open segment are only partly within the windows.
         let fits = self.writer.segments_max().saturating_sub(2) * self.writer.segment_capacity();
-        Window { bytes: self.retention.bytes.min(fits) / count, slots: slots / count }
+        RetentionWindow { bytes: self.retention.bytes.min(fits) / count, slots: slots / count }
     }
 
     /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
     /// all durably re-appended to a later segment.
-    pub(super) fn last_in(&self, group: &Group, generation: u64) -> Slot {
-        let Some(highest) = self.index.highest_in(group.names.uid, generation) else { return Slot::ZERO };
+    pub(super) fn last_slot_in_segment(&self, group: &Group, generation: u64) -> Slot {
+        let Some(highest) = self.index.highest_in(group.ids.uid, generation) else { return Slot::ZERO };
         let chosen = group.replica.log().chosen();
-        let moved = |slot| self.index.get(group.names.uid, slot).is_some_and(|place| place.generation > generation);
+        let moved = |slot| self.index.get(group.ids.uid, slot).is_some_and(|place| place.generation > generation);
         let durable = group.records.durable == group.records.appended;
         let settled = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
         Slot(if settled || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
@@ -330,19 +331,19 @@ impl Storage {
 
     /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of
     /// the first newer, durable summary with no gap after it. `None` until such a summary exists.
-    pub(super) fn begin_uncopied(&self, group: &Group, generation: u64) -> Option<Slot> {
-        let last = group.retention.gone.max(self.last_in(group, generation));
+    pub(super) fn log_start_without_copies(&self, group: &Group, generation: u64) -> Option<Slot> {
+        let last = group.retention.reclaimed_to.max(self.last_slot_in_segment(group, generation));
         group.retention.anchors.first_from(last, generation, self.writer.durable_through()).map(|anchor| anchor.slot)
     }
 
     /// The slot after which a group's log begins without the oldest segment, counting copies. `None` until that is
     /// durable.
-    pub(super) fn begin_without(&self, group: &Group, generation: u64) -> Option<Slot> {
-        if group.kind == GroupKind::Gone || group.retention.begins > generation {
-            return Some(group.retention.gone);
+    pub(super) fn log_start_after_reclaim(&self, group: &Group, generation: u64) -> Option<Slot> {
+        if group.kind == GroupKind::Vacant || group.retention.first_generation > generation {
+            return Some(group.retention.reclaimed_to);
         }
-        let to = self.begin_uncopied(group, generation)?;
-        if to == group.retention.gone || to > group.retention.kept_to {
+        let to = self.log_start_without_copies(group, generation)?;
+        if to == group.retention.reclaimed_to || to > group.retention.copied_to {
             return Some(to);
         }
         let old = self.last_old_copy(group, generation, to);
@@ -354,36 +355,51 @@ impl Storage {
     /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
     /// removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
-        debug_assert!(group.retention.gone < to && to <= group.retention.kept_to);
+        debug_assert!(group.retention.reclaimed_to < to && to <= group.retention.copied_to);
         if let Some(found) =
             group.retention.old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to))
         {
             return found.2;
         }
         let is_old =
-            |slot: &u64| self.index.get(group.names.uid, *slot).is_none_or(|place| place.generation <= generation);
-        let last = (group.retention.gone.0 + 1..=to.0).rev().find(is_old).map_or(group.retention.gone, Slot);
+            |slot: &u64| self.index.get(group.ids.uid, *slot).is_none_or(|place| place.generation <= generation);
+        let last =
+            (group.retention.reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(group.retention.reclaimed_to, Slot);
         group.retention.old_copy.set(Some((generation, to, last)));
         last
     }
 
     /// Why a group blocks reclaiming the oldest segment, if it does.
-    pub(super) fn keeps(&self, group: &Group, generation: u64, window: Window, cx: &Context) -> Option<Keeps> {
-        if group.kind == GroupKind::Gone || group.retention.begins > generation {
+    pub(super) fn segment_blocker(
+        &self,
+        group: &Group,
+        generation: u64,
+        window: RetentionWindow,
+        cx: &Context,
+    ) -> Option<TrimBlocker> {
+        if group.kind == GroupKind::Vacant || group.retention.first_generation > generation {
             return None;
         }
-        if self.last_in(group, generation) > group.replica.log().chosen() {
-            return Some(Keeps::Unchosen);
+        if self.last_slot_in_segment(group, generation) > group.replica.log().chosen() {
+            return Some(TrimBlocker::Unchosen);
         }
-        match self.begin_without(group, generation) {
-            None => Some(Keeps::Summary),
-            Some(begin) if begin == group.retention.gone => None,
-            Some(begin) => self.needs(group, group.anchor_at(begin).expect("the log begins at an anchor"), window, cx),
+        match self.log_start_after_reclaim(group, generation) {
+            None => Some(TrimBlocker::Summary),
+            Some(begin) if begin == group.retention.reclaimed_to => None,
+            Some(begin) => {
+                self.trim_blocker(group, group.anchor_at(begin).expect("the log begins at an anchor"), window, cx)
+            }
         }
     }
 
     /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
-    pub(crate) fn needs(&self, group: &Group, up_to: &Anchor, window: Window, cx: &Context) -> Option<Keeps> {
+    pub(crate) fn trim_blocker(
+        &self,
+        group: &Group,
+        up_to: &Anchor,
+        window: RetentionWindow,
+        cx: &Context,
+    ) -> Option<TrimBlocker> {
         let slot = up_to.slot;
         let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
@@ -391,32 +407,32 @@ impl Storage {
         // checkpoints are exempt: they are taken for that replica.
         let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
         if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
-            return Some(Keeps::Machine);
+            return Some(TrimBlocker::StateMachine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
         let has_machine = group.has_machine();
         let informs_voters = group.replica.is_witness() && !self.writer.bytes_over_limit();
-        let serves_voters = has_machine && !checkpoints.taken && !is(Bug::SegmentsGoUnasked) || informs_voters;
+        let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
         if serves_voters && slot > group.replica.low() {
-            return Some(Keeps::Voter);
+            return Some(TrimBlocker::Voter);
         }
         let hold_entries = self.retention.hold(self.writer.bytes_live());
         if slot > group.unpinned(hold_entries, self.served_from(group, cx)) {
-            return Some(Keeps::Reader);
+            return Some(TrimBlocker::Reader);
         }
-        self.is_promised(group, up_to, window, cx).then_some(Keeps::Promise)
+        self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention)
     }
 
     /// Whether a group's retention policy covers any entry up to an anchor.
-    fn is_promised(&self, group: &Group, up_to: &Anchor, window: Window, cx: &Context) -> bool {
-        if up_to.next_index <= group.first_index().max(group.retention.trimmed)
+    fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
+        if up_to.next_index <= group.first_index().max(group.retention.trim_index)
             || is_any(AnyBug::PromisesToKeepAreIgnored)
         {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
-        match keep_of(group, cx) {
+        match retention_of(group, cx) {
             None => false,
             Some(Keep::UntilTrimmed) => true,
             Some(Keep::Window) if is_any(AnyBug::WindowsCountNeighbours) => {
@@ -431,33 +447,33 @@ impl Storage {
     /// rejections.
     fn served_from(&self, group: &Group, cx: &Context) -> Option<Slot> {
         let has_room = self.retention.has_room(self.writer.bytes_live())
-            && self.writer.starved().is_none()
+            && self.writer.out_of_space().is_none()
             && self.index_bytes() <= self.retention.index_bytes_max;
         group.checkpoints.served_from(cx.now_ns).filter(|_| has_room)
     }
 
     /// Reports what blocks trimming a full WAL.
-    pub(super) fn tell_what_keeps(&mut self, keeps: &[(GroupIdx, Keeps)], cx: &Context, groups: &Groups) {
+    pub(super) fn report_log_full(&mut self, keeps: &[(GroupIdx, TrimBlocker)], cx: &Context, groups: &Groups) {
         // Ignore missing summaries: they will be written soon.
-        let lasting = keeps.iter().find(|(_, keeps)| *keeps != Keeps::Summary);
-        let Some((at, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
+        let lasting = keeps.iter().find(|(_, keeps)| *keeps != TrimBlocker::Summary);
+        let Some((idx, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
         if cx.now_ns < self.retention.log_full_again_ns {
             return;
         }
-        self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_AGAIN_NS;
-        let group = &groups[*at];
-        let (group, why) = (group.names.id, keeps.text(group.checkpoints.is_periodic(), keep_of(group, cx)));
+        self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_REPORT_NS;
+        let group = &groups[*idx];
+        let (group, why) = (group.ids.id, keeps.text(group.checkpoints.is_periodic(), retention_of(group, cx)));
         tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
-        cx.tell_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
+        cx.emit_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
     }
 
     /// Discards a group's log: an installed state replaces everything up to `slot`.
     pub(crate) fn skip_to(&mut self, group: &mut Group, slot: Slot) {
-        group.retention.gone = slot;
+        group.retention.reclaimed_to = slot;
         group.indexes.clear();
         group.retention.anchors.clear();
         group.retention.bases.clear();
-        self.index.trim(group.names.uid, slot.0);
+        self.index.trim(group.ids.uid, slot.0);
     }
 
     /// How much WAL the shard aims to keep: `retain_mib`.
@@ -472,25 +488,25 @@ impl Storage {
 
     /// Explains why a full WAL cannot reclaim its oldest segment, for the report of a failed simulation.
     #[cfg(feature = "simulation")]
-    pub(crate) fn why_kept(&self, cx: &Context, groups: &Groups) -> Option<String> {
-        if !self.writer.bytes_over_limit() && self.writer.starved().is_none() {
+    pub(crate) fn explain_full_wal(&self, cx: &Context, groups: &Groups) -> Option<String> {
+        if !self.writer.bytes_over_limit() && self.writer.out_of_space().is_none() {
             return None;
         }
         let oldest = self.writer.oldest()?;
-        let window = self.window(groups);
+        let window = self.retention_window(groups);
         // Report one group per reason, since any of the reasons may be the stuck one.
         let mut reasons = Vec::new();
         let held = groups.iter().filter_map(|group| {
-            let why = self.keeps(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
+            let why = self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
-            let (slot, begin) = (self.last_in(group, oldest.generation).0, self.begin_without(group, oldest.generation));
+            let (slot, begin) = (self.last_slot_in_segment(group, oldest.generation).0, self.log_start_after_reclaim(group, oldest.generation));
             let (low, consumed, covered) = (group.replica.low().0, group.consumed().0, group.checkpoints.slot().0);
-            let (id, gone, progress) = (group.names.id, group.retention.gone, group.replica.progress());
+            let (id, gone, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
             let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
             Some(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
                  {low} gone {gone} begin {begin:?} consumed {consumed}",
-                group.announcing.beats()
+                group.announcing.idle_ticks()
             ))
         });
         let held = held.collect::<Vec<_>>().join(", ");
@@ -500,38 +516,38 @@ impl Storage {
             oldest.sealed,
             self.writer.bytes_live(),
             self.space,
-            self.cleaning
+            self.compaction
         ))
     }
 }
 
 /// A group's retention policy; `None` if the replica need not retain entries.
-pub(crate) fn keep_of(group: &Group, cx: &Context) -> Option<Keep> {
-    let is_kept = group.kind.is_visible() && !group.replica.is_witness() && !group.checkpoints.taken;
+pub(crate) fn retention_of(group: &Group, cx: &Context) -> Option<Keep> {
+    let is_kept = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
     is_kept.then(|| group.apply.keep.unwrap_or(cx.config.keep))
 }
 
 /// The group that uses the most WAL space, and its bytes.
-pub(super) fn largest(groups: &Groups) -> Option<(GroupId, u64)> {
-    groups.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
+pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
+    groups.user_groups().map(|group| (group.ids.id, group.retained_bytes())).max_by_key(|(_, bytes)| *bytes)
 }
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
-fn note_unread(group: &mut Group, first_before: u64, cx: &Context) {
+fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let now_ns = cx.now_ns;
     let has_reader = group.has_machine();
-    let is_window = keep_of(group, cx) == Some(Keep::Window);
+    let is_window = retention_of(group, cx) == Some(Keep::Window);
     let (first, end) =
-        (first_before.max(group.retention.unread.next).max(group.retention.trimmed), group.first_index());
+        (first_before.max(group.retention.unread.next).max(group.retention.trim_index), group.first_index());
     if first < end && is_window && !has_reader {
         let lost = &mut group.retention.unread.lost;
         *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };
     }
-    let Unread { lost: (first, end), told_ns, .. } = group.retention.unread;
-    if end > 0 && (told_ns == 0 || now_ns >= told_ns + UNREAD_AGAIN_NS) {
-        (group.retention.unread.lost, group.retention.unread.told_ns) = ((0, 0), now_ns);
+    let UnreadEntries { lost: (first, end), reported_ns: told_ns, .. } = group.retention.unread;
+    if end > 0 && (told_ns == 0 || now_ns >= told_ns + UNREAD_REPORT_NS) {
+        (group.retention.unread.lost, group.retention.unread.reported_ns) = ((0, 0), now_ns);
         assert!(first < end, "the range of unread entries is not empty");
-        let (id, last): (GroupId, u64) = (group.names.id, end - 1);
+        let (id, last): (GroupId, u64) = (group.ids.id, end - 1);
         tracing::warn!(
             group = id,
             first,
@@ -539,7 +555,7 @@ fn note_unread(group: &mut Group, first_before: u64, cx: &Context) {
             "entries left the group's retention window without being read on this node: change the retention with \
              `synod group keep`"
         );
-        cx.tell_event(Event::EntriesUnread { group: id, first, last });
+        cx.emit_event(Event::EntriesUnread { group: id, first, last });
     }
 }
 
@@ -555,11 +571,11 @@ mod tests {
             let all = shard.groups.len() as u64;
             let mut look_at = |ns: u64| {
                 shard.cx.now_ns = ns;
-                shard.look_through_log();
-                shard.storage.retention.looked.at_ns
+                shard.scan_retention();
+                shard.storage.retention.last_scan.at_ns
             };
             let begin = 1 << 60;
-            let rest = LOOK_NS * LOOK_IDLE_TIMES * LOOK_IDLE_TIMES * all;
+            let rest = SCAN_NS_PER_GROUP * SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR * all;
             assert_eq!(look_at(begin), begin);
             assert_eq!(look_at(begin + rest - 1), begin, "{groups} groups are asked too soon");
             assert_eq!(look_at(begin + rest), begin + rest);

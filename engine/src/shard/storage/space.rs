@@ -8,10 +8,10 @@ use synod_wal::record::RECORD_HEADER_BYTES;
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
-use super::retention::{Window, keep_of};
+use super::retention::{RetentionWindow, retention_of};
 use super::summaries::summaries_bytes;
 use crate::api::keep::Keep;
-use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_PART, SUMMARY_BYTES, SUMMARY_SPACING};
+use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -23,9 +23,9 @@ use crate::state::group_idx::GroupIdx;
 /// Segments reserved for votes and compaction copies.
 const RESERVED_SEGMENTS: u64 = 4;
 /// A full WAL is compacted if that frees at least 1/N of it.
-const COMPACTION_PART: u64 = 16;
+const COMPACTION_DIVISOR: u64 = 16;
 /// The WAL shrinks once departed groups take more than 1/N of it.
-const DEPARTED_PART: u64 = 4;
+const DEPARTED_DIVISOR: u64 = 4;
 /// The record size of a value without user entries, such as the command that opens a session.
 const COMMAND_BYTES: u64 = RECORD_HEADER_BYTES as u64 + 16;
 /// The interval between log messages about rejected sessions.
@@ -33,7 +33,7 @@ const REPORT_NS: u64 = 60_000_000_000;
 
 /// The last measurement of WAL space usage.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Space {
+pub(crate) struct SpaceUsage {
     /// Bytes that groups with `until_trimmed` may still add.
     until_trimmed_left: u64,
     /// The WAL's size at the measurement.
@@ -49,7 +49,7 @@ pub(crate) struct Space {
     report_ns: u64,
 }
 
-impl Default for Space {
+impl Default for SpaceUsage {
     fn default() -> Self {
         Self {
             until_trimmed_left: u64::MAX,
@@ -64,21 +64,24 @@ impl Default for Space {
 }
 
 /// A position in a group's log: a slot, and [`Anchor::written`] after it.
-pub(crate) type Point = (Slot, u64);
+pub(crate) type LogPosition = (Slot, u64);
 
 impl Group {
     /// The start of the group's log. It has no anchor if entries precede the group's first summary.
-    pub(super) fn beginning(&self) -> Point {
-        (self.retention.gone, self.anchor_at(self.retention.gone).map_or(WRITTEN_AT_START, |anchor| anchor.written))
+    pub(super) fn log_start(&self) -> LogPosition {
+        (
+            self.retention.reclaimed_to,
+            self.anchor_at(self.retention.reclaimed_to).map_or(WRITTEN_AT_START, |anchor| anchor.written),
+        )
     }
 
     /// WAL bytes that the group's retained entries use.
-    pub(crate) fn kept_bytes(&self) -> u64 {
-        self.records.written.saturating_sub(self.beginning().1)
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        self.records.written.saturating_sub(self.log_start().1)
     }
 
     /// Bytes that compaction writes for the range between two positions: entries, commands and intermediate states.
-    pub(super) fn copy_bytes(&self, (from, written_from): Point, (to, written_to): Point) -> u64 {
+    pub(super) fn copy_bytes(&self, (from, written_from): LogPosition, (to, written_to): LogPosition) -> u64 {
         let batches_to = |slot: Slot| self.indexes.partition_point(|(first, _)| *first <= slot) as u64;
         let commands = to.0.saturating_sub(from.0).saturating_sub(batches_to(to).saturating_sub(batches_to(from)));
         let states = self.retention.anchors.bytes_within(from..to) + self.retention.bases.bytes_within(from..to);
@@ -87,8 +90,8 @@ impl Group {
 
     /// Bytes left after compaction, if the log may begin at any anchor that satisfies `may_begin`.
     pub(super) fn live_bytes(&self, may_begin: impl Fn(&Anchor) -> bool) -> u64 {
-        let last = self.last_states(may_begin).max_by_key(|anchor| anchor.slot);
-        let begin = last.map_or(self.beginning(), |anchor| (anchor.slot, anchor.written));
+        let last = self.last_anchors(may_begin).max_by_key(|anchor| anchor.slot);
+        let begin = last.map_or(self.log_start(), |anchor| (anchor.slot, anchor.written));
         self.copy_bytes(begin, (self.apply.slot, self.records.written))
     }
 }
@@ -96,11 +99,11 @@ impl Group {
 impl Storage {
     /// Accounts for a group leaving the shard. Once departed groups take much of the WAL, it shrinks, even below
     /// `retain_mib`.
-    pub(crate) fn note_departure(&mut self, group: &Group) {
-        self.space.departed_bytes += group.kept_bytes();
-        if self.space.departed_bytes > self.writer.segment_capacity().max(self.writer.bytes_live() / DEPARTED_PART) {
+    pub(crate) fn account_departure(&mut self, group: &Group) {
+        self.space.departed_bytes += group.retained_bytes();
+        if self.space.departed_bytes > self.writer.segment_capacity().max(self.writer.bytes_live() / DEPARTED_DIVISOR) {
             self.space.shrink_before = self.writer.newest_generation();
-            self.look_soon();
+            self.schedule_retention_scan();
         }
     }
 
@@ -110,7 +113,7 @@ impl Storage {
     }
 
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.
-    pub(super) fn release_segment(&mut self, oldest: SegmentInfo) {
+    pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
         if self.is_shrinking() {
             self.writer.shrink(oldest.generation, &mut self.disk_ops);
@@ -123,22 +126,22 @@ impl Storage {
     /// Whether the WAL is near a limit at which proposals are rejected.
     pub(super) fn is_short_of_space(&self) -> bool {
         self.writer.bytes_live() >= self.writer.bytes_max() / 2
-            || self.writer.starved().is_some()
+            || self.writer.out_of_space().is_some()
             || self.index_bytes() > self.retention.index_bytes_max
     }
 
     /// Whether compacting the whole WAL would free enough space. Walks all anchors: too expensive for every retention
     /// scan.
-    pub(super) fn compaction_frees(&self, window: Window, cx: &Context, groups: &Groups) -> bool {
-        let live = |(at, group): (GroupIdx, &Group)| {
-            group.live_bytes(|state| self.needs(&groups[at], state, window, cx).is_none())
+    pub(super) fn compaction_frees(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> bool {
+        let live = |(idx, group): (GroupIdx, &Group)| {
+            group.live_bytes(|state| self.trim_blocker(&groups[idx], state, window, cx).is_none())
         };
         let live = groups.indexed().map(live).sum::<u64>() + summaries_bytes(groups);
         // Overhead and unused segment tails do not count: compaction does not reduce them.
         let (sealed, overhead) =
             (self.writer.segments().filter(|segment| segment.sealed), self.segment_overhead(groups));
         let used: u64 = sealed.map(|segment| segment.bytes_used.saturating_sub(overhead)).sum();
-        live + self.writer.bytes_live() / COMPACTION_PART <= used
+        live + self.writer.bytes_live() / COMPACTION_DIVISOR <= used
     }
 
     /// Bytes per segment that compaction cannot free: the header, and a share of the summaries.
@@ -149,16 +152,16 @@ impl Storage {
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
     pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
         let (mut kept, mut others) = (0, 0);
-        for group in groups.visible() {
-            match keep_of(group, cx) {
+        for group in groups.user_groups() {
+            match retention_of(group, cx) {
                 Some(Keep::UntilTrimmed) => {
-                    kept += group.live_bytes(|state| state.next_index <= group.retention.trimmed)
+                    kept += group.live_bytes(|state| state.next_index <= group.retention.trim_index)
                 }
                 Some(Keep::Window) | None => others += 1,
             }
         }
-        let compaction = if others > 0 { self.writer.bytes_max() / COMPACTION_PART } else { 0 };
-        let taken = kept + others * self.window(groups).bytes + compaction + summaries_bytes(groups);
+        let compaction = if others > 0 { self.writer.bytes_max() / COMPACTION_DIVISOR } else { 0 };
+        let taken = kept + others * self.retention_window(groups).bytes + compaction + summaries_bytes(groups);
         let segments = self.writer.segments_max().saturating_sub(RESERVED_SEGMENTS);
         (segments * self.writer.segment_capacity().saturating_sub(self.segment_overhead(groups))).saturating_sub(taken)
     }
@@ -171,7 +174,7 @@ impl Storage {
             return;
         }
         self.space.until_trimmed_left = self.room_until_trimmed(cx, groups);
-        let is_full = groups.indexes().any(|at| self.overload_for(&groups[at], queued_bytes, cx).is_some());
+        let is_full = groups.indexes().any(|idx| self.overload_for(&groups[idx], queued_bytes, cx).is_some());
         self.space.full_since_ns = if is_full { self.space.full_since_ns.or(Some(cx.now_ns)) } else { None };
     }
 
@@ -179,7 +182,7 @@ impl Storage {
     /// last measurement, possibly several segments, are charged to them.
     fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context) -> bool {
         let since = self.writer.bytes_live().saturating_sub(self.space.log_bytes) + queued_bytes as u64;
-        since >= self.space.until_trimmed_left && keep_of(group, cx) == Some(Keep::UntilTrimmed)
+        since >= self.space.until_trimmed_left && retention_of(group, cx) == Some(Keep::UntilTrimmed)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.
@@ -196,13 +199,14 @@ impl Storage {
                     + SESSION_BYTES * apply.sessions.len() as u64
                     + REQUEST_BYTES * apply.request_clients() as u64
             };
-            let left = (self.writer.bytes_max() / SUMMARIES_PART).saturating_sub(groups.visible().map(size).sum());
+            let left =
+                (self.writer.bytes_max() / SUMMARIES_DIVISOR).saturating_sub(groups.user_groups().map(size).sum());
             // Keep the quota small: leaders on other nodes open sessions too.
             self.space.summary_bytes_left = left.min(bytes * groups.len() as u64);
             if left < bytes && cx.now_ns >= self.space.report_ns {
                 self.space.report_ns = cx.now_ns + REPORT_NS;
                 tracing::error!(
-                    sessions = groups.visible().map(|group| group.apply.sessions.len()).sum::<usize>(),
+                    sessions = groups.user_groups().map(|group| group.apply.sessions.len()).sum::<usize>(),
                     "rejecting new sessions and new clients' request ids: the groups' summaries take a fifth of \
                      wal_mib_max. Close sessions, lower sessions_max, session_idle_seconds or request_id_seconds, \
                      raise wal_mib_max, or use more shards"
@@ -214,7 +218,7 @@ impl Storage {
 
     /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.
     pub(crate) fn overload_for(&self, group: &Group, queued_bytes: usize, cx: &Context) -> Option<Overload> {
-        if self.writer.starved().is_some() {
+        if self.writer.out_of_space().is_some() {
             mark(Mark::DiskFull);
             Some(Overload::Disk)
         } else if self.writer.bytes_over_limit() || self.is_out_of_space(group, queued_bytes, cx) {

@@ -8,7 +8,7 @@ use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Body, Message};
 
 use super::Storage;
-use super::retention::largest;
+use super::retention::largest_group;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
@@ -21,25 +21,25 @@ use crate::state::payload::Payload;
 /// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often preallocation is retried on a full disk.
-pub(super) const RETRY_PREPARE_NS: u64 = 1_000_000_000;
+pub(super) const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
 /// How long the reserve is enforced after the disk was full, regardless of free space, which does not reflect quotas.
-const WARY_NS: u64 = 60_000_000_000;
+const RESERVE_AFTER_FULL_NS: u64 = 60_000_000_000;
 /// After a restart, one spare segment is preallocated per this interval.
 pub(crate) const SPARE_EVERY_NS: u64 = 1_000_000_000;
 
 /// Spare segments and disk space state.
 #[derive(Default, Debug)]
-pub(crate) struct Stock {
+pub(crate) struct SpareSegments {
     /// The target number of spare segments, the number requested so far, and when to request the next.
-    wanted: usize,
-    asked: usize,
+    target: usize,
+    requested: usize,
     next_ns: u64,
     /// When to retry preallocation on a full disk.
     pub(super) retry_ns: u64,
     /// Since when the WAL has had no open segment.
     closed_since_ns: Option<u64>,
     /// The disk counts as nearly full until this time.
-    wary_until_ns: u64,
+    reserve_until_ns: u64,
     /// Whether the disk might not hold all the frames that fit in memory.
     is_low_on_space: bool,
     /// Whether any peer's disk was full at the last tick.
@@ -48,9 +48,9 @@ pub(crate) struct Stock {
 
 impl Storage {
     /// Opens the WAL, with a target of `wanted` spare segments.
-    pub(crate) fn open_stock(&mut self, wanted: usize) {
+    pub(crate) fn open_wal(&mut self, wanted: usize) {
         let asked = if self.own_log.recovered_end == 0 { wanted } else { 0 };
-        (self.stock.wanted, self.stock.asked) = (wanted, asked);
+        (self.spares.target, self.spares.requested) = (wanted, asked);
         self.writer.start(&mut self.disk_ops);
         self.writer.prepare_ahead(asked, &mut self.disk_ops);
     }
@@ -60,36 +60,37 @@ impl Storage {
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let of_all_shards = segments * self.writer.segment_bytes() * cx.shards as u64;
-        self.stock.is_low_on_space = bytes < of_all_shards && !is_any(AnyBug::FreeSpaceIsIgnored);
+        self.spares.is_low_on_space = bytes < of_all_shards && !is_any(AnyBug::FreeSpaceIsIgnored);
     }
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
     pub(crate) fn wal_stuck(&self, cx: &Context) -> bool {
-        self.frames.flying.front().is_some_and(|f| cx.now_ns > f.submitted_ns + WAL_STUCK_NS)
-            || self.stock.closed_since_ns.is_some_and(|since| cx.now_ns > since + WAL_STUCK_NS)
+        self.frames.in_flight.front().is_some_and(|f| cx.now_ns > f.submitted_ns + WAL_STUCK_NS)
+            || self.spares.closed_since_ns.is_some_and(|since| cx.now_ns > since + WAL_STUCK_NS)
     }
 
     /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
     /// shards' WALs on the same disk.
-    pub(crate) fn stock_up(&mut self, cx: &Context, peers: &Peers) {
-        self.stock.any_peer_full = peers.iter().any(|peer| peer.disk_full);
-        self.stock.closed_since_ns = match self.writer.open_generation() {
+    pub(crate) fn replenish_spares(&mut self, cx: &Context, peers: &Peers) {
+        self.spares.any_peer_full = peers.iter().any(|peer| peer.disk_full);
+        self.spares.closed_since_ns = match self.writer.open_generation() {
             Some(_) => None,
-            None => self.stock.closed_since_ns.or(Some(cx.now_ns)),
+            None => self.spares.closed_since_ns.or(Some(cx.now_ns)),
         };
-        assert!(self.stock.asked <= self.stock.wanted, "no more spare segments are requested than configured");
-        if self.stock.asked < self.stock.wanted && cx.now_ns >= self.stock.next_ns {
-            (self.stock.asked, self.stock.next_ns) = (self.stock.asked + 1, cx.now_ns + SPARE_EVERY_NS);
-            self.writer.prepare_ahead(self.stock.asked, &mut self.disk_ops);
+        assert!(self.spares.requested <= self.spares.target, "no more spare segments are requested than configured");
+        if self.spares.requested < self.spares.target && cx.now_ns >= self.spares.next_ns {
+            (self.spares.requested, self.spares.next_ns) = (self.spares.requested + 1, cx.now_ns + SPARE_EVERY_NS);
+            self.writer.prepare_ahead(self.spares.requested, &mut self.disk_ops);
         }
     }
 
     /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not.
-    pub(crate) fn yields(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+    pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let config = &cx.config;
         let may_lead = |peer: &Peer| !config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
-        self.writer.starved().is_some() && peers.sharers(group).into_iter().any(|peer| has_room(&peers[peer]))
+        self.writer.out_of_space().is_some()
+            && peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
     }
 
     /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
@@ -97,18 +98,18 @@ impl Storage {
     /// startup.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
         // With ample space, queueing values for the next segment is cheaper than retransmission.
-        let is_wary = self.stock.is_low_on_space || cx.now_ns < self.stock.wary_until_ns;
+        let is_wary = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
         if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
         let Body::Batch(batch) = &value.body else { return true };
-        if !group.kind.is_visible() || *slot <= group.replica.log().last() {
+        if !group.kind.is_user_group() || *slot <= group.replica.log().last() {
             return true;
         }
         // The spare segment is opened as soon as the current one fills, so part of the current one is reserved too.
         let reserve = self.writer.segment_capacity() + self.writer.frame_bytes_max() as u64 / 4;
-        let needed = self.frames.bytes_filling() as u64 + u64::from(batch.header().bytes);
+        let needed = self.frames.open_bytes() as u64 + u64::from(batch.header().bytes);
         let has_room = self.writer.room_bytes() >= reserve + needed;
         if !has_room {
             mark(Mark::ValueLeftForReserve);
@@ -118,7 +119,7 @@ impl Storage {
 
     /// Whether full disks leave a group without a write quorum.
     pub(crate) fn voters_are_full(&self, group: &Group, peers: &Peers) -> bool {
-        if !self.stock.any_peer_full {
+        if !self.spares.any_peer_full {
             return false;
         }
         let replica = &group.replica;
@@ -130,11 +131,11 @@ impl Storage {
     }
 
     /// Reports transitions into and out of the disk-full state. `before`: whether the disk was full.
-    pub(super) fn note_starved(&mut self, before: bool, cx: &Context, groups: &Groups) {
-        match self.writer.starved() {
+    pub(super) fn report_disk_full(&mut self, before: bool, cx: &Context, groups: &Groups) {
+        match self.writer.out_of_space() {
             Some(cause) if !before => {
-                (self.stock.retry_ns, self.stock.wary_until_ns) = (cx.now_ns + RETRY_PREPARE_NS, u64::MAX);
-                let (largest, bytes) = largest(groups).unwrap_or_default();
+                (self.spares.retry_ns, self.spares.reserve_until_ns) = (cx.now_ns + RETRY_PREALLOCATION_NS, u64::MAX);
+                let (largest, bytes) = largest_group(groups).unwrap_or_default();
                 tracing::error!(
                     %cause,
                     largest_group = largest,
@@ -142,12 +143,12 @@ impl Storage {
                     "disk full: no room for a further segment of the WAL. Proposals are rejected until you free disk \
                      space or trim entries that are no longer needed (`synod trim`)"
                 );
-                cx.tell_event(Event::DiskFull { shard: cx.shard });
+                cx.emit_event(Event::DiskFull { shard: cx.shard });
             }
             None if before => {
-                self.stock.wary_until_ns = cx.now_ns + WARY_NS;
+                self.spares.reserve_until_ns = cx.now_ns + RESERVE_AFTER_FULL_NS;
                 tracing::info!("there is room for the log again");
-                cx.tell_event(Event::DiskHasRoom { shard: cx.shard });
+                cx.emit_event(Event::DiskHasRoom { shard: cx.shard });
             }
             _ => {}
         }

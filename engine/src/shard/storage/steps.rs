@@ -3,33 +3,33 @@
 use synod_core::Slot;
 use synod_wal::ops::DiskError;
 
-use super::pins::{PINS_MAX, Pin, PlaceStep, too_many};
-use super::retention::{Keeps, LOOK_IDLE_TIMES, LOOK_NS, Looked};
-use super::spare_segments::RETRY_PREPARE_NS;
-use super::trim_requests::{ORDERS_MAX, TrimOrder};
+use super::pins::{CursorStep, PINS_MAX, Pin, too_many_pins};
+use super::retention::{LastScan, SCAN_IDLE_FACTOR, SCAN_NS_PER_GROUP, TrimBlocker};
+use super::spare_segments::RETRY_PREALLOCATION_NS;
+use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
-use crate::data_dir::pins::NotedPin;
+use crate::data_dir::pins::StoredPin;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
-use crate::shard::catalog::placement::layout::elsewhere;
-use crate::shard::catch_up::serve::{on_begin_read, on_learn_read};
+use crate::shard::catalog::placement::layout::redirect;
+use crate::shard::catch_up::serve::{on_base_state_read, on_learn_read};
 use crate::shard::reads::entries::{collect, on_part_read};
-use crate::shard::request::{Purpose, ReplyTo};
+use crate::shard::request::{ReadPurpose, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// Delivers the deferred announcements once votes may be sent.
-    pub(crate) fn take_announcements(&mut self) {
+    pub(crate) fn deliver_announcements(&mut self) {
         if self.storage.own_log.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
             return;
         }
         for (uid, (connection, message)) in std::mem::take(&mut self.storage.own_log.deferred) {
-            let peer = self.peers.peer_with(connection);
-            if let Some((at, peer)) = self.groups.find_uid(uid).zip(peer) {
-                let member = self.peers.address(&self.groups[at], peer);
-                self.act(at, &[], |r, out| r.receive(member, message, out));
+            let peer = self.peers.peer_by_connection(connection);
+            if let Some((idx, peer)) = self.groups.find_uid(uid).zip(peer) {
+                let member = self.peers.member_id_of(&self.groups[idx], peer);
+                self.step_replica(idx, &[], |r, out| r.receive(member, message, out));
             }
         }
     }
@@ -37,8 +37,8 @@ impl Shard {
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(crate) fn pin(&mut self, id: GroupId, name: String, index: Option<(u64, u64)>) -> Result<(), String> {
         let now_ns = self.cx.now_ns;
-        let at = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        let group = &mut self.groups[at];
+        let idx = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        let group = &mut self.groups[idx];
         let first_index = group.first_index();
         let pins = &mut group.retention.pins.by_name;
         let Some((index, age_ns)) = index else {
@@ -52,29 +52,32 @@ impl Shard {
             return Err(format!("{name:?} is a reader with a permanent cursor: pin the log under another name"));
         }
         if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
-            return Err(too_many());
+            return Err(too_many_pins());
         }
-        pins.insert(name, Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_noted: true, is_hold: false });
+        pins.insert(
+            name,
+            Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_durable: true, is_hold: false },
+        );
         Ok(())
     }
 
     /// Performs one step of a cursor update, and returns the group's uid.
-    pub(crate) fn place_reader(&mut self, id: GroupId, name: String, step: PlaceStep) -> Result<u128, String> {
+    pub(crate) fn update_cursor(&mut self, id: GroupId, name: String, step: CursorStep) -> Result<u128, String> {
         // The cursors of a group that has moved to other nodes must remain deletable.
-        if step == PlaceStep::Drop
+        if step == CursorStep::Drop
             && self.groups.find(id).is_none()
-            && elsewhere(id, &self.cx, &self.groups, &self.peers).is_some()
+            && redirect(id, &self.cx, &self.groups, &self.peers).is_some()
         {
             return Ok(0);
         }
-        let at = self
+        let idx = self
             .groups
             .find(id)
-            .ok_or_else(|| self.catalog.not_readable_here(id, &self.cx, &self.groups, &self.peers).to_string())?;
+            .ok_or_else(|| self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers).to_string())?;
         if self.cx.is_witness() {
             return Err(ReadError::Witness.to_string());
         }
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[idx];
         let pins = &mut group.retention.pins.by_name;
         match (step, pins.get_mut(&name)) {
             (_, Some(Pin { until_ns: Some(_), .. })) => {
@@ -82,136 +85,142 @@ impl Shard {
                     "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
                 ));
             }
-            (PlaceStep::Drop, _) => drop(pins.remove(&name)),
-            (PlaceStep::MoveOn(index), Some(pin)) => (pin.index, pin.is_noted) = (index, true),
+            (CursorStep::Drop, _) => drop(pins.remove(&name)),
+            (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
             // The cursor was deleted between the two steps.
-            (PlaceStep::MoveOn(_), None) => {}
-            (PlaceStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
-            (PlaceStep::Hold(index), None) => {
+            (CursorStep::Advance(_), None) => {}
+            (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
+            (CursorStep::Hold(index), None) => {
                 check_reader_name(&name)?;
                 if pins.len() == PINS_MAX {
-                    return Err(too_many());
+                    return Err(too_many_pins());
                 }
-                pins.insert(name, Pin { index, until_ns: None, is_noted: false, is_hold: false });
+                pins.insert(name, Pin { index, until_ns: None, is_durable: false, is_hold: false });
             }
         }
-        Ok(group.names.uid)
+        Ok(group.ids.uid)
     }
 
     /// Restores persisted pins and cursors, before the shard starts.
-    pub(crate) fn pin_again(&mut self, pins: Vec<NotedPin>) {
+    pub(crate) fn restore_pins(&mut self, pins: Vec<StoredPin>) {
         for pin in pins {
-            let Some(at) = self.groups.find(pin.group) else { continue };
-            if pin.is_place() {
-                let group = &mut self.groups[at];
+            let Some(idx) = self.groups.find(pin.group) else { continue };
+            if pin.is_cursor() {
+                let group = &mut self.groups[idx];
                 // Skip cursors of an earlier group with the same id.
-                if pin.is_of(group.names.uid) {
+                if pin.is_of(group.ids.uid) {
                     group
                         .retention
                         .pins
                         .by_name
-                        .insert(pin.name, Pin { index: pin.index, until_ns: None, is_noted: true, is_hold: false });
+                        .insert(pin.name, Pin { index: pin.index, until_ns: None, is_durable: true, is_hold: false });
                 }
                 continue;
             }
-            let NotedPin { group, name, index, age_ns } = pin;
+            let StoredPin { group, name, index, age_ns } = pin;
             // The reader may have advanced the pin after it was persisted.
-            let index = index.max(self.groups[at].first_index());
+            let index = index.max(self.groups[idx].first_index());
             if let Err(reason) = self.pin(group, name, Some((index, age_ns))) {
                 tracing::error!(group, reason, "failed to restore a reader's pin after the restart");
             }
         }
     }
 
-    pub(crate) fn on_read(&mut self, purpose: Purpose, result: Vec<Result<Vec<u8>, DiskError>>) {
+    pub(crate) fn on_read(&mut self, purpose: ReadPurpose, result: Vec<Result<Vec<u8>, DiskError>>) {
         match purpose {
-            Purpose::Learn { group, peer } => {
+            ReadPurpose::Learn { group, peer } => {
                 on_learn_read(&self.groups[group], peer, result, &self.cx, &mut self.peers)
             }
-            Purpose::Entries { group, request, firsts } => {
+            ReadPurpose::Entries { group, request, firsts } => {
                 let next_index = self.groups[group].apply.next_index;
                 let answer = collect(result, &firsts, &request, next_index);
-                self.clients.answer(request.reply, answer, &mut self.cx);
+                self.clients.send_response(request.reply, answer, &mut self.cx);
             }
-            Purpose::Machine { group, slots } => self.on_machine_read(group, &slots, result),
-            Purpose::Gather { number, .. } => self.on_gather_read(number, result),
-            Purpose::Leave { group } => self.catalog.on_leaving_read(group, result, &mut self.cx, &self.groups),
-            Purpose::Clean => self.storage.on_clean_read(result, &self.cx, &self.groups),
-            Purpose::Begin { group, peer } => {
-                on_begin_read(&self.groups[group], peer, result, &self.cx, &mut self.peers)
+            ReadPurpose::StateMachine { group, slots } => self.on_machine_read(group, &slots, result),
+            ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
+            ReadPurpose::Migration { group } => {
+                self.catalog.on_departure_read(group, result, &mut self.cx, &self.groups)
             }
-            Purpose::Part { slot, answer, reply, .. } => {
+            ReadPurpose::Compaction => self.storage.on_compaction_read(result, &self.cx, &self.groups),
+            ReadPurpose::BaseState { group, peer } => {
+                on_base_state_read(&self.groups[group], peer, result, &self.cx, &mut self.peers)
+            }
+            ReadPurpose::Part { slot, answer, reply, .. } => {
                 on_part_read(slot, answer, reply, result, &mut self.cx, &mut self.clients)
             }
         }
     }
 
     /// On a full disk, periodically reclaims segments and retries preallocation.
-    pub(crate) fn retry_prepare(&mut self) {
-        if self.storage.writer.starved().is_some() && self.cx.now_ns >= self.storage.stock.retry_ns {
-            self.storage.stock.retry_ns = self.cx.now_ns + RETRY_PREPARE_NS;
-            self.release_segments();
+    pub(crate) fn retry_preallocation(&mut self) {
+        if self.storage.writer.out_of_space().is_some() && self.cx.now_ns >= self.storage.spares.retry_ns {
+            self.storage.spares.retry_ns = self.cx.now_ns + RETRY_PREALLOCATION_NS;
+            self.reclaim_segments();
             self.storage.writer.retry_prepare(&mut self.storage.disk_ops);
         }
     }
 
     /// Runs the retention scan if it is due: reclaims segments, and starts the work that unblocks more.
-    pub(crate) fn look_through_log(&mut self) {
-        let Looked { at_ns, durable: before, anchored } = self.storage.retention.looked;
+    pub(crate) fn scan_retention(&mut self) {
+        let LastScan { at_ns, durable: before, last_summary_frame: anchored } = self.storage.retention.last_scan;
         let durable = self.storage.writer.durable_through();
         let has_changed =
-            before < anchored && anchored <= durable || self.storage.cleaning.has_rested(at_ns, self.cx.now_ns);
+            before < anchored && anchored <= durable || self.storage.compaction.resumed_since(at_ns, self.cx.now_ns);
         let times = if has_changed {
             1
         } else if before < durable {
-            LOOK_IDLE_TIMES
+            SCAN_IDLE_FACTOR
         } else {
-            LOOK_IDLE_TIMES * LOOK_IDLE_TIMES
+            SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR
         };
-        if self.cx.now_ns < at_ns + LOOK_NS * times * self.groups.len() as u64 {
+        if self.cx.now_ns < at_ns + SCAN_NS_PER_GROUP * times * self.groups.len() as u64 {
             return;
         }
-        self.storage.retention.looked = Looked { at_ns: self.cx.now_ns, durable, anchored };
-        self.release_segments();
+        self.storage.retention.last_scan = LastScan { at_ns: self.cx.now_ns, durable, last_summary_frame: anchored };
+        self.reclaim_segments();
         self.storage.renew_summaries(&self.cx, &self.groups);
         self.storage.measure_space(self.writes.queued_bytes(), &self.cx, &self.groups);
-        self.unpin_oldest();
+        self.unblock_oldest_segment();
     }
 
     /// Unblocks the oldest segment of a WAL over budget: requests checkpoints, re-appends unchosen values, and compacts
     /// the remaining live records.
-    fn unpin_oldest(&mut self) {
+    fn unblock_oldest_segment(&mut self) {
         let Some(oldest) = self.storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !self.storage.wants_disk_back() && !self.storage.trim_is_ordered(oldest.generation, &self.groups) {
+        if !self.storage.is_over_disk_budget() && !self.storage.is_trim_requested(oldest.generation, &self.groups) {
             return;
         }
-        let window = self.storage.window(&self.groups);
-        let keeps: Vec<(GroupIdx, Keeps)> = self
+        let window = self.storage.retention_window(&self.groups);
+        let keeps: Vec<(GroupIdx, TrimBlocker)> = self
             .groups
             .indexes()
-            .filter_map(|at| Some((at, self.storage.keeps(&self.groups[at], oldest.generation, window, &self.cx)?)))
+            .filter_map(|idx| {
+                Some((idx, self.storage.segment_blocker(&self.groups[idx], oldest.generation, window, &self.cx)?))
+            })
             .collect();
-        self.storage.tell_what_keeps(&keeps, &self.cx, &self.groups);
+        self.storage.report_log_full(&keeps, &self.cx, &self.groups);
         let mut retaining = Vec::new();
-        for (at, keeps) in &keeps {
+        for (idx, keeps) in &keeps {
             match keeps {
-                Keeps::Machine if self.groups[*at].checkpoints.is_periodic() => {
-                    self.catch_up.want_checkpoint(*at, &self.cx, &mut self.groups)
+                TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
+                    self.catch_up.schedule_checkpoint(*idx, &self.cx, &mut self.groups)
                 }
-                Keeps::Unchosen => self.rewrite_unchosen(*at, oldest.generation),
-                Keeps::Summary => {}
-                Keeps::Machine | Keeps::Voter | Keeps::Reader | Keeps::Promise => retaining.push(*at),
+                TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
+                TrimBlocker::Summary => {}
+                TrimBlocker::StateMachine | TrimBlocker::Voter | TrimBlocker::Reader | TrimBlocker::Retention => {
+                    retaining.push(*idx)
+                }
             }
         }
         if !retaining.is_empty() && retaining.len() == keeps.len() && !self.catalog.is_migrating() {
-            self.storage.begin_cleaning(oldest, &retaining, window, &self.cx, &self.groups);
+            self.storage.start_compaction(oldest, &retaining, window, &self.cx, &self.groups);
         }
     }
 
-    fn rewrite_unchosen(&mut self, at: GroupIdx, generation: u64) {
-        let group = &mut self.groups[at];
+    fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
+        let group = &mut self.groups[idx];
         let moved = |slot: Slot| {
-            self.storage.index.get(group.names.uid, slot.0).is_none_or(|place| place.generation > generation)
+            self.storage.index.get(group.ids.uid, slot.0).is_none_or(|place| place.generation > generation)
         };
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(|slot| !moved(*slot)).collect();
@@ -220,17 +229,17 @@ impl Shard {
         if group.retention.rewritten_for == generation
             || old.is_empty()
             || in_flight
-            || self.storage.writer.starved().is_some()
+            || self.storage.writer.out_of_space().is_some()
         {
             return;
         }
         mark(Mark::UnchosenRewritten);
         group.retention.rewritten_for = generation;
-        self.act(at, &[], |r, out| old.into_iter().for_each(|slot| r.append_again(slot, out)));
+        self.step_replica(idx, &[], |r, out| old.into_iter().for_each(|slot| r.append_again(slot, out)));
     }
 
     /// Reclaims the oldest segments, unless a group is being deleted or migrated: recovery still needs its records.
-    pub(crate) fn release_segments(&mut self) {
+    pub(crate) fn reclaim_segments(&mut self) {
         if !self.catalog.needs_old_segments() {
             self.storage.reclaim_segments(&self.cx, &mut self.groups);
         }
@@ -240,14 +249,14 @@ impl Shard {
     /// blocking reason; partial progress is kept.
     pub(crate) fn trim(&mut self, id: GroupId, before: u64, until_ns: u64, reply: ReplyTo<Result<u64, String>>) {
         match self.storage.check_trim(id, before, &self.groups) {
-            Err(reason) => self.clients.answer(reply, Err(reason), &mut self.cx),
-            Ok(at) => {
+            Err(reason) => self.clients.send_response(reply, Err(reason), &mut self.cx),
+            Ok(idx) => {
                 mark(Mark::TrimOrdered);
-                let trimmed = &mut self.groups[at].retention.trimmed;
+                let trimmed = &mut self.groups[idx].retention.trim_index;
                 *trimmed = before.max(*trimmed);
-                assert!(self.storage.trim_orders.len() < ORDERS_MAX);
-                self.storage.trim_orders.push(TrimOrder { at, before, until_ns, reply });
-                self.storage.look_soon();
+                assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX);
+                self.storage.trim_requests.push(TrimRequest { idx, before, until_ns, reply });
+                self.storage.schedule_retention_scan();
                 self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
             }
         }

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use synod_core::planted::{AnyBug, is_any};
 
 use super::Storage;
-use super::retention::Keeps;
+use super::retention::TrimBlocker;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -36,7 +36,7 @@ pub(crate) struct SummaryQueue {
 impl Group {
     /// The size of the group's last summary.
     fn summary_bytes(&self) -> u64 {
-        self.retention.anchors.last().map_or(SUMMARY_BYTES, |anchor| u64::from(anchor.place.bytes))
+        self.retention.anchors.last().map_or(SUMMARY_BYTES, |anchor| u64::from(anchor.location.bytes))
     }
 }
 
@@ -53,9 +53,10 @@ impl Storage {
             written >= spacing
         });
         let generation = far_enough.map_or(0, |segment| segment.generation);
-        let is_due =
-            |at: &GroupIdx| groups[*at].retention.anchors.last().is_none_or(|last| last.place.generation <= generation);
-        self.summaries.groups = groups.present().filter(is_due).collect();
+        let is_due = |idx: &GroupIdx| {
+            groups[*idx].retention.anchors.last().is_none_or(|last| last.location.generation <= generation)
+        };
+        self.summaries.groups = groups.live_groups().filter(is_due).collect();
         self.write_summaries(groups);
     }
 
@@ -69,17 +70,19 @@ impl Storage {
         }
         let spacing = if self.is_short_of_space() { SPACING_MIN } else { SUMMARY_SPACING };
         let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
-        if used < spacing * summaries_bytes(groups) && !self.trim_is_ordered(oldest.generation, groups) {
+        if used < spacing * summaries_bytes(groups) && !self.is_trim_requested(oldest.generation, groups) {
             return;
         }
-        let (window, durable) = (self.window(groups), self.writer.durable_through());
-        let lacks = |at: &GroupIdx| {
-            let group = &groups[*at];
+        let (window, durable) = (self.retention_window(groups), self.writer.durable_through());
+        let lacks = |idx: &GroupIdx| {
+            let group = &groups[*idx];
             let is_in_flight = group.retention.anchors.last().is_some_and(|last| last.sequence > durable);
-            let helps = group.apply.settled_slot() >= self.last_in(group, oldest.generation);
-            !is_in_flight && helps && self.keeps(&groups[*at], oldest.generation, window, cx) == Some(Keeps::Summary)
+            let helps = group.apply.entry_boundary() >= self.last_slot_in_segment(group, oldest.generation);
+            !is_in_flight
+                && helps
+                && self.segment_blocker(&groups[*idx], oldest.generation, window, cx) == Some(TrimBlocker::Summary)
         };
-        self.summaries.groups = groups.present().filter(lacks).collect();
+        self.summaries.groups = groups.live_groups().filter(lacks).collect();
         if !self.summaries.groups.is_empty() {
             mark(Mark::SummariesRenewed);
             self.write_summaries(groups);
@@ -91,28 +94,28 @@ impl Storage {
         if self.summaries.groups.is_empty() || !self.is_durable(self.summaries.frame) {
             return;
         }
-        let end = self.frames.bytes_filling() + CHUNK_BYTES;
-        while self.frames.bytes_filling() < end
-            && let Some(at) = self.summaries.groups.pop_front()
+        let end = self.frames.open_bytes() + CHUNK_BYTES;
+        while self.frames.open_bytes() < end
+            && let Some(idx) = self.summaries.groups.pop_front()
         {
-            if !groups[at].is_gone() {
-                self.summaries.frame = self.push_summary(at, groups);
+            if !groups[idx].is_vacant() {
+                self.summaries.frame = self.push_summary(idx, groups);
             }
         }
     }
 
     /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
-    pub(crate) fn push_summary(&mut self, at: GroupIdx, groups: &Groups) -> u64 {
-        let group = &groups[at];
-        let (header, body) = group.summary();
+    pub(crate) fn push_summary(&mut self, idx: GroupIdx, groups: &Groups) -> u64 {
+        let group = &groups[idx];
+        let (header, body) = group.summary_record();
         let state = group.anchor();
         let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((at, state, span));
+        filling.tracked.push((idx, state, span));
         filling.id
     }
 }
 
 /// The total size of one summary per group.
 pub(super) fn summaries_bytes(groups: &Groups) -> u64 {
-    groups.present().map(|at| groups[at].summary_bytes()).sum()
+    groups.live_groups().map(|idx| groups[idx].summary_bytes()).sum()
 }

@@ -8,7 +8,7 @@
 use synod_core::Slot;
 
 use super::Storage;
-use super::retention::Keeps;
+use super::retention::TrimBlocker;
 use crate::api::outcome::GroupId;
 use crate::client::protocol::ReplyV1;
 use crate::shard::clients::Clients;
@@ -20,11 +20,11 @@ use crate::state::anchors::Anchor;
 use crate::state::group_idx::GroupIdx;
 
 /// The limit on concurrent trim requests per shard.
-pub(super) const ORDERS_MAX: usize = 64;
+pub(super) const TRIM_REQUESTS_MAX: usize = 64;
 
 /// A pending request to trim a group's log.
-pub(crate) struct TrimOrder {
-    pub(super) at: GroupIdx,
+pub(crate) struct TrimRequest {
+    pub(super) idx: GroupIdx,
     /// The first index to keep.
     pub(super) before: u64,
     pub(super) until_ns: u64,
@@ -37,72 +37,72 @@ impl Group {
         if index >= self.apply.next_index {
             return self.apply.slot;
         }
-        let at = self.indexes.partition_point(|(_, first)| *first <= index);
-        at.checked_sub(1).map_or(Slot::ZERO, |at| self.indexes[at].0.prev())
+        let idx = self.indexes.partition_point(|(_, first)| *first <= index);
+        idx.checked_sub(1).map_or(Slot::ZERO, |idx| self.indexes[idx].0.prev())
     }
 }
 
 impl Storage {
     pub(super) fn check_trim(&self, id: GroupId, before: u64, groups: &Groups) -> Result<GroupIdx, String> {
-        let at = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        let group = &groups[at];
+        let idx = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        let group = &groups[idx];
         if before > group.apply.next_index {
             return Err(format!(
                 "the log of group {id} ends before index {}: it cannot be trimmed up to {before}",
                 group.apply.next_index
             ));
         }
-        if let Some(reason) = groups[at].pinned_below(before) {
+        if let Some(reason) = groups[idx].pinned_below(before) {
             return Err(reason);
         }
-        if self.trim_orders.len() == ORDERS_MAX {
+        if self.trim_requests.len() == TRIM_REQUESTS_MAX {
             return Err("too many trim requests are in progress: try again later".into());
         }
-        Ok(at)
+        Ok(idx)
     }
 
     /// Whether a trim request wants this segment reclaimed: it holds nothing that the request's group must keep.
-    pub(super) fn trim_is_ordered(&self, generation: u64, groups: &Groups) -> bool {
-        self.trim_orders.iter().any(|order| self.is_ordered_by(order, generation, groups))
+    pub(super) fn is_trim_requested(&self, generation: u64, groups: &Groups) -> bool {
+        self.trim_requests.iter().any(|order| self.trim_covers_segment(order, generation, groups))
     }
 
-    pub(super) fn has_trim_order(&self, at: GroupIdx) -> bool {
-        self.trim_orders.iter().any(|order| order.at == at)
+    pub(super) fn has_trim_request(&self, idx: GroupIdx) -> bool {
+        self.trim_requests.iter().any(|order| order.idx == idx)
     }
 
-    fn is_ordered_by(&self, order: &TrimOrder, generation: u64, groups: &Groups) -> bool {
-        let group = &groups[order.at];
-        let last = self.last_in(group, generation);
-        let begin = self.begin_without(&groups[order.at], generation).unwrap_or(last);
+    fn trim_covers_segment(&self, order: &TrimRequest, generation: u64, groups: &Groups) -> bool {
+        let group = &groups[order.idx];
+        let last = self.last_slot_in_segment(group, generation);
+        let begin = self.log_start_after_reclaim(&groups[order.idx], generation).unwrap_or(last);
         let to = group.last_slot_before(order.before);
         // After compaction, the log can begin at such an anchor.
-        let is_beginning = |anchor: &Anchor| group.retention.gone < anchor.slot && anchor.slot <= to;
-        group.first_index() < order.before && (begin <= to || group.last_states(is_beginning).next().is_some())
+        let is_beginning = |anchor: &Anchor| group.retention.reclaimed_to < anchor.slot && anchor.slot <= to;
+        group.first_index() < order.before && (begin <= to || group.last_anchors(is_beginning).next().is_some())
     }
 
     /// Completes finished and expired trim requests. Called on each maintenance tick, after segments are reclaimed.
     pub(crate) fn step_trims(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
-        for order in std::mem::take(&mut self.trim_orders) {
+        for order in std::mem::take(&mut self.trim_requests) {
             match self.step_trim(&order, cx, groups) {
-                None => self.trim_orders.push(order),
-                Some(answer) => clients.answer(order.reply, answer, cx),
+                None => self.trim_requests.push(order),
+                Some(answer) => clients.send_response(order.reply, answer, cx),
             }
         }
     }
 
-    fn step_trim(&self, order: &TrimOrder, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
-        let group = &groups[order.at];
-        assert!(group.kind != GroupKind::Gone, "trim requests end with their group");
+    fn step_trim(&self, order: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
+        let group = &groups[order.idx];
+        assert!(group.kind != GroupKind::Vacant, "trim requests end with their group");
         let first_index = group.first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
-        let Some(oldest) = oldest.filter(|oldest| self.is_ordered_by(order, oldest.generation, groups)) else {
+        let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(order, oldest.generation, groups)) else {
             return Some(Ok(first_index));
         };
         (order.until_ns <= cx.now_ns).then(|| {
-            let window = self.window(groups);
-            let keeps = groups
-                .indexes()
-                .find_map(|at| Some((groups[at].names.id, self.keeps(&groups[at], oldest.generation, window, cx)?)));
+            let window = self.retention_window(groups);
+            let keeps = groups.indexes().find_map(|idx| {
+                Some((groups[idx].ids.id, self.segment_blocker(&groups[idx], oldest.generation, window, cx)?))
+            });
             let reason = match keeps {
                 Some((id, keeps)) => format!("group {id} keeps the oldest part of the log, since {}", keeps.reason()),
                 None => "trimming the rest timed out".into(),
@@ -112,18 +112,18 @@ impl Storage {
     }
 
     /// Fails the trim requests of a group that has left this shard.
-    pub(crate) fn forget_trims(&mut self, at: GroupIdx, cx: &mut Context, clients: &mut Clients) {
-        let (gone, rest): (Vec<_>, Vec<_>) = self.trim_orders.drain(..).partition(|order| order.at == at);
-        self.trim_orders = rest;
+    pub(crate) fn fail_group_trims(&mut self, idx: GroupIdx, cx: &mut Context, clients: &mut Clients) {
+        let (gone, rest): (Vec<_>, Vec<_>) = self.trim_requests.drain(..).partition(|order| order.idx == idx);
+        self.trim_requests = rest;
         for order in gone {
-            clients.answer(order.reply, Err("the group is no longer on this shard".into()), cx);
+            clients.send_response(order.reply, Err("the group is no longer on this shard".into()), cx);
         }
     }
 
     /// Fails all trim requests at shutdown.
     pub(crate) fn fail_trims(&mut self, cx: &mut Context, clients: &mut Clients) {
-        for order in std::mem::take(&mut self.trim_orders) {
-            clients.answer(order.reply, Err("the node is stopping".into()), cx);
+        for order in std::mem::take(&mut self.trim_requests) {
+            clients.send_response(order.reply, Err("the node is stopping".into()), cx);
         }
     }
 }
@@ -137,17 +137,19 @@ impl From<Result<u64, String>> for ReplyV1 {
     }
 }
 
-impl Keeps {
+impl TrimBlocker {
     fn reason(self) -> &'static str {
         match self {
             Self::Voter => "another replica may need that part and has no checkpoint to catch up from",
             Self::Unchosen => "that part holds uncommitted proposals",
-            Self::Machine => "its state machine needs a newer checkpoint, or has not persisted the applied entries",
+            Self::StateMachine => {
+                "its state machine needs a newer checkpoint, or has not persisted the applied entries"
+            }
             Self::Reader => {
                 "a reader has pinned it, another replica is catching up from an older checkpoint, trimming is paused, or \
                  `hold_entries` covers it"
             }
-            Self::Promise => "its retention policy covers that part",
+            Self::Retention => "its retention policy covers that part",
             Self::Summary => "its summary in a newer segment is not durable yet",
         }
     }

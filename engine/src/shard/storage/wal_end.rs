@@ -17,25 +17,25 @@ use crate::state::payload::Payload;
 /// How long votes are withheld after startup, unless all peers connect sooner.
 pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
 /// A marker frame is appended after the WAL has been idle this long.
-const QUIET_NS: u64 = 100_000_000;
+const IDLE_MARKER_NS: u64 = 100_000_000;
 
 #[derive(Debug)]
 pub(crate) struct OwnLog {
     /// The WAL has lost votes: its replicas must never vote again under their current ids.
-    pub(crate) suspect: bool,
+    pub(crate) lost_votes: bool,
     /// The sequence number of the WAL's last frame at startup.
     pub(super) recovered_end: u64,
     /// Votes are withheld until this time, or until all peers have connected.
     pub(super) votes_from_ns: Option<u64>,
     /// When the last frame was submitted, and whether it was a marker.
-    pub(super) quiet_since: (u64, bool),
+    pub(super) idle_since: (u64, bool),
     /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
     pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
 }
 
 impl OwnLog {
     pub(super) fn ending_at(recovered_end: u64) -> Self {
-        Self { suspect: false, recovered_end, votes_from_ns: None, quiet_since: (0, true), deferred: BTreeMap::new() }
+        Self { lost_votes: false, recovered_end, votes_from_ns: None, idle_since: (0, true), deferred: BTreeMap::new() }
     }
 }
 
@@ -44,7 +44,7 @@ impl Storage {
     /// votes.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
         let Some(from) = self.own_log.votes_from_ns else { return true };
-        if cx.now_ns >= from || peers.iter().all(|peer| peer.met || peer.shard.is_none()) {
+        if cx.now_ns >= from || peers.iter().all(|peer| peer.has_connected || peer.shard.is_none()) {
             self.own_log.votes_from_ns = None;
         }
         self.own_log.votes_from_ns.is_none()
@@ -75,7 +75,7 @@ impl Storage {
     pub(crate) fn check_own_log(&mut self, node: u64, seen: u64, first: bool, cx: &mut Context) {
         let end = if first { self.own_log.recovered_end } else { self.writer.durable_through() };
         if seen > end && !is(Bug::LogEndIsNotChecked) {
-            self.own_log.suspect = true;
+            self.own_log.lost_votes = true;
             cx.fail(format!(
                 "this WAL ends with frame {end}, but node {node} has seen votes that depend on frame {seen}: the tail \
                  of the WAL is damaged, or the data directory is an older copy. These replicas must not vote again. \
@@ -85,9 +85,9 @@ impl Storage {
     }
 
     /// Stops the shard if a peer has seen votes from before a resharding that were not copied into this WAL.
-    pub(crate) fn check_past_log(&mut self, node: u64, lost: Option<(u64, u64)>, cx: &mut Context) {
+    pub(crate) fn check_resharded_log(&mut self, node: u64, lost: Option<(u64, u64)>, cx: &mut Context) {
         if let Some((end, seen)) = lost {
-            self.own_log.suspect = true;
+            self.own_log.lost_votes = true;
             cx.fail(format!(
                 "this log was copied from one that ended with frame {end}, but node {node} has seen votes that depend \
                  on frame {seen}: the tail of that WAL was damaged, or the data directory was an older copy. These \
@@ -99,17 +99,17 @@ impl Storage {
 
     /// Appends a marker frame once the shard is idle. The marker proves that the previous frame was durable, so
     /// recovery can distinguish corruption of that frame from a torn write.
-    pub(crate) fn mark_quiet_log(&mut self, cx: &Context) {
-        let due = self.quiet_mark_ns().is_some_and(|due| cx.now_ns >= due);
+    pub(crate) fn append_idle_marker(&mut self, cx: &Context) {
+        let due = self.idle_marker_due_ns().is_some_and(|due| cx.now_ns >= due);
         if due && self.frames.is_idle() {
-            self.frames.push_mark();
+            self.frames.push_marker();
         }
     }
 
     /// When the marker frame is due, unless another frame is written first.
-    pub(crate) fn quiet_mark_ns(&self) -> Option<u64> {
-        let (since, marked) = self.own_log.quiet_since;
-        (!marked).then_some(since + QUIET_NS + 1)
+    pub(crate) fn idle_marker_due_ns(&self) -> Option<u64> {
+        let (since, marked) = self.own_log.idle_since;
+        (!marked).then_some(since + IDLE_MARKER_NS + 1)
     }
 
     #[cfg(test)]

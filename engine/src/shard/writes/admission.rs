@@ -13,7 +13,7 @@ use crate::shard::group::{Group, GroupKind, OpenBatch};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::state::directory::Order;
+use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::sessions::command::Command;
 
@@ -28,27 +28,29 @@ pub(crate) struct Admission {
     /// Proposals are merged into one batch only up to this many entries.
     pub(super) batch_entries_max: usize,
     /// Moving average of the time from proposing a slot to applying it.
-    slot_ns: u64,
+    slot_latency_ns: u64,
 }
 
 impl Admission {
     pub(crate) fn new(queue_ns_max: u64, batch_entries_max: usize) -> Self {
-        Self { queue_ns_max, batch_entries_max, slot_ns: 0 }
+        Self { queue_ns_max, batch_entries_max, slot_latency_ns: 0 }
     }
 
-    pub(super) fn note_slot(&mut self, took_ns: u64) {
-        self.slot_ns = self.slot_ns - self.slot_ns / 8 + took_ns / 8;
+    pub(super) fn record_slot_latency(&mut self, took_ns: u64) {
+        self.slot_latency_ns = self.slot_latency_ns - self.slot_latency_ns / 8 + took_ns / 8;
     }
 
-    pub(super) fn is_late(&self, since_ns: u64, now_ns: u64) -> bool {
+    pub(super) fn has_timed_out(&self, since_ns: u64, now_ns: u64) -> bool {
         now_ns.saturating_sub(since_ns) > self.queue_ns_max
     }
 }
 
 /// Whether a batch with this session and sequence is a command that may free space in a full WAL.
 pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
-    matches!(Order::of(session, sequence), Some(Order::End { .. } | Order::Forget { .. } | Order::Piece(_)))
-        || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
+    matches!(
+        CatalogCommand::of(session, sequence),
+        Some(CatalogCommand::BeginDrop { .. } | CatalogCommand::FinishDrop { .. } | CatalogCommand::Piece(_))
+    ) || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
 }
 
 impl Writes {
@@ -64,7 +66,7 @@ impl Writes {
     ) -> Result<(), Rejection> {
         if cx.stopping {
             Err(Rejection::Stopping)
-        } else if group.ending {
+        } else if group.dropping {
             Err(Rejection::GroupDropped)
         } else if group.replica.epoch().is_none() {
             Err(Rejection::NotLeader { leader: group.leader_of() })
@@ -83,7 +85,7 @@ impl Writes {
         peers: &Peers,
         storage: &Storage,
     ) -> Result<(), Rejection> {
-        let is_directory = group.kind == GroupKind::Directory;
+        let is_directory = group.kind == GroupKind::Catalog;
         match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
             Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_directory => Ok(()),
@@ -100,7 +102,7 @@ impl Writes {
         peers: &Peers,
         storage: &Storage,
     ) -> Option<Overload> {
-        if self.admission.is_late(submitted_ns, cx.now_ns) {
+        if self.admission.has_timed_out(submitted_ns, cx.now_ns) {
             Some(Overload::Wait)
         } else if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
@@ -120,7 +122,7 @@ impl Writes {
     pub(super) fn overloaded(&self, what: Overload) -> Rejection {
         let retry_after_ms = match what {
             Overload::Group | Overload::Memory | Overload::Wait | Overload::Machine => {
-                self.admission.slot_ns.div_ceil(1_000_000).clamp(1, RETRY_MS_MAX) as u32
+                self.admission.slot_latency_ns.div_ceil(1_000_000).clamp(1, RETRY_MS_MAX) as u32
             }
             other => other.retry_after_ms(),
         };
@@ -129,29 +131,29 @@ impl Writes {
 
     /// Rejects batches that have been queued for too long, and all later batches of the same group.
     pub(crate) fn expire_queues(&mut self, cx: &Context, groups: &mut Groups) {
-        let late = |at: &GroupIdx| {
+        let late = |idx: &GroupIdx| {
             // A large entry does not time out once its first part is proposed.
-            let mut open = groups[*at].proposals.open.iter();
+            let mut open = groups[*idx].proposals.open.iter();
             open.find(|batch| !batch.has_begun())
-                .is_some_and(|batch| self.admission.is_late(batch.opened_ns, cx.now_ns))
+                .is_some_and(|batch| self.admission.has_timed_out(batch.opened_ns, cx.now_ns))
         };
         let late: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(late).collect();
-        for at in late {
+        for idx in late {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);
-            let begun = groups[at].proposals.open.front().is_some_and(OpenBatch::has_begun);
-            self.reject_from(at, usize::from(begun), rejection, groups);
+            let begun = groups[idx].proposals.open.front().is_some_and(OpenBatch::has_begun);
+            self.reject_from(idx, usize::from(begun), rejection, groups);
         }
     }
 
     /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
     /// its last part.
-    pub(crate) fn reject_open(&mut self, at: GroupIdx, rejection: Rejection, groups: &mut Groups) {
-        self.reject_from(at, 0, rejection, groups);
+    pub(crate) fn reject_open(&mut self, idx: GroupIdx, rejection: Rejection, groups: &mut Groups) {
+        self.reject_from(idx, 0, rejection, groups);
     }
 
-    fn reject_from(&mut self, at: GroupIdx, from: usize, rejection: Rejection, groups: &mut Groups) {
-        let group = &mut groups[at];
+    fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection, groups: &mut Groups) {
+        let group = &mut groups[idx];
         debug_assert!(
             !group.proposals.open.iter().skip(1).any(OpenBatch::has_begun),
             "only the first batch can be partly proposed"
@@ -172,9 +174,9 @@ impl Writes {
             };
             for run in batch.runs {
                 if let Some(handle) = run.handle {
-                    self.close_handle(handle);
+                    self.close_proposer(handle);
                 }
-                self.note_failure(at, run, error, groups);
+                self.queue_failure(idx, run, error, groups);
             }
         }
     }

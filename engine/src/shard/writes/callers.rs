@@ -8,7 +8,7 @@ use std::task::Waker;
 
 use crate::api::oneshot::Completer;
 use crate::api::outcome::Outcome;
-use crate::shard::group::{Reply, Run};
+use crate::shard::group::{ProposalReply, ProposalRun};
 use crate::state::group_idx::GroupIdx;
 
 /// The prefetch distance, in callers.
@@ -16,12 +16,12 @@ const DISTANCE: usize = 8;
 
 /// Wakers of tasks whose outcome is written. Dropping this wakes the remaining tasks.
 #[derive(Default)]
-pub(crate) struct Callers(VecDeque<Waker>);
+pub(crate) struct PendingWakers(VecDeque<Waker>);
 
-impl Callers {
+impl PendingWakers {
     /// `upcoming`: the completions after the current one.
-    pub(crate) fn prefetch(upcoming: &[(Run, GroupIdx, Outcome)]) {
-        if let Some((Run { reply: Reply::Awaited(caller), .. }, ..)) = upcoming.get(DISTANCE)
+    pub(crate) fn prefetch(upcoming: &[(ProposalRun, GroupIdx, Outcome)]) {
+        if let Some((ProposalRun { reply: ProposalReply::Awaited(caller), .. }, ..)) = upcoming.get(DISTANCE)
             && let Some(memory) = caller.memory()
         {
             // The reference count lies just before the value.
@@ -41,7 +41,7 @@ impl Callers {
     }
 }
 
-impl Drop for Callers {
+impl Drop for PendingWakers {
     fn drop(&mut self) {
         self.0.drain(..).for_each(Waker::wake);
     }

@@ -13,7 +13,7 @@ use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
 
 #[derive(Default)]
-pub(crate) struct Deferred {
+pub(crate) struct DeferredRequests {
     /// Each group's deferred requests, and their total bytes.
     pub(super) groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
     pub(super) bytes: usize,
@@ -32,12 +32,12 @@ pub(super) fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
     }
 }
 
-impl Deferred {
-    pub(crate) fn is_any(&self) -> bool {
+impl DeferredRequests {
+    pub(crate) fn has_requests(&self) -> bool {
         !self.groups.is_empty()
     }
 
-    pub(crate) fn of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
+    pub(crate) fn requests_of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
         self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
     }
 
@@ -57,10 +57,10 @@ impl Deferred {
 }
 
 /// Whether this node leads the group, and its `before_propose` hook is unavailable because of an apply job.
-pub(super) fn awaits_preparation(group: GroupId, cx: &Context, groups: &Groups) -> bool {
-    let awaits = |at: GroupIdx| {
-        let group = &groups[at];
-        group.proposals.prepares && group.is_machine_lent() && group.replica.epoch().is_some()
+pub(super) fn awaits_rewrite_hook(group: GroupId, cx: &Context, groups: &Groups) -> bool {
+    let awaits = |idx: GroupIdx| {
+        let group = &groups[idx];
+        group.proposals.rewrites_proposals && group.is_machine_in_job() && group.replica.epoch().is_some()
     };
     !cx.stopping && groups.find(group).is_some_and(awaits)
 }

@@ -33,13 +33,13 @@ use submission::Submission;
 use submitter::{Route, Submitter};
 
 /// Timeout for a verdict, after which the attempt is retried, and for state machine responses from other nodes.
-const RESPONSE_NS: u64 = 1_000_000_000;
+const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
 /// Interval between leader lookups on a node that follows no leader.
 const LOCATE_NS: u64 = 20_000_000;
 
 /// The node that a submitter runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Origin {
+enum SubmitterOrigin {
     Here,
     /// The peer on this connection. Not a node id, because a restarted peer reuses attempt numbers.
     Peer(u64),
@@ -47,21 +47,21 @@ enum Origin {
 
 /// A group and a submitter number. Submitter 0 takes new submissions. The others migrated from another shard, and are
 /// dropped once drained.
-type Key = (GroupId, u64);
+type SubmitterKey = (GroupId, u64);
 
 #[derive(Default)]
 pub(crate) struct Forwarding {
-    submitters: BTreeMap<Key, Submitter>,
+    submitters: BTreeMap<SubmitterKey, Submitter>,
     /// The submitters that have submissions, and the submitters to step in this turn.
-    active: BTreeSet<Key>,
-    due: BTreeSet<Key>,
+    active: BTreeSet<SubmitterKey>,
+    due: BTreeSet<SubmitterKey>,
     bytes: usize,
     /// The last number assigned to an attempt or a submitter.
     number: u64,
     /// Verdicts on this shard's own attempts.
     verdicts: Vec<(GroupId, u64, Verdict)>,
     /// The number of callers completed in this turn, and the creation time of the last completed batch.
-    answered: (u32, u64),
+    completed: (u32, u64),
     /// The session that a peer watches, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
 }
@@ -86,8 +86,8 @@ impl Forwarding {
         self.active.iter().map(|(group, _)| *group)
     }
 
-    pub(super) fn take_answered(&mut self) -> (u32, u64) {
-        std::mem::take(&mut self.answered)
+    pub(super) fn take_completed(&mut self) -> (u32, u64) {
+        std::mem::take(&mut self.completed)
     }
 
     /// Schedules all active submitters, to check for timeouts and leader changes.
@@ -110,29 +110,44 @@ impl Forwarding {
         }
     }
 
-    fn on_answers(&mut self, group: GroupId, batch: (u64, u64), position: Position, mut answers: Vec<Option<Vec<u8>>>) {
-        let mut answered = self.answered;
+    fn on_responses(
+        &mut self,
+        group: GroupId,
+        batch: (u64, u64),
+        position: Position,
+        mut answers: Vec<Option<Vec<u8>>>,
+    ) {
+        let mut answered = self.completed;
         self.notify(group, |submitter| {
-            if let Some((callers, made_ns)) = submitter.on_answers(batch, position, &mut answers) {
+            if let Some((callers, made_ns)) = submitter.on_responses(batch, position, &mut answers) {
                 answered = (answered.0 + callers, made_ns);
             }
         });
-        self.answered = answered;
+        self.completed = answered;
     }
 
     /// The submitter, if any, that awaits the responses to a batch applied here.
-    fn watcher_of(&mut self, group: GroupId, session: u64, sequence: u64, position: Position) -> Option<Origin> {
+    fn watcher_of(
+        &mut self,
+        group: GroupId,
+        session: u64,
+        sequence: u64,
+        position: Position,
+    ) -> Option<SubmitterOrigin> {
         let keys = (group, 0)..=(group, u64::MAX);
         if self.submitters.range_mut(keys.clone()).any(|(_, of)| of.on_chosen(session, sequence, position)) {
-            return Some(Origin::Here);
+            return Some(SubmitterOrigin::Here);
         }
-        self.watches.range(keys).find(|(_, of)| **of == session).map(|((_, connection), _)| Origin::Peer(*connection))
+        self.watches
+            .range(keys)
+            .find(|(_, of)| **of == session)
+            .map(|((_, connection), _)| SubmitterOrigin::Peer(*connection))
     }
 
     /// Takes over the submitter of a group that migrated from another shard.
     pub(crate) fn adopt(&mut self, group: GroupId, mut submitter: Submitter) {
         self.number += 1;
-        submitter.note_moved();
+        submitter.on_migrated();
         self.bytes += submitter.bytes();
         assert!(!self.submitters.contains_key(&(group, self.number)));
         self.submitters.insert((group, self.number), submitter);
@@ -176,21 +191,21 @@ impl Writes {
 
 /// The peers that have a replica of a group, whether this node has one or not.
 fn replicas_of(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
-    match (groups.find(group), groups.directory_of(group)) {
-        (Some(at), _) => peers.sharers(&groups[at]),
+    match (groups.find(group), groups.catalog_of(group)) {
+        (Some(idx), _) => peers.replica_peers(&groups[idx]),
         (None, Some((place, _))) => {
-            groups.holders_of(group).filter_map(|node| peers.peer_on(&groups[place], node)).collect()
+            groups.assigned_nodes(group).filter_map(|node| peers.peer_on(&groups[place], node)).collect()
         }
         (None, None) => Vec::new(),
     }
 }
 
 /// Asks the connected replicas to report the responses for a submitter's session.
-fn have_watched(group: GroupId, submitter: &mut Submitter, cx: &Context, groups: &Groups, peers: &mut Peers) {
+fn request_watches(group: GroupId, submitter: &mut Submitter, cx: &Context, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session() else { return };
     let connection = |peer: usize| {
         let of = &peers[peer];
-        Some((peer, of.connection.filter(|_| of.fitness.takes_forwarding())?))
+        Some((peer, of.connection.filter(|_| of.fitness.supports_forwarding())?))
     };
     let connected: Vec<(usize, u64)> = replicas_of(group, groups, peers).into_iter().filter_map(connection).collect();
     for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
@@ -207,20 +222,20 @@ fn route(
     groups: &Groups,
     peers: &mut Peers,
 ) -> Option<Result<Route, SubmitError>> {
-    if let Some(epoch) = groups.leads_at(group) {
+    if let Some(epoch) = groups.leader_epoch(group) {
         return Some(Ok(Route { peer: None, epoch }));
     }
-    let (peer, epoch) = match groups.find(group).filter(|at| groups[*at].replica.votes()) {
-        Some(at) => {
-            let ballot = groups[at].replica.leader()?;
-            (peers.peer_of(&groups[at], ballot.member)?, ballot.pack())
+    let (peer, epoch) = match groups.find(group).filter(|idx| groups[*idx].replica.votes()) {
+        Some(idx) => {
+            let ballot = groups[idx].replica.leader()?;
+            (peers.peer_of(&groups[idx], ballot.member)?, ballot.pack())
         }
         None => locate(group, submitter, cx, groups, peers)?,
     };
     let of = &peers[peer];
     let connection = of.connection.filter(|_| of.is_up())?;
     let route = Route { peer: Some((peer, connection)), epoch };
-    peers.is_upgraded(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
+    peers.supports_forwarding(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
 }
 
 fn locate(
@@ -240,7 +255,7 @@ fn locate(
     if cx.now_ns >= submitter.locate_ns {
         (submitter.located, submitter.locate_ns) = (None, cx.now_ns + LOCATE_NS);
         for peer in replicas {
-            peers.need(peers[peer].place, true, cx);
+            peers.set_needed(peers[peer].node_idx, true, cx);
             send_forwarding(peer, group, &ForwardMessage::Locate, cx, peers);
         }
     }
@@ -249,10 +264,10 @@ fn locate(
 
 /// Sends a message without payload, if the peer supports forwarding.
 pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, cx: &Context, peers: &mut Peers) {
-    if peers[peer].fitness.takes_forwarding() {
+    if peers[peer].fitness.supports_forwarding() {
         let mut body = Vec::new();
         message.append(group, &Entries::new(), &mut body);
-        peers.push_frame(peer, FORWARDING, &body, cx);
+        peers.push_wire_frame(peer, FORWARDING, &body, cx);
     }
 }
 

@@ -22,7 +22,7 @@ use crate::api::outcome::Overload;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::{Cutting, LargeBudget, LargePermit};
+use crate::state::large::{LargeBudget, LargePermit, SplitLimits};
 
 /// A large entry that waits in a group's queue until all its parts are proposed.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl LargeEntry {
     }
 
     /// Whether any part was proposed.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn is_partly_proposed(&self) -> bool {
         self.origin.is_some()
     }
 
@@ -62,15 +62,15 @@ impl LargeEntry {
 
 /// The large entries of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct Large {
-    pub(crate) cutting: Cutting,
+pub(crate) struct LargeEntries {
+    pub(crate) cutting: SplitLimits,
     /// Shared by all shards of the node.
     pub(crate) budget: LargeBudget,
     pub(super) counted: Rc<()>,
 }
 
-impl Large {
-    pub(crate) fn new(cutting: Cutting) -> Self {
+impl LargeEntries {
+    pub(crate) fn new(cutting: SplitLimits) -> Self {
         Self { cutting, ..Self::default() }
     }
 
@@ -81,25 +81,26 @@ impl Large {
 }
 
 impl Group {
-    fn is_cut_short(&self) -> bool {
+    fn is_large_stale(&self) -> bool {
         let large = self.proposals.open.front().and_then(|batch| batch.large.as_ref());
         large.is_some_and(|large| large.origin.is_some_and(|origin| self.replica.epoch() != Some(origin)))
     }
 
     /// Whether the next part of a group's large entry has to wait.
     pub(super) fn part_waits(&self) -> bool {
-        self.proposals.pending.len() >= PARTS_IN_FLIGHT_MAX || self.is_cut_short()
+        self.proposals.in_flight_batches.len() >= PARTS_IN_FLIGHT_MAX || self.is_large_stale()
     }
 }
 
 impl Writes {
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
     /// batches queued behind them.
-    pub(crate) fn cut_short(&mut self, groups: &mut Groups) {
-        let cut: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(|at| groups[*at].is_cut_short()).collect();
-        for at in cut {
+    pub(crate) fn abort_stale_large(&mut self, groups: &mut Groups) {
+        let cut: Vec<GroupIdx> =
+            self.proposals.dirty.iter().copied().filter(|idx| groups[*idx].is_large_stale()).collect();
+        for idx in cut {
             let rejection = self.overloaded(Overload::Group);
-            self.reject_open(at, rejection, groups);
+            self.reject_open(idx, rejection, groups);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::api::outcome::{Committed, Outcome, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::Run;
+use crate::shard::group::ProposalRun;
 use crate::shard::groups::Groups;
 use crate::state::apply::Effect;
 use crate::state::group_idx::GroupIdx;
@@ -21,7 +21,7 @@ impl Writes {
     /// Gives the proposals up to an applied slot their outcomes. `origin` is the ballot that first proposed the slot's value.
     pub(crate) fn resolve_slot(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         (slot, origin): (Slot, Ballot),
         effect: Effect,
         cx: &mut Context,
@@ -29,20 +29,20 @@ impl Writes {
         applier: &mut Applier,
     ) {
         let now_ns = cx.now_ns;
-        let session_mark = groups[at].kind.session_mark();
-        while let Some(pending) = groups[at].proposals.pending.front()
+        let session_mark = groups[idx].kind.session_id_prefix();
+        while let Some(pending) = groups[idx].proposals.in_flight_batches.front()
             && pending.slot <= slot
         {
-            let queue = &mut groups[at].proposals.pending;
+            let queue = &mut groups[idx].proposals.in_flight_batches;
             let pending = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
-            applier.note_unanswered(at, &pending, groups);
+            applier.charge_backlog(idx, &pending, groups);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             pending.times.record(&mut cx.phases, now_ns, u64::from(pending.entries));
             self.proposals.rounds.end(&pending.times);
-            self.admission.note_slot(now_ns.saturating_sub(pending.times.closed));
+            self.admission.record_slot_latency(now_ns.saturating_sub(pending.times.closed));
             let ours = origin == pending.origin && pending.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,
@@ -62,66 +62,66 @@ impl Writes {
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
-                self.note_outcome(at, run, outcome, groups, applier);
+                self.queue_outcome(idx, run, outcome, groups, applier);
             }
         }
     }
 
     /// Queues a run's outcome for delivery in this turn, or defers it until the state machine has caught up.
-    pub(crate) fn note_outcome(
+    pub(crate) fn queue_outcome(
         &mut self,
-        at: GroupIdx,
-        run: Run,
+        idx: GroupIdx,
+        run: ProposalRun,
         outcome: Outcome,
         groups: &mut Groups,
         applier: &Applier,
     ) {
-        let index = groups[at].apply.next_index - 1;
-        let awaits = applier.awaits_machine(&groups[at], index);
-        let group = &mut groups[at];
-        if group.proposals.held.is_empty() && !awaits {
-            self.proposals.completions.push((run, at, outcome));
+        let index = groups[idx].apply.next_index - 1;
+        let awaits = applier.awaits_machine(&groups[idx], index);
+        let group = &mut groups[idx];
+        if group.proposals.deferred_outcomes.is_empty() && !awaits {
+            self.proposals.completions.push((run, idx, outcome));
             return;
         }
         mark(Mark::OutcomeHeld);
-        if group.proposals.held.is_empty() {
-            self.proposals.holding.push(at);
+        if group.proposals.deferred_outcomes.is_empty() {
+            self.proposals.deferring.push(idx);
         }
-        group.proposals.held.push_back((index, run, outcome));
+        group.proposals.deferred_outcomes.push_back((index, run, outcome));
     }
 
     /// Queues a run's failure behind the group's deferred outcomes.
-    pub(super) fn note_failure(&mut self, at: GroupIdx, run: Run, error: ProposeError, groups: &mut Groups) {
-        let group = &mut groups[at];
-        match group.proposals.held.back() {
+    pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, groups: &mut Groups) {
+        let group = &mut groups[idx];
+        match group.proposals.deferred_outcomes.back() {
             Some((index, ..)) => {
                 let index = *index;
-                group.proposals.held.push_back((index, run, Err(error)));
+                group.proposals.deferred_outcomes.push_back((index, run, Err(error)));
             }
-            None => self.proposals.completions.push((run, at, Err(error))),
+            None => self.proposals.completions.push((run, idx, Err(error))),
         }
     }
 
     /// Releases the deferred outcomes of state machines that have caught up.
-    pub(crate) fn release_held(&mut self, groups: &mut Groups, applier: &Applier) {
-        let mut holding = std::mem::take(&mut self.proposals.holding);
-        holding.retain(|at| {
-            let held = &groups[*at].proposals.held;
-            let count = held.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*at], *index));
-            let held = &mut groups[*at].proposals.held;
-            self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *at, outcome)));
+    pub(crate) fn release_deferred_outcomes(&mut self, groups: &mut Groups, applier: &Applier) {
+        let mut holding = std::mem::take(&mut self.proposals.deferring);
+        holding.retain(|idx| {
+            let held = &groups[*idx].proposals.deferred_outcomes;
+            let count = held.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
+            let held = &mut groups[*idx].proposals.deferred_outcomes;
+            self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
             !held.is_empty()
         });
-        holding.append(&mut self.proposals.holding);
-        self.proposals.holding = holding;
+        holding.append(&mut self.proposals.deferring);
+        self.proposals.deferring = holding;
     }
 
     /// Completes the deferred outcomes of a group that is removed, and takes the group off the list of open batches.
-    pub(crate) fn forget_proposals(&mut self, at: GroupIdx, groups: &mut Groups) {
-        self.proposals.dirty.retain(|other| *other != at);
-        self.expiry.forget(at);
-        self.proposals.holding.retain(|of| *of != at);
-        let held = std::mem::take(&mut groups[at].proposals.held);
-        self.proposals.completions.extend(held.into_iter().map(|(_, run, outcome)| (run, at, outcome)));
+    pub(crate) fn forget_proposals(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        self.proposals.dirty.retain(|other| *other != idx);
+        self.expiry.forget(idx);
+        self.proposals.deferring.retain(|of| *of != idx);
+        let held = std::mem::take(&mut groups[idx].proposals.deferred_outcomes);
+        self.proposals.completions.extend(held.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));
     }
 }

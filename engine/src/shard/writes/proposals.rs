@@ -19,9 +19,9 @@ use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
-use crate::shard::group::Pending;
-use crate::shard::group::Reply;
-use crate::shard::group::{Group, OpenBatch, Run};
+use crate::shard::group::InFlightBatch;
+use crate::shard::group::ProposalReply;
+use crate::shard::group::{Group, OpenBatch, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 use synod_core::Ballot;
@@ -33,7 +33,7 @@ pub(super) const SLOTS_PER_FRAME_MAX: usize = 1024;
 /// Limit on one group's slots per WAL frame, when sessions prevent merging its batches.
 pub(super) const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
 /// How many closed `Proposer`s a shard remembers.
-pub(crate) const CLOSED_HANDLES_MAX: usize = 4096;
+pub(crate) const CLOSED_PROPOSERS_MAX: usize = 4096;
 
 /// A shard's proposals, from admission until their outcome is delivered.
 #[derive(Default)]
@@ -49,14 +49,14 @@ pub(crate) struct Proposals {
     pub(super) rounds: Rounds,
     pub(super) refill: Refill,
     /// Outcomes awaiting delivery.
-    pub(super) completions: Vec<(Run, GroupIdx, Outcome)>,
+    pub(super) completions: Vec<(ProposalRun, GroupIdx, Outcome)>,
     /// Entries reported as committed in this turn.
     pub(super) completed: u64,
     /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
     /// proposals already in the mailbox.
-    pub(super) closed_handles: VecDeque<u64>,
+    pub(super) closed_proposers: VecDeque<u64>,
     /// Groups with outcomes deferred until the state machine catches up. May include groups that have none left.
-    pub(super) holding: Vec<GroupIdx>,
+    pub(super) deferring: Vec<GroupIdx>,
 }
 
 /// A group's proposals, from the open batch to the outcome. Every event reads the last field, so it comes last.
@@ -64,32 +64,32 @@ pub(crate) struct Proposals {
 #[repr(C)]
 pub(crate) struct GroupProposals {
     /// Outcomes deferred until the state machine has applied their indexes.
-    pub(super) held: VecDeque<(u64, Run, Outcome)>,
+    pub(super) deferred_outcomes: VecDeque<(u64, ProposalRun, Outcome)>,
     pub(super) open: VecDeque<OpenBatch>,
     pub(super) open_bytes: usize,
     /// In the shard's list of groups with open batches.
     pub(super) dirty: bool,
     /// The state machine may rewrite or reject entries before they are proposed.
-    pub(super) prepares: bool,
-    pub(super) pending: VecDeque<Pending>,
+    pub(super) rewrites_proposals: bool,
+    pub(super) in_flight_batches: VecDeque<InFlightBatch>,
 }
 
 impl GroupProposals {
     pub(crate) fn new(machine: Option<&dyn StateMachine>) -> Self {
-        Self { prepares: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
+        Self { rewrites_proposals: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
     }
 
     /// Whether no proposer waits for an outcome.
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.pending.is_empty() && self.held.is_empty()
+        self.open.is_empty() && self.in_flight_batches.is_empty() && self.deferred_outcomes.is_empty()
     }
 
     pub(crate) fn open(&self) -> &VecDeque<OpenBatch> {
         &self.open
     }
 
-    pub(crate) fn pending(&self) -> &VecDeque<Pending> {
-        &self.pending
+    pub(crate) fn pending(&self) -> &VecDeque<InFlightBatch> {
+        &self.in_flight_batches
     }
 
     pub(crate) fn dirty(&self) -> bool {
@@ -103,7 +103,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, when the `needed` followers have acknowledged a batch.
     pub(crate) fn time_ack(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
-        let run = self.pending.iter_mut().filter(|p| p.times.acknowledged == 0);
+        let run = self.in_flight_batches.iter_mut().filter(|p| p.times.acknowledged == 0);
         for pending in run.take_while(|p| p.slot <= ack.up_to && p.origin == ack.ballot) {
             pending.acks += 1;
             if pending.acks >= needed {
@@ -115,7 +115,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, that the batches closed by `submitted_ns` are durable here.
     pub(crate) fn time_durable(&mut self, submitted_ns: u64, now_ns: u64) {
-        for pending in &mut self.pending {
+        for pending in &mut self.in_flight_batches {
             if pending.times.durable == 0 && pending.times.closed <= submitted_ns {
                 pending.times.durable = now_ns;
             }
@@ -124,7 +124,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, when batches were chosen.
     pub(crate) fn time_chosen(&mut self, up_to: Slot, now_ns: u64) {
-        for pending in self.pending.iter_mut().take_while(|p| p.slot <= up_to) {
+        for pending in self.in_flight_batches.iter_mut().take_while(|p| p.slot <= up_to) {
             if pending.times.chosen == 0 {
                 pending.times.chosen = now_ns;
             }
@@ -137,20 +137,20 @@ impl Group {
     /// `before_propose` would now reject them.
     pub(super) fn is_repeated(&self, session: Option<(u64, u64)>, entries: usize) -> bool {
         let sessions = &self.apply.sessions;
-        self.session_here(session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
+        self.convert_session_id(session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
     }
 
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
     /// index.
-    pub(crate) fn expect_answers(&mut self, slot: Slot, origin: Ballot, first: u64) {
+    pub(crate) fn expect_responses(&mut self, slot: Slot, origin: Ballot, first: u64) {
         let Some(pending) =
-            self.proposals.pending.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
+            self.proposals.in_flight_batches.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
         else {
             return;
         };
         let mut index = first;
         for run in &pending.runs {
-            if matches!(run.reply, Reply::Executed(_) | Reply::ExecutedBatch(_)) {
+            if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
                 (0..u64::from(run.count)).for_each(|next| self.delivery.answers().expect(index + next));
             }
             index += u64::from(run.count);
@@ -199,42 +199,42 @@ impl Writes {
         batch
     }
 
-    pub(super) fn note_dirty(&mut self, at: GroupIdx, bytes: usize, groups: &mut Groups) {
-        let group = &mut groups[at];
+    pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize, groups: &mut Groups) {
+        let group = &mut groups[idx];
         debug_assert!(!group.proposals.open.is_empty());
         group.proposals.open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
         if !group.proposals.dirty {
             group.proposals.dirty = true;
-            self.proposals.dirty.push(at);
+            self.proposals.dirty.push(idx);
         }
     }
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
-    pub(crate) fn handle_is_open(&mut self, handle: u64, at: GroupIdx, epoch: Epoch, groups: &Groups) -> bool {
-        let open = groups[at].epoch_of() == Some(epoch) && !self.proposals.closed_handles.contains(&handle)
+    pub(crate) fn proposer_is_open(&mut self, handle: u64, idx: GroupIdx, epoch: Epoch, groups: &Groups) -> bool {
+        let open = groups[idx].epoch_of() == Some(epoch) && !self.proposals.closed_proposers.contains(&handle)
             || is(Bug::HandlesStayOpen);
         if !open {
             mark(Mark::HandleRefused);
-            self.close_handle(handle);
+            self.close_proposer(handle);
         }
         open
     }
 
     /// Closes a `Proposer` after a rejection, so that its later proposals are rejected too.
-    pub(crate) fn close_handle(&mut self, handle: u64) {
-        if self.proposals.closed_handles.len() == CLOSED_HANDLES_MAX {
-            self.proposals.closed_handles.pop_front();
+    pub(crate) fn close_proposer(&mut self, handle: u64) {
+        if self.proposals.closed_proposers.len() == CLOSED_PROPOSERS_MAX {
+            self.proposals.closed_proposers.pop_front();
         }
-        if !self.proposals.closed_handles.contains(&handle) {
-            self.proposals.closed_handles.push_back(handle);
-            assert!(self.proposals.closed_handles.len() <= CLOSED_HANDLES_MAX);
+        if !self.proposals.closed_proposers.contains(&handle) {
+            self.proposals.closed_proposers.push_back(handle);
+            assert!(self.proposals.closed_proposers.len() <= CLOSED_PROPOSERS_MAX);
         }
     }
 
     /// Whether no proposal is in flight.
     pub(crate) fn is_idle(&self, groups: &Groups) -> bool {
-        !self.forwarding.is_busy() && !groups.iter().any(|group| group.under_way().proposals)
+        !self.forwarding.is_busy() && !groups.iter().any(|group| group.pending_work().proposals)
     }
 
     /// Whether proposals are waiting for a WAL frame, or submissions are waiting to be sent.
@@ -255,9 +255,9 @@ impl Writes {
 
     /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
     /// batches are rejected.
-    pub(crate) fn fail_in_flight(&mut self, at: GroupIdx, groups: &mut Groups) {
-        self.proposals.rounds.give_up();
-        for pending in std::mem::take(&mut groups[at].proposals.pending) {
+    pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        self.proposals.rounds.abandon();
+        for pending in std::mem::take(&mut groups[idx].proposals.in_flight_batches) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
             mark(Mark::FlightUnknown);
@@ -266,12 +266,12 @@ impl Writes {
             } else {
                 ProposeError::Unknown
             };
-            pending.runs.into_iter().for_each(|run| self.note_failure(at, run, error, groups));
+            pending.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, groups));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
-        let ending = groups[at].ending;
-        let leader = groups[at].leader_of();
-        self.reject_open(at, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } }, groups);
+        let ending = groups[idx].dropping;
+        let leader = groups[idx].leader_of();
+        self.reject_open(idx, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } }, groups);
     }
 
     /// The bytes in all open batches.

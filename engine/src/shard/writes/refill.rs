@@ -24,7 +24,7 @@ pub(crate) struct Refill {
 
 impl Refill {
     /// Records that `callers` got responses in this turn, the last with a latency of `took_ns`.
-    pub(crate) fn note_answered(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
+    pub(crate) fn on_responses(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
         if self.missing > 0 {
             self.missing = (self.missing + callers).min(CALLERS_MAX);
         } else if callers > 1 && self.skips > 0 {
@@ -34,7 +34,7 @@ impl Refill {
         }
     }
 
-    pub(crate) fn note_proposal(&mut self) {
+    pub(crate) fn on_proposal(&mut self) {
         if self.missing == 1 {
             self.backoff /= 2;
         }
@@ -64,10 +64,10 @@ mod tests {
     fn waits(returning: u32) -> usize {
         let mut refill = Refill::default();
         let round = |now_ns: &u64| {
-            refill.note_answered(8, 400, *now_ns);
+            refill.on_responses(8, 400, *now_ns);
             let wait = refill.wait(*now_ns);
             assert!(wait.is_none_or(|wait| wait == (now_ns + 200, 8)));
-            (0..returning).for_each(|_| refill.note_proposal());
+            (0..returning).for_each(|_| refill.on_proposal());
             assert_eq!(refill.wait(now_ns + 199).is_some(), wait.is_some() && returning < 8);
             refill.expire(now_ns + 200);
             wait.is_some()
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn a_lone_caller_is_never_waited_for() {
         let mut refill = Refill::default();
-        refill.note_answered(1, 400, 1000);
+        refill.on_responses(1, 400, 1000);
         assert_eq!(refill.wait(1000), None);
     }
 }

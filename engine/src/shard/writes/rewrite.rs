@@ -11,8 +11,8 @@ use crate::state::group_idx::GroupIdx;
 
 impl Group {
     /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
-    pub(super) fn prepare_one<'a>(&mut self, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
-        if !self.proposals.prepares {
+    pub(super) fn rewrite_entry<'a>(&mut self, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
+        if !self.proposals.rewrites_proposals {
             return Ok(Cow::Borrowed(entry));
         }
         let Some(machine) = self.delivery.machine_mut() else {
@@ -27,17 +27,17 @@ impl Group {
             }
             Err(reason) => {
                 mark(Mark::EntryRefused);
-                tracing::debug!(group = self.names.id, %reason, "before_propose rejected an entry");
+                tracing::debug!(group = self.ids.id, %reason, "before_propose rejected an entry");
                 Err(Rejection::Refused)
             }
         }
     }
 
     /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
-    pub(super) fn prepare(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
+    pub(super) fn rewrite_entries(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
         let mut prepared: Option<Entries> = None;
         for (position, entry) in entries.iter().enumerate() {
-            let entry = self.prepare_one(entry)?;
+            let entry = self.rewrite_entry(entry)?;
             if prepared.is_none() && matches!(entry, Cow::Owned(_)) {
                 let mut before = Entries::new();
                 entries.iter().take(position).for_each(|entry| before.append_one(entry));
@@ -52,9 +52,13 @@ impl Group {
 }
 
 /// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
-pub(super) fn refused_positions(at: GroupIdx, entries: &Entries, groups: &mut Groups) -> Vec<u32> {
+pub(super) fn rejected_positions(idx: GroupIdx, entries: &Entries, groups: &mut Groups) -> Vec<u32> {
     if entries.len() == 1 {
         return vec![0];
     }
-    (0..).zip(entries.iter()).filter(|(_, entry)| groups[at].prepare_one(entry).is_err()).map(|(at, _)| at).collect()
+    (0..)
+        .zip(entries.iter())
+        .filter(|(_, entry)| groups[idx].rewrite_entry(entry).is_err())
+        .map(|(idx, _)| idx)
+        .collect()
 }

@@ -15,7 +15,7 @@ const AVERAGE_OVER: u64 = 8;
 /// The newest round, and the average latency of rounds.
 #[derive(Default, Debug)]
 pub(crate) struct Rounds {
-    begun_ns: u64,
+    started_ns: u64,
     /// Slots of the newest round that are not applied yet.
     open: usize,
     /// Average time from closing a batch until it is durable locally, and until it is chosen.
@@ -26,15 +26,15 @@ pub(crate) struct Rounds {
 impl Rounds {
     /// Records that a slot was proposed.
     pub(crate) fn add(&mut self, now_ns: u64) {
-        if self.begun_ns != now_ns {
-            (self.begun_ns, self.open) = (now_ns, 0);
+        if self.started_ns != now_ns {
+            (self.started_ns, self.open) = (now_ns, 0);
         }
         self.open += 1;
     }
 
     /// Records that a locally proposed slot was applied.
     pub(crate) fn end(&mut self, times: &SlotTimes) {
-        if times.closed == self.begun_ns {
+        if times.closed == self.started_ns {
             self.open = self.open.saturating_sub(1);
         }
         let chosen_ns = times.chosen.saturating_sub(times.closed);
@@ -45,13 +45,13 @@ impl Rounds {
     }
 
     /// Stops waiting for the newest round, after a loss of leadership.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         self.open = 0;
     }
 
     /// The time until which `bytes` of queued proposals wait, unless the round ends first.
     pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
-        let until_ns = self.begun_ns + 2 * self.chosen_ns;
+        let until_ns = self.started_ns + 2 * self.chosen_ns;
         let waits = self.open > 0 && bytes < BYTES_MAX && self.chosen_ns <= 2 * self.write_ns && now_ns < until_ns;
         waits.then_some(until_ns)
     }

@@ -19,7 +19,7 @@ use crate::state::group_idx::GroupIdx;
 
 /// A session or retention command from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum SessionRequest {
     Open,
     Close(u64),
     /// Sets the log's retention.
@@ -28,7 +28,7 @@ pub(crate) enum Ask {
 
 /// The applied slot when a group's timer started, and when the timer fires.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Noted {
+pub(crate) struct ExpiryTimer {
     slot: Slot,
     due_ns: u64,
 }
@@ -37,9 +37,9 @@ pub(crate) struct Noted {
 #[derive(Debug)]
 pub(crate) struct Expiry {
     pub(super) sessions_max: u64,
-    pub(super) sessions: Periods,
+    pub(super) sessions: ExpiryTimers,
     /// Uses the clock in `running`.
-    pub(super) requests: Periods,
+    pub(super) requests: ExpiryTimers,
     pub(super) running: RunningTime,
 }
 
@@ -66,78 +66,78 @@ impl Expiry {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             sessions_max: config.sessions_max as u64,
-            sessions: Periods::new(config.session_idle_seconds),
-            requests: Periods::new(config.request_id_seconds),
+            sessions: ExpiryTimers::new(config.session_idle_seconds),
+            requests: ExpiryTimers::new(config.request_id_seconds),
             running: RunningTime::default(),
         }
     }
 
     /// Called when a group applies a session command in `slot`.
-    pub(crate) fn note_session(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
-        self.sessions.note(at, slot, now_ns);
+    pub(crate) fn on_session_command(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+        self.sessions.start_if_stopped(idx, slot, now_ns);
     }
 
     /// Called when a group applies a request with an id in `slot`.
-    pub(crate) fn note_request(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
-        self.requests.note(at, slot, self.running.tick(now_ns));
+    pub(crate) fn on_request_id(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+        self.requests.start_if_stopped(idx, slot, self.running.tick(now_ns));
     }
 
     /// Restarts a group's timers when this node becomes its leader.
-    pub(crate) fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
-        self.sessions.begin(at, slot, now_ns);
-        self.requests.begin(at, slot, self.running.tick(now_ns));
+    pub(crate) fn on_leadership(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+        self.sessions.restart(idx, slot, now_ns);
+        self.requests.restart(idx, slot, self.running.tick(now_ns));
     }
 
-    pub(crate) fn forget(&mut self, at: GroupIdx) {
-        self.sessions.forget(at);
-        self.requests.forget(at);
+    pub(crate) fn forget(&mut self, idx: GroupIdx) {
+        self.sessions.forget(idx);
+        self.requests.forget(idx);
     }
 }
 
 /// One expiry timer per group.
 #[derive(Debug)]
-pub(crate) struct Periods {
+pub(crate) struct ExpiryTimers {
     idle_ns: u64,
-    noted: HashMap<GroupIdx, Noted>,
+    timers: HashMap<GroupIdx, ExpiryTimer>,
     /// The groups in `timers`, ordered by deadline.
     due: BTreeSet<(u64, GroupIdx)>,
 }
 
-impl Periods {
+impl ExpiryTimers {
     pub(crate) fn new(idle_seconds: u64) -> Self {
-        Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), noted: HashMap::new(), due: BTreeSet::new() }
+        Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), timers: HashMap::new(), due: BTreeSet::new() }
     }
 
     /// Starts the group's timer, unless it is running.
-    pub(crate) fn note(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
-        if !self.noted.contains_key(&at) {
-            self.begin(at, slot, now_ns);
+    pub(crate) fn start_if_stopped(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+        if !self.timers.contains_key(&idx) {
+            self.restart(idx, slot, now_ns);
         }
     }
 
     /// Starts or restarts the group's timer.
-    pub(crate) fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
-        self.set(at, Noted { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
+    pub(crate) fn restart(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+        self.set(idx, ExpiryTimer { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
     }
 
-    pub(crate) fn set(&mut self, at: GroupIdx, noted: Noted) {
-        self.forget(at);
-        self.noted.insert(at, noted);
-        self.due.insert((noted.due_ns, at));
-        assert_eq!(self.noted.len(), self.due.len());
+    pub(crate) fn set(&mut self, idx: GroupIdx, noted: ExpiryTimer) {
+        self.forget(idx);
+        self.timers.insert(idx, noted);
+        self.due.insert((noted.due_ns, idx));
+        assert_eq!(self.timers.len(), self.due.len());
     }
 
-    pub(crate) fn forget(&mut self, at: GroupIdx) {
-        if let Some(noted) = self.noted.remove(&at) {
-            debug_assert!(self.due.contains(&(noted.due_ns, at)));
-            self.due.remove(&(noted.due_ns, at));
+    pub(crate) fn forget(&mut self, idx: GroupIdx) {
+        if let Some(noted) = self.timers.remove(&idx) {
+            debug_assert!(self.due.contains(&(noted.due_ns, idx)));
+            self.due.remove(&(noted.due_ns, idx));
         }
     }
 
     /// The first group whose timer has fired, and its applied slot when that timer started.
     pub(super) fn first_due(&self, now_ns: u64) -> Option<(GroupIdx, Slot)> {
-        let (_, at) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
-        Some((*at, self.noted[at].slot))
+        let (_, idx) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
+        Some((*idx, self.timers[idx].slot))
     }
 }
 
@@ -147,12 +147,12 @@ mod tests {
 
     #[test]
     fn a_group_is_due_once_in_an_idle_time() {
-        let mut expiry = Periods::new(1);
-        expiry.note(GroupIdx::new(3), Slot(5), 100);
-        expiry.note(GroupIdx::new(3), Slot(6), 200);
+        let mut expiry = ExpiryTimers::new(1);
+        expiry.start_if_stopped(GroupIdx::new(3), Slot(5), 100);
+        expiry.start_if_stopped(GroupIdx::new(3), Slot(6), 200);
         assert_eq!(expiry.first_due(1_000_000_099), None);
         assert_eq!(expiry.first_due(1_000_000_100), Some((GroupIdx::new(3), Slot(5))));
-        expiry.begin(GroupIdx::new(3), Slot(9), 1_000_000_100);
+        expiry.restart(GroupIdx::new(3), Slot(9), 1_000_000_100);
         assert_eq!(expiry.first_due(2_000_000_099), None);
         assert_eq!(expiry.first_due(2_000_000_100), Some((GroupIdx::new(3), Slot(9))));
         expiry.forget(GroupIdx::new(3));
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn a_change_of_leader_counts_anew() {
-        let mut expiry = Periods::new(1);
-        expiry.note(GroupIdx::new(3), Slot(5), 100);
-        expiry.begin(GroupIdx::new(3), Slot(7), 900_000_000);
+        let mut expiry = ExpiryTimers::new(1);
+        expiry.start_if_stopped(GroupIdx::new(3), Slot(5), 100);
+        expiry.restart(GroupIdx::new(3), Slot(7), 900_000_000);
         assert_eq!(expiry.first_due(1_100_000_000), None);
         assert_eq!(expiry.first_due(1_900_000_000), Some((GroupIdx::new(3), Slot(7))));
         assert_eq!(expiry.due.len(), 1);

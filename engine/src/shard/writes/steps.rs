@@ -6,12 +6,12 @@ use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
 use super::admission::frees_space;
-use super::callers::Callers;
-use super::deferred::{age_and_bytes, awaits_preparation};
+use super::callers::PendingWakers;
+use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
 use super::proposals::{SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
-use super::rewrite::refused_positions;
-use super::sessions::Ask;
+use super::rewrite::rejected_positions;
+use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::limits::{
     GROUP_QUEUE_BYTES_MAX, LARGE_ENTRIES_MAX, PARTS_IN_FLIGHT_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES,
@@ -21,13 +21,13 @@ use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection}
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::Shard;
-use crate::shard::group::{OpenBatch, Pending, Reply, Run};
-use crate::shard::groups::prefetch::Work;
-use crate::shard::leadership::transfer::Transfer;
+use crate::shard::group::{InFlightBatch, OpenBatch, ProposalReply, ProposalRun};
+use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::{Cutting, LargePermit, PartOf};
-use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::large::{LargePermit, PartOf, SplitLimits};
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 use crate::state::sessions::command::{Command, is_command};
 
 impl Shard {
@@ -39,12 +39,12 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            let (mut completions, mut tasks) = (completions.into_iter(), Callers::default());
-            while let Some((run, at, outcome)) = completions.next() {
-                Callers::prefetch(completions.as_slice());
+            let (mut completions, mut tasks) = (completions.into_iter(), PendingWakers::default());
+            while let Some((run, idx, outcome)) = completions.next() {
+                PendingWakers::prefetch(completions.as_slice());
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // Forwarded entries are counted by the leader, not by watching replicas.
-                let is_counted = !matches!(run.reply, Reply::Watched(_));
+                let is_counted = !matches!(run.reply, ProposalReply::Watched(_));
                 if is_counted {
                     self.cx.measures.count(run.count, outcome.err());
                 }
@@ -52,45 +52,55 @@ impl Shard {
                     let total = self.cx.now_ns.saturating_sub(run.submitted_ns);
                     self.cx.phases.total.record_weighted(total, u64::from(run.count));
                 }
-                if outcome.is_ok() && matches!(run.reply, Reply::Awaited(_) | Reply::Callback(_) | Reply::Executed(_)) {
+                if outcome.is_ok()
+                    && matches!(
+                        run.reply,
+                        ProposalReply::Awaited(_) | ProposalReply::Callback(_) | ProposalReply::Executed(_)
+                    )
+                {
                     (callers, took_ns) = (callers + 1, self.cx.now_ns.saturating_sub(run.submitted_ns));
                 }
                 match run.reply {
-                    Reply::Local(producer) => self.complete_producer(producer, at, run.tag, run.count, outcome),
-                    Reply::Client(connection, request) => {
+                    ProposalReply::Local(producer) => {
+                        self.complete_producer(producer, idx, run.tag, run.count, outcome)
+                    }
+                    ProposalReply::Client(connection, request) => {
                         self.clients.reply_append(connection, request, outcome, &mut self.cx)
                     }
-                    Reply::Awaited(caller) => tasks.complete(caller, outcome),
-                    Reply::Callback(reply) => reply(outcome),
-                    Reply::Executed(reply) => reply(outcome.map(|committed| {
-                        let answer = self.groups[at].delivery.answers().take(committed.first_index);
+                    ProposalReply::Awaited(caller) => tasks.complete(caller, outcome),
+                    ProposalReply::Callback(reply) => reply(outcome),
+                    ProposalReply::Executed(reply) => reply(outcome.map(|committed| {
+                        let answer = self.groups[idx].delivery.answers().take(committed.first_index);
                         Executed { committed, answer }
                     })),
-                    Reply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
+                    ProposalReply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
                         committed,
-                        answers: self.groups[at].delivery.answers().take_all(committed),
+                        answers: self.groups[idx].delivery.answers().take_all(committed),
                     })),
-                    Reply::Forwarded(forwarded) => {
-                        self.writes.judge_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
+                    ProposalReply::Forwarded(forwarded) => {
+                        self.writes.finish_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
-                    Reply::Watched(watched) => outcome.into_iter().for_each(|of| {
-                        self.writes.report_answers(&self.groups[at], &watched, of, &self.cx, &mut self.peers)
+                    ProposalReply::Watched(watched) => outcome.into_iter().for_each(|of| {
+                        self.writes.report_responses(&self.groups[idx], &watched, of, &self.cx, &mut self.peers)
                     }),
                 }
             }
         }
-        let (submitters, submitted_ns) = self.writes.forwarding.take_answered();
+        let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
         let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
-        self.writes.proposals.refill.note_answered(callers + submitters, took_ns, self.cx.now_ns);
+        self.writes.proposals.refill.on_responses(callers + submitters, took_ns, self.cx.now_ns);
         self.wake_producers();
     }
 
     /// Queues the request if it must wait; otherwise returns it.
     pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
-        if !awaits_preparation(group, &self.cx, &self.groups) {
+        if !awaits_rewrite_hook(group, &self.cx, &self.groups) {
             self.resume_group(group);
-            debug_assert!(self.writes.deferred.of(group).next().is_none(), "no request overtakes a deferred one");
+            debug_assert!(
+                self.writes.deferred.requests_of(group).next().is_none(),
+                "no request overtakes a deferred one"
+            );
             return Some(request);
         }
         let group_bytes = self.writes.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
@@ -118,60 +128,60 @@ impl Shard {
 
     fn resume_group(&mut self, group: GroupId) {
         let (awaits, admission, now_ns) =
-            (awaits_preparation(group, &self.cx, &self.groups), self.writes.admission, self.cx.now_ns);
+            (awaits_rewrite_hook(group, &self.cx, &self.groups), self.writes.admission, self.cx.now_ns);
         while let Some(request) =
-            self.writes.deferred.pop(group, |since_ns| !awaits || admission.is_late(since_ns, now_ns))
+            self.writes.deferred.pop(group, |since_ns| !awaits || admission.has_timed_out(since_ns, now_ns))
         {
-            self.carry_out(group, request);
+            self.dispatch(group, request);
         }
     }
 
     /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
     pub(crate) fn propose_any(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         mut entries: Entries,
         session: Option<(u64, u64)>,
-        mut run: Run,
+        mut run: ProposalRun,
         permit: Option<LargePermit>,
-    ) -> Result<(), (Run, Rejection)> {
-        if self.groups[at].proposals.prepares && !self.groups[at].is_repeated(session, entries.len()) {
+    ) -> Result<(), (ProposalRun, Rejection)> {
+        if self.groups[idx].proposals.rewrites_proposals && !self.groups[idx].is_repeated(session, entries.len()) {
             if let Err(rejection) =
-                self.writes.admit(&self.groups[at], 0, run.submitted_ns, &self.cx, &self.peers, &self.storage)
+                self.writes.admit(&self.groups[idx], 0, run.submitted_ns, &self.cx, &self.peers, &self.storage)
             {
                 return Err((run, rejection));
             }
-            match self.groups[at].prepare(&entries) {
+            match self.groups[idx].rewrite_entries(&entries) {
                 Ok(Some(prepared)) => entries = prepared,
                 Ok(None) => {}
                 Err(rejection) => {
-                    if let (Reply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
-                        forwarded.refused = refused_positions(at, &entries, &mut self.groups);
+                    if let (ProposalReply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
+                        forwarded.refused = rejected_positions(idx, &entries, &mut self.groups);
                     }
                     return Err((run, rejection));
                 }
             }
         }
-        if self.writes.large.cutting.cuts(&entries) {
-            self.propose_large(at, entries, session, run, permit)
+        if self.writes.large.cutting.splits(&entries) {
+            self.propose_large(idx, entries, session, run, permit)
         } else {
-            self.propose(at, &entries, session, run)
+            self.propose(idx, &entries, session, run)
         }
     }
 
     /// Queues an entry that must be split.
     fn propose_large(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         entries: Entries,
         session: Option<(u64, u64)>,
-        run: Run,
+        run: ProposalRun,
         permit: Option<LargePermit>,
-    ) -> Result<(), (Run, Rejection)> {
+    ) -> Result<(), (ProposalRun, Rejection)> {
         assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
-        let Cutting { part_bytes, .. } = self.writes.large.cutting;
+        let SplitLimits { part_bytes, .. } = self.writes.large.cutting;
         let refused = match self.writes.admit(
-            &self.groups[at],
+            &self.groups[idx],
             part_bytes,
             run.submitted_ns,
             &self.cx,
@@ -197,7 +207,7 @@ impl Shard {
             _counted: Rc::clone(&self.writes.large.counted),
         };
         let weight = large.weight();
-        let session = self.groups[at].session_here(session);
+        let session = self.groups[idx].convert_session_id(session);
         let batch = OpenBatch {
             runs: [run].into(),
             session,
@@ -205,22 +215,22 @@ impl Shard {
             large: Some(Box::new(large)),
             ..Default::default()
         };
-        self.groups[at].proposals.open.push_back(batch);
-        self.writes.note_dirty(at, weight, &mut self.groups);
+        self.groups[idx].proposals.open.push_back(batch);
+        self.writes.add_queued_bytes(idx, weight, &mut self.groups);
         Ok(())
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
-    fn close_part(&mut self, at: GroupIdx) {
+    fn close_part(&mut self, idx: GroupIdx) {
         let now_ns = self.cx.now_ns;
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
         let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
         let large = batch.large.as_mut().expect("a large entry is first in the queue");
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
         assert!(part.number < part.count && !range.is_empty());
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
-        assert!(group.proposals.pending.len() < PARTS_IN_FLIGHT_MAX);
+        assert!(group.proposals.in_flight_batches.len() < PARTS_IN_FLIGHT_MAX);
         large.next += 1;
         large.origin = Some(origin);
         let (client, sequence) = batch.session.unwrap_or((0, 0));
@@ -233,7 +243,7 @@ impl Shard {
             part: Some(part),
         };
         let bytes = range.len();
-        let payload = Payload::new(header, Place::Part(Rc::clone(&large.bytes), range));
+        let payload = Payload::new(header, PayloadLocation::Part(Rc::clone(&large.bytes), range));
         let (opened, mut runs) = (batch.opened_ns, Default::default());
         if part.is_last() {
             runs = std::mem::take(&mut batch.runs);
@@ -248,8 +258,16 @@ impl Shard {
         self.writes.proposals.slot_bytes += bytes;
         self.writes.proposals.rounds.add(now_ns);
         let entries = u32::from(part.is_last());
-        group.proposals.pending.push_back(Pending { slot, origin, runs, entries, bytes, acks: 0, times });
-        self.act(at, &[], |r, out| {
+        group.proposals.in_flight_batches.push_back(InFlightBatch {
+            slot,
+            origin,
+            runs,
+            entries,
+            bytes,
+            acks: 0,
+            times,
+        });
+        self.step_replica(idx, &[], |r, out| {
             r.propose(payload, out);
         });
     }
@@ -257,17 +275,17 @@ impl Shard {
     /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
     pub(crate) fn propose(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         entries: &Entries,
         session: Option<(u64, u64)>,
-        run: Run,
-    ) -> Result<(), (Run, Rejection)> {
+        run: ProposalRun,
+    ) -> Result<(), (ProposalRun, Rejection)> {
         let uses_reserve = session.is_some_and(frees_space);
         let admitted = if uses_reserve {
-            self.writes.admit_command(&self.groups[at], &self.cx, &self.peers, &self.storage)
+            self.writes.admit_command(&self.groups[idx], &self.cx, &self.peers, &self.storage)
         } else {
             self.writes.admit(
-                &self.groups[at],
+                &self.groups[idx],
                 entries.body_bytes(),
                 run.submitted_ns,
                 &self.cx,
@@ -278,62 +296,74 @@ impl Shard {
         if let Err(rejection) = admitted {
             return Err((run, rejection));
         }
-        let session = self.groups[at].session_here(session);
+        let session = self.groups[idx].convert_session_id(session);
         let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         let size = (entries.ends.len(), entries.bytes.len());
-        let batch = self.writes.batch_for(&mut self.groups[at], size, session, &self.cx);
+        let batch = self.writes.batch_for(&mut self.groups[idx], size, session, &self.cx);
         debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
         batch.entries.append(entries);
         batch.runs.push(run);
-        self.writes.note_dirty(at, bytes, &mut self.groups);
+        self.writes.add_queued_bytes(idx, bytes, &mut self.groups);
         Ok(())
     }
 
     /// Proposes one entry from a producer on this shard.
-    pub(crate) fn propose_one(&mut self, at: GroupIdx, entry: &[u8], producer: u32, tag: u64) -> Result<(), Rejection> {
+    pub(crate) fn propose_one(
+        &mut self,
+        idx: GroupIdx,
+        entry: &[u8],
+        producer: u32,
+        tag: u64,
+    ) -> Result<(), Rejection> {
         let now_ns = self.cx.now_ns;
-        let Cutting { entry_bytes_max, part_bytes } = self.writes.large.cutting;
+        let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.cutting;
         self.writes.admit(
-            &self.groups[at],
+            &self.groups[idx],
             if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 },
             now_ns,
             &self.cx,
             &self.peers,
             &self.storage,
         )?;
-        let entry = &*self.groups[at].prepare_one(entry)?;
+        let entry = &*self.groups[idx].rewrite_entry(entry)?;
         if entry.len() > entry_bytes_max {
             let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge)?;
             let permit = self.writes.large.budget.admit(&entries)?;
-            let run = Run { reply: Reply::Local(producer), tag, count: 1, submitted_ns: now_ns, handle: None };
-            return self.propose_large(at, entries, None, run, permit).map_err(|(_, rejection)| rejection);
+            let run = ProposalRun {
+                reply: ProposalReply::Local(producer),
+                tag,
+                count: 1,
+                submitted_ns: now_ns,
+                handle: None,
+            };
+            return self.propose_large(idx, entries, None, run, permit).map_err(|(_, rejection)| rejection);
         }
-        let batch = self.writes.batch_for(&mut self.groups[at], (1, entry.len()), None, &self.cx);
+        let batch = self.writes.batch_for(&mut self.groups[idx], (1, entry.len()), None, &self.cx);
         batch.entries.append_one(entry);
         match batch.runs.last_mut() {
-            Some(Run { reply: Reply::Local(of), tag: first, count, submitted_ns, handle: None })
+            Some(ProposalRun { reply: ProposalReply::Local(of), tag: first, count, submitted_ns, handle: None })
                 if *of == producer && *first + u64::from(*count) == tag && *submitted_ns == now_ns =>
             {
                 *count += 1;
             }
-            _ => batch.runs.push(Run {
-                reply: Reply::Local(producer),
+            _ => batch.runs.push(ProposalRun {
+                reply: ProposalReply::Local(producer),
                 tag,
                 count: 1,
                 submitted_ns: now_ns,
                 handle: None,
             }),
         }
-        self.writes.note_dirty(at, entry.len() + 4, &mut self.groups);
+        self.writes.add_queued_bytes(idx, entry.len() + 4, &mut self.groups);
         Ok(())
     }
 
     /// Closes open batches into slots and starts WAL frames, as far as the WAL allows. The WAL thus paces batching: one
     /// slot per group and frame, with no delay timer.
-    pub(crate) fn start_frames(&mut self) {
+    pub(crate) fn start_wal_frames(&mut self) {
         loop {
-            let pending = self.storage.frames().bytes_filling() + self.writes.proposals.dirty_bytes;
+            let pending = self.storage.frames().open_bytes() + self.writes.proposals.dirty_bytes;
             if (pending == 0 && self.storage.frames().open() == 0) || !self.storage.writer().may_start_frame(pending) {
                 return;
             }
@@ -364,25 +394,27 @@ impl Shard {
         let mut parts = 0;
         let has_reserve = self.storage.writer().has_reserve();
         let slots_max = self.writes.proposals.slots + SLOTS_PER_FRAME_MAX;
-        let waits = |&(step, at): &(usize, &GroupIdx)| {
+        let waits = |&(step, idx): &(usize, &GroupIdx)| {
             if self.writes.proposals.slots >= slots_max {
                 return true;
             }
-            self.groups.prefetch(Work::Close, step, |step| dirty.get(step).copied());
-            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*at].part_waits();
-            let quorum_is_leaving = self.leadership.quorum_is_leaving(&self.groups[*at], &self.cx, &self.peers);
-            let group = &mut self.groups[*at];
+            self.groups.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
+            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*idx].part_waits();
+            let quorum_is_leaving = self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers);
+            let group = &mut self.groups[*idx];
             let Some(batch) = group.proposals.open.front() else {
                 debug_assert_eq!(group.proposals.open_bytes, 0);
                 group.proposals.dirty = false;
                 return false;
             };
-            if !has_reserve && group.kind.is_visible() {
+            if !has_reserve && group.kind.is_user_group() {
                 mark(Mark::ReserveKept);
                 return true;
             }
             let (bytes, is_large) = (batch.next_bytes(), batch.large.is_some());
-            if group.transfer.as_ref().is_some_and(Transfer::holds) && !batch.has_begun() || quorum_is_leaving {
+            if group.transfer.as_ref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
+                || quorum_is_leaving
+            {
                 return true;
             }
             if !group.replica.can_propose() || !self.storage.frames().fits(bytes) {
@@ -403,22 +435,22 @@ impl Shard {
                     return true;
                 }
                 parts += 1;
-                self.close_part(*at);
+                self.close_part(*idx);
             } else {
                 let batch = group.proposals.open.pop_front().expect("the queue is not empty");
                 let session = batch.session;
-                self.close_batch(*at, batch);
-                self.close_neighbours(*at, session);
+                self.close_batch(*idx, batch);
+                self.close_neighbours(*idx, session);
             }
-            let group = &mut self.groups[*at];
+            let group = &mut self.groups[*idx];
             group.proposals.dirty = !group.proposals.open.is_empty();
             if group.proposals.dirty {
                 // Round-robin: requeue behind the groups that got no slot.
-                again.push(*at);
+                again.push(*idx);
             }
             false
         };
-        let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, at)| *at).collect();
+        let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, idx)| *idx).collect();
         dirty.append(&mut again);
         dirty.append(&mut self.writes.proposals.dirty);
         self.writes.proposals.dirty = dirty;
@@ -427,10 +459,10 @@ impl Shard {
 
     /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
     /// group's sessions do not cost a frame each.
-    fn close_neighbours(&mut self, at: GroupIdx, mut previous: Option<(u64, u64)>) {
+    fn close_neighbours(&mut self, idx: GroupIdx, mut previous: Option<(u64, u64)>) {
         let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
         for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
-            let group = &mut self.groups[at];
+            let group = &mut self.groups[idx];
             let Some(next) = group.proposals.open.front().filter(|next| is_users(previous) || is_users(next.session))
             else {
                 return;
@@ -443,14 +475,14 @@ impl Shard {
             }
             let batch = group.proposals.open.pop_front().expect("the queue is not empty");
             previous = batch.session;
-            self.close_batch(at, batch);
+            self.close_batch(idx, batch);
         }
     }
 
-    fn close_batch(&mut self, at: GroupIdx, batch: OpenBatch) {
+    fn close_batch(&mut self, idx: GroupIdx, batch: OpenBatch) {
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
-        let group = &mut self.groups[at];
+        let group = &mut self.groups[idx];
         group.proposals.open_bytes -= entries.body_bytes() - 4;
         self.writes.proposals.dirty_bytes -= entries.body_bytes() - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
@@ -458,7 +490,8 @@ impl Shard {
         let count = entries.len() as u32;
         let header =
             BatchHeader { entries: count, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
-        let local: u64 = runs.iter().filter(|r| matches!(r.reply, Reply::Local(_))).map(|r| u64::from(r.count)).sum();
+        let local: u64 =
+            runs.iter().filter(|r| matches!(r.reply, ProposalReply::Local(_))).map(|r| u64::from(r.count)).sum();
         if local > 0 {
             // Local producers append directly to the batch, so their queueing time is 0.
             self.cx.phases.queue.record_weighted(0, local);
@@ -470,18 +503,31 @@ impl Shard {
         self.writes.proposals.slots += 1;
         self.writes.proposals.slot_bytes += bytes;
         self.writes.proposals.rounds.add(self.cx.now_ns);
-        group.proposals.pending.push_back(Pending { slot, origin, runs, entries: count, bytes, acks: 0, times });
-        let payload = Payload::new(header, Place::Closed(entries));
-        self.act(at, &[], |r, out| {
+        group.proposals.in_flight_batches.push_back(InFlightBatch {
+            slot,
+            origin,
+            runs,
+            entries: count,
+            bytes,
+            acks: 0,
+            times,
+        });
+        let payload = Payload::new(header, PayloadLocation::Closed(entries));
+        self.step_replica(idx, &[], |r, out| {
             r.propose(payload, out);
         });
     }
 
     /// Proposes a session or retention command for a client.
-    pub(crate) fn ask(&mut self, at: GroupIdx, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
-        let group = &self.groups[at];
+    pub(crate) fn propose_session_request(
+        &mut self,
+        idx: GroupIdx,
+        ask: SessionRequest,
+        run: ProposalRun,
+    ) -> Result<(), (ProposalRun, Rejection)> {
+        let group = &self.groups[idx];
         // At `sessions_max` a new session replaces another.
-        let adds = ask == Ask::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
+        let adds = ask == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
         if adds
             && group.replica.epoch().is_some()
             && !self.storage.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups)
@@ -489,46 +535,48 @@ impl Shard {
             return Err((run, Overload::Log.rejection()));
         }
         let command = match ask {
-            Ask::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
-            Ask::Close(session) => Command::Close { session: session ^ self.groups[at].kind.session_mark() },
-            Ask::Keep(keep) => Command::Keep(keep),
+            SessionRequest::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
+            SessionRequest::Close(session) => {
+                Command::Close { session: session ^ self.groups[idx].kind.session_id_prefix() }
+            }
+            SessionRequest::Keep(keep) => Command::Keep(keep),
         };
-        self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
+        self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }
 
     /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
     pub(crate) fn expire_sessions(&mut self) {
-        while let Some((at, unused_since)) = self.writes.expiry.sessions.first_due(self.cx.now_ns) {
-            let apply = &self.groups[at].apply;
+        while let Some((idx, unused_since)) = self.writes.expiry.sessions.first_due(self.cx.now_ns) {
+            let apply = &self.groups[idx].apply;
             match apply.sessions.len() {
-                0 => self.writes.expiry.sessions.forget(at),
-                _ => self.writes.expiry.sessions.begin(at, apply.slot, self.cx.now_ns),
+                0 => self.writes.expiry.sessions.forget(idx),
+                _ => self.writes.expiry.sessions.restart(idx, apply.slot, self.cx.now_ns),
             }
             if apply.sessions.any_idle_since(unused_since) {
-                self.propose_expiry(at, Command::Expire { unused_since });
+                self.propose_expiry(idx, Command::Expire { unused_since });
             }
         }
         let running_ns = self.writes.expiry.running.tick(self.cx.now_ns);
-        while let Some((at, through)) = self.writes.expiry.requests.first_due(running_ns) {
-            let apply = &self.groups[at].apply;
+        while let Some((idx, through)) = self.writes.expiry.requests.first_due(running_ns) {
+            let apply = &self.groups[idx].apply;
             let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
             match oldest {
-                None => self.writes.expiry.requests.forget(at),
-                Some(_) => self.writes.expiry.requests.begin(at, apply.slot, running_ns),
+                None => self.writes.expiry.requests.forget(idx),
+                Some(_) => self.writes.expiry.requests.restart(idx, apply.slot, running_ns),
             }
             if oldest.is_some_and(|(slot, _)| slot <= through) {
-                self.propose_expiry(at, Command::ForgetRequests { through });
+                self.propose_expiry(idx, Command::ForgetRequests { through });
             }
         }
     }
 
     /// If the command is rejected, or lost in a leader change, it is retried one timeout later.
-    fn propose_expiry(&mut self, at: GroupIdx, command: Command) {
-        if self.groups[at].epoch_of().is_some() {
-            let reply = Reply::Callback(Box::new(|_| ()));
-            let run = Run { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
+    fn propose_expiry(&mut self, idx: GroupIdx, command: Command) {
+        if self.groups[idx].epoch_of().is_some() {
+            let reply = ProposalReply::Callback(Box::new(|_| ()));
+            let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
             let _ =
-                self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run);
+                self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::api::batch::Batch;
 use crate::codec::wire::kind;
 use crate::state::configuration;
 use crate::state::payload::{BATCH, BATCH_STUB, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB};
-use crate::state::sessions::command::is_of_users;
+use crate::state::sessions::command::has_user_entries;
 
 /// An intact record. It is displayed as its kind, then `name=value` pairs.
 pub struct Record<'a> {
@@ -48,7 +48,7 @@ impl Record<'_> {
 
     /// The entries, if its value is a batch of them.
     pub fn entries(&self) -> Option<Batch<'_>> {
-        self.slot().filter(|_| self.header.flags == BATCH && is_of_users(BATCH, self.header.numbers[5]))?;
+        self.slot().filter(|_| self.header.flags == BATCH && has_user_entries(BATCH, self.header.numbers[5]))?;
         Batch::decode(self.body).ok()
     }
 
@@ -58,7 +58,7 @@ impl Record<'_> {
         match self.header.flags {
             NOOP => "no-op".into(),
             EPOCH_START => "epoch-start".into(),
-            BATCH if !is_of_users(BATCH, session) => "command".into(),
+            BATCH if !has_user_entries(BATCH, session) => "command".into(),
             BATCH if session > 0 => format!("batch entries={entries} session={session} sequence={sequence}"),
             BATCH => format!("batch entries={entries}"),
             CONFIGURATION => {

@@ -20,7 +20,7 @@ use crate::codec::wire::{kind, value_with};
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
-use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 use crate::state::placements::Command;
 
 fn failed(error: impl ToString) -> RepairError {
@@ -32,7 +32,10 @@ fn reset() -> Payload {
     let (client, sequence) = Command::Reset.pieces()[0].header();
     let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
     let (bytes, crc) = (body.len() as u32, body_crc(&[&body]));
-    Payload::new(BatchHeader { entries: 1, bytes, crc, client, sequence, part: None }, Place::Owned(body.into()))
+    Payload::new(
+        BatchHeader { entries: 1, bytes, crc, client, sequence, part: None },
+        PayloadLocation::Owned(body.into()),
+    )
 }
 
 /// A group that was written, or is being written.
@@ -60,7 +63,7 @@ impl ShardWriter {
         if !self.log.has_room(body.len()) {
             // Summaries cover only the preceding records, so they exclude this one.
             let summary = |Written { uid, promised, state }: &Written| {
-                let (promised, chosen, apply) = (*promised, state.slot, state.settled());
+                let (promised, chosen, apply) = (*promised, state.slot, state.at_entry_boundary());
                 Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
             };
             self.log.flush_and_summarize(self.groups.iter().map(summary)).map_err(failed)?;
@@ -108,7 +111,7 @@ impl ShardWriter {
             let (header, body) = reader.read(place.record())?;
             let holds_value =
                 matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot;
-            let value = value_with(&header, &body, Place::Owned(body.clone().into()));
+            let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into()));
             value.ok().filter(|_| holds_value).ok_or_else(|| lacks(Slot(slot)))
         };
         let (gone, base) = (found.evidence.gone, &found.base);
@@ -145,7 +148,7 @@ impl ShardWriter {
         for value in &plan.kept {
             self.learn(value)?;
         }
-        if self.group().state.directory.placements().is_some() {
+        if self.group().state.catalog.placements().is_some() {
             self.learn(&Value { origin: plan.ballot, body: Body::EpochStart })?;
             self.learn(&Value { origin: plan.ballot, body: Body::Batch(reset()) })?;
         }

@@ -19,9 +19,9 @@ use synod_wal::{PAGE_BYTES, SegmentHeader, segment_name};
 
 use super::survey::{FoundGroup, ShardLog, open_peers};
 use super::{RepairError, at};
-use crate::api::groups::directory_number;
+use crate::api::groups::catalog_number;
 use crate::config::Config;
-use crate::data_dir::meta::{self, DirectoryLock, MetaV8};
+use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
 use crate::state::placements::replica_in;
@@ -33,7 +33,7 @@ pub struct SetAsideLogs {
     meta: MetaV8,
     findings: Vec<SetAsideFinding>,
     returning: Vec<Returning>,
-    _lock: DirectoryLock,
+    _lock: DataDirLock,
 }
 
 /// Whether a shard's quarantined WAL can be restored.
@@ -74,11 +74,12 @@ impl SetAsideLogs {
     pub fn examine(config: &Config) -> Result<Self, RepairError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
-        let (found, lock) = meta::look_into(&config.dir, (cluster, Some(config.node), config.shards), config.groups)?;
+        let (found, lock) =
+            meta::open_stopped(&config.dir, (cluster, Some(config.node), config.shards), config.groups)?;
         let config = &Config { first_shards: Some(found.first.len()), ..config.clone() };
         let peers = open_peers(&config.dir, &found)?;
         let (mut meta, mut findings, mut returning) = (found.clone(), Vec::new(), Vec::new());
-        for shard in (0..config.shards).filter(|shard| found.is_anew(*shard)) {
+        for shard in (0..config.shards).filter(|shard| found.is_renewed(*shard)) {
             let entries = match examine_shard(config, &found, &peers, shard)? {
                 Ok((log, entries)) => {
                     log.record_in(&mut meta, config);
@@ -120,7 +121,7 @@ impl SetAsideLogs {
                 }
                 self.rename(&place, &aside)?;
             }
-            meta::note_opened(&self.logs(), log.shard).map_err(at(&self.dir))?;
+            meta::mark_opened(&self.logs(), log.shard).map_err(at(&self.dir))?;
             self.rename(&log.path, &place)?;
         }
         Ok(meta::write_meta(&self.dir, &self.meta)?)
@@ -192,7 +193,7 @@ fn examine_shard(
     let Some((renewed, moved)) = replicas(config, meta, (shard, files.log), &read) else {
         return Ok(Err(format!("{} does not show which replica id it voted with", files.path.display())));
     };
-    let of_users = read.groups.values().filter(|group| directory_number(group.id).is_none());
+    let of_users = read.groups.values().filter(|group| catalog_number(group.id).is_none());
     let entries = of_users.map(|group| group.apply.next_index - 1).sum();
     Ok(Ok((Returning { shard, path: files.path, log: files.log, replacement, renewed, moved }, entries)))
 }

@@ -16,7 +16,7 @@ use synod_wal::segment_name;
 
 use super::RepairError;
 use super::plan::ReplicaState;
-use crate::api::groups::{directory_group, directory_number, name_of};
+use crate::api::groups::{catalog_number, directory_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::files::SystemFiles;
@@ -24,11 +24,11 @@ use crate::checkpoint::store::Store;
 use crate::codec::persist::{Summary, base_of};
 use crate::codec::wire::kind;
 use crate::config::Config;
-use crate::data_dir::meta::{self, DirectoryLock, MetaV8};
+use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
-use crate::state::directory::{Birth, GroupDirectory, Made};
+use crate::state::catalog::{CatalogState, DynamicGroup, InitialConfig};
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 
@@ -37,7 +37,7 @@ pub(crate) struct Survivor {
     pub(crate) path: PathBuf,
     pub(crate) meta: MetaV8,
     pub(crate) shards: Vec<ShardLog>,
-    _lock: DirectoryLock,
+    _lock: DataDirLock,
 }
 
 /// The content of a shard's WAL.
@@ -62,7 +62,7 @@ pub(crate) struct SourceGroup {
     /// The id of the group or catalog.
     pub(crate) id: GroupId,
     /// For a dynamic group: the slot of its create command, and its initial configuration.
-    pub(crate) made: Option<(Slot, Birth)>,
+    pub(crate) made: Option<(Slot, InitialConfig)>,
     /// The group is being dropped.
     pub(crate) ending: bool,
 }
@@ -72,12 +72,12 @@ impl SourceGroup {
         Self { id, made: None, ending: false }
     }
 
-    fn made(slot: Slot, made: &Made) -> Self {
-        Self { id: made.id, made: Some((slot, made.birth.clone())), ending: made.ending }
+    fn made(slot: Slot, made: &DynamicGroup) -> Self {
+        Self { id: made.id, made: Some((slot, made.initial.clone())), ending: made.dropping }
     }
 
     /// The dynamic groups in a catalog.
-    pub(crate) fn all_of(directory: &GroupDirectory) -> impl Iterator<Item = Self> {
+    pub(crate) fn all_of(directory: &CatalogState) -> impl Iterator<Item = Self> {
         directory.iter().map(|(slot, made)| Self::made(slot, made))
     }
 
@@ -94,7 +94,7 @@ impl SourceGroup {
     fn genesis(&self, founders: &Configuration, phase_2: u16) -> Configuration {
         match &self.made {
             Some((_, birth)) => birth.genesis().unwrap_or_else(|| birth.sized(founders.clone())),
-            None if directory_number(self.id).is_some() => founders.clone(),
+            None if catalog_number(self.id).is_some() => founders.clone(),
             None => founders.clone().with_phase_2(phase_2).unwrap_or_else(|| founders.clone()),
         }
     }
@@ -127,7 +127,7 @@ impl Survivor {
         damaged_too: bool,
     ) -> Result<Self, RepairError> {
         let cluster = config.cluster_id().expect("validated");
-        let (meta, lock) = meta::look_into(path, (cluster, node, config.shards), config.groups)?;
+        let (meta, lock) = meta::open_stopped(path, (cluster, node, config.shards), config.groups)?;
         if meta.witness {
             return Err(RepairError::Refused(format!(
                 "{} is a witness's, which stores no entries: leave it out, and repair from other nodes' data \
@@ -224,7 +224,7 @@ impl ShardLog {
                     arriving.insert(header.uid);
                 } else if header.kind == kind::SUMMARY
                     && let Some(summary) = Summary::decode(header, body)
-                    && (arriving.remove(&header.uid) || recoverer.gone(header.uid) == summary.apply.slot)
+                    && (arriving.remove(&header.uid) || recoverer.reclaimed_to(header.uid) == summary.apply.slot)
                 {
                     bases.insert(header.uid, summary.apply);
                 } else if header.kind == kind::BASE
@@ -272,29 +272,33 @@ impl ShardLog {
             }
             let genesis = || subject.genesis(&founders[(home % meta.first.len() as u64) as usize], meta.phase_2);
             let noted = |uid: u128| meta.moved.iter().find(|moved| moved.uid(config) == uid);
-            let made = SourceGroup::all_of(&found.apply.directory);
+            let made = SourceGroup::all_of(&found.apply.catalog);
             left.extend(made.filter(|made| noted(made.uid(config)).is_none_or(|moved| moved.is_on(shard))));
             let moved = noted(uid);
             let replica = moved.map_or_else(|| meta.replica_at(home), |moved| moved.replica);
-            let told = found.told().max(recovered.chosen);
+            let told = found.recorded_chosen().max(recovered.chosen);
             let evidence = ReplicaState {
-                replica: replica_in(ReplicaId(replica), found.stay),
+                replica: replica_in(ReplicaId(replica), found.incarnation),
                 sound: true,
                 promised: recovered.promised,
                 configuration: recovered.configuration.unwrap_or_else(genesis),
-                gone: found.gone,
+                gone: found.reclaimed_to,
                 chosen: recovered.chosen,
                 told,
                 accepted: recovered.entries,
             };
             let base = bases.remove(&uid).unwrap_or_default();
-            let base = if found.gone < base.slot { begins.remove(&(uid, found.gone)).unwrap_or(base) } else { base };
+            let base = if found.reclaimed_to < base.slot {
+                begins.remove(&(uid, found.reclaimed_to)).unwrap_or(base)
+            } else {
+                base
+            };
             let came = found.indexes.iter().take_while(|(slot, _)| *slot <= base.slot);
             let readable = came.map(|(slot, index)| (*slot, found.indexes.slots(*slot), *index)).collect();
             let mut group = FoundGroup {
                 id,
                 uid,
-                stay: found.stay,
+                stay: found.incarnation,
                 evidence,
                 base,
                 readable,
@@ -331,9 +335,9 @@ pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairErro
 /// The groups in a shard's WAL, except those listed in its catalogs.
 fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<SourceGroup> {
     let shard_map = config.shard_map();
-    let directories = shard_map.directories(shard).map(|number| SourceGroup::of(directory_group(number)));
+    let directories = shard_map.catalogs(shard).map(|number| SourceGroup::of(directory_group(number)));
     let configured = meta.groups_of(config, shard).into_iter().map(SourceGroup::of);
-    let guests = meta::made_guests(&meta.moved, shard_map, shard)
+    let guests = meta::migrated_dynamic_groups(&meta.moved, shard_map, shard)
         .map(|(moved, slot, birth)| SourceGroup { made: Some((slot, birth.clone())), ..SourceGroup::of(moved.group) });
     directories.chain(configured).chain(guests).collect()
 }

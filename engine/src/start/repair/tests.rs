@@ -7,9 +7,9 @@ use super::*;
 use crate::api::batch::Entries;
 use crate::codec::persist::{Summary, arrival_header, readable_record, record_header};
 use crate::config::Member;
-use crate::data_dir::meta::{Directory, DirectoryLock};
+use crate::data_dir::meta::{DataDir, DataDirLock};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity, Peers};
-use crate::state::payload::{BatchHeader, Place};
+use crate::state::payload::{BatchHeader, PayloadLocation};
 
 const CLUSTER: u128 = 5;
 const NEW_CLUSTER: u128 = 6;
@@ -24,7 +24,7 @@ fn batch(round: u64, bytes: &[u8]) -> Value<Payload> {
     let crc = body_crc(&entries.parts(&mut Vec::new()));
     let header =
         BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client: 0, sequence: 0, part: None };
-    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries))) }
 }
 
 fn epoch_start(round: u64) -> Value<Payload> {
@@ -46,12 +46,12 @@ fn config(dir: &Path, cluster: u128, node: u64, name: &str) -> Config {
 }
 
 /// Creates and locks the data directory of a node that has contacted all others. Its replica id is its node id.
-fn make(config: &Config) -> (Directory, DirectoryLock) {
-    let mut meta = MetaV8::draw(CLUSTER, config.node, (1, 1), (GROUPS, 0), (false, false));
+fn make(config: &Config) -> (DataDir, DataDirLock) {
+    let mut meta = MetaV8::generate(CLUSTER, config.node, (1, 1), (GROUPS, 0), (false, false));
     let me = u128::from(config.node);
     (meta.logs[0].log, meta.first[0]) = (me, me);
-    Directory::init(&config.dir, &meta, (1..=5).collect()).unwrap();
-    let (directory, lock) = Directory::open(&config.dir, CLUSTER, config.node, (GROUPS, 0, false)).unwrap();
+    DataDir::init(&config.dir, &meta, (1..=5).collect()).unwrap();
+    let (directory, lock) = DataDir::open(&config.dir, CLUSTER, config.node, (GROUPS, 0, false)).unwrap();
     let owner = Owner { node: config.node, incarnation: directory.incarnation(), founders: Some(vec![me]), shards: 1 };
     let peers = Peers::open(&config.dir, owner).unwrap();
     for node in (1..=5).filter(|node| *node != config.node) {
@@ -70,7 +70,7 @@ fn accept(slot: u64, round: u64, value: Value<Payload>) -> (u64, Record<Payload>
 fn write_log(config: &Config, replica: u128, write: impl FnOnce(&mut ShardWriter)) {
     let dir = meta::log_dir(&config.dir, 0);
     fs::create_dir(&dir).unwrap();
-    meta::note_opened(&config.dir, 0).unwrap();
+    meta::mark_opened(&config.dir, 0).unwrap();
     let mut writer = ShardWriter::create(&dir, 0, replica, 4 * MIB).unwrap();
     write(&mut writer);
     writer.finish().unwrap();
@@ -164,7 +164,7 @@ fn note() -> RepairNote {
 
 /// Checks the repaired directory, as a node finds it.
 fn check_repaired(room: &Room, chosen: u64, index: u64) {
-    let lock = Directory::open(&room.into.dir, NEW_CLUSTER, 2, (GROUPS, 0, false)).unwrap();
+    let lock = DataDir::open(&room.into.dir, NEW_CLUSTER, 2, (GROUPS, 0, false)).unwrap();
     assert!(lock.0.is_replacement() && !lock.0.is_founder(0), "it founds nothing");
     let replica = lock.0.log_id(0);
     drop(lock);
@@ -201,7 +201,7 @@ fn what_is_chosen_and_what_is_accepted_is_there_afterwards() {
     let mut after = room.bytes();
     assert!(after.remove(&room.config.dir.join("repaired")).is_some());
     assert_eq!(after, before);
-    let refused = Directory::open(&room.config.dir, CLUSTER, 2, (GROUPS, 0, false)).unwrap_err().to_string();
+    let refused = DataDir::open(&room.config.dir, CLUSTER, 2, (GROUPS, 0, false)).unwrap_err().to_string();
     assert!(refused.contains("two histories") && refused.contains(&room.into.cluster), "{refused}");
     let refused = room.refusal(&RepairOptions::default());
     assert!(refused.contains("1970-01-02T00:00:00Z"), "{refused}");
@@ -223,7 +223,7 @@ fn a_repair_that_is_broken_off_is_done_or_not() {
         if decided {
             check_repaired(&room, 5, 3);
         } else {
-            let Err(error) = Directory::open(&room.into.dir, NEW_CLUSTER, 2, (GROUPS, 0, false)) else {
+            let Err(error) = DataDir::open(&room.into.dir, NEW_CLUSTER, 2, (GROUPS, 0, false)) else {
                 panic!("it is no node's yet")
             };
             assert!(matches!(error, DirectoryError::NotInitialised(_)), "{error}");
@@ -390,7 +390,7 @@ fn what_cannot_be_repaired_is_refused_and_says_why() {
     let usual = usual();
     // A running node.
     let room = Room::new(&usual);
-    let lock = Directory::open(&room.config.dir, CLUSTER, 2, (GROUPS, 0, false)).unwrap();
+    let lock = DataDir::open(&room.config.dir, CLUSTER, 2, (GROUPS, 0, false)).unwrap();
     assert!(room.refusal(&RepairOptions::default()).contains("in use"));
     drop(lock);
     // The directory of another node or cluster.
@@ -429,9 +429,9 @@ fn what_cannot_be_repaired_is_refused_and_says_why() {
     // No directory, one that was never started, and one whose log is gone.
     let none = Room { config: config(room.dir.path(), CLUSTER, 2, "none"), ..Room::new(&[]) };
     assert!(none.refusal(&RepairOptions::default()).contains("holds no node"));
-    Directory::init(
+    DataDir::init(
         &none.config.dir,
-        &MetaV8::draw(CLUSTER, 2, (1, 1), (GROUPS, 0), (false, false)),
+        &MetaV8::generate(CLUSTER, 2, (1, 1), (GROUPS, 0), (false, false)),
         (1..=5).collect(),
     )
     .unwrap();

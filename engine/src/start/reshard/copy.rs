@@ -55,7 +55,7 @@ impl<'a> Copier<'a> {
         if self.so_far.group(header.uid).is_none() {
             uids.push(header.uid);
         }
-        self.so_far.note(place, header, body);
+        self.so_far.replay_unindexed(place, header, body);
         let before = self.bytes;
         self.bytes += header.record_bytes() as u64;
         if before / PROGRESS_BYTES != self.bytes / PROGRESS_BYTES {

@@ -13,12 +13,12 @@ use crate::api::batch::Entries;
 use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::kind;
 use crate::config::{DiskBackend, Member};
-use crate::data_dir::meta::DirectoryLock;
+use crate::data_dir::meta::DataDirLock;
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
 use crate::log_store::failing::FailingStore;
 use crate::state::apply::ApplyState;
-use crate::state::directory::Order;
-use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::catalog::CatalogCommand;
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 const CLUSTER: u128 = 0xabc;
 const GROUPS: u64 = 6;
@@ -31,7 +31,7 @@ fn batch(round: u64, entry: &[u8], (client, sequence): (u64, u64)) -> Value<Payl
     let entries = Entries::one(entry).unwrap();
     let crc = body_crc(&entries.parts(&mut Vec::new()));
     let header = BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
-    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+    Value { origin: ballot(round), body: Body::Batch(Payload::new(header, PayloadLocation::Closed(entries))) }
 }
 
 fn epoch_start(round: u64) -> Value<Payload> {
@@ -60,10 +60,10 @@ struct Room {
 
 /// The node's open data directory.
 struct Open {
-    directory: Directory,
+    directory: DataDir,
     peers: Peers,
     config: Config,
-    _lock: DirectoryLock,
+    _lock: DataDirLock,
 }
 
 fn disk(config: DiskConfig) -> Result<Box<dyn Disk>, DiskError> {
@@ -86,8 +86,8 @@ impl Room {
         let members = (1..=3).map(|node| Member { node, address: format!("127.0.0.1:{node}").parse().unwrap() });
         let mut config = Config::new(CLUSTER, 1, dir.path().join("node"), members.collect());
         (config.groups, config.shards, config.segment_mib) = (GROUPS, 2, 4);
-        let meta = MetaV8::draw(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false));
-        Directory::init(&config.dir, &meta, vec![1, 2, 3]).unwrap();
+        let meta = MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false));
+        DataDir::init(&config.dir, &meta, vec![1, 2, 3]).unwrap();
         let room = Self { config, _dir: dir };
         let open = room.open(2);
         for shard in 0..2 {
@@ -104,7 +104,7 @@ impl Room {
 
     fn open(&self, shards: usize) -> Open {
         let config = Config { shards, first_shards: Some(2), ..self.config.clone() };
-        let (directory, _lock) = Directory::open(&config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap();
+        let (directory, _lock) = DataDir::open(&config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap();
         let owner =
             Owner { node: 1, incarnation: directory.incarnation(), founders: Some(directory.first()), shards: 2 };
         let peers = Peers::open(&config.dir, owner).unwrap();
@@ -135,12 +135,12 @@ impl Room {
             push(log, uid, 3, &Record::Promise { ballot: ballot(100 + id) });
         }
         // The directory: two groups were created, and one of them dropped, which left records.
-        let uid = config.directory_uid(shard as u64);
+        let uid = config.catalog_uid(shard as u64);
         let orders = [
-            Order::Make { id: 100 + shard as u64, phase_2: 0 },
-            Order::Make { id: 102 + shard as u64, phase_2: 0 },
-            Order::End { made: Slot(3) },
-            Order::Forget { made: Slot(3) },
+            CatalogCommand::Create { id: 100 + shard as u64, phase_2: 0 },
+            CatalogCommand::Create { id: 102 + shard as u64, phase_2: 0 },
+            CatalogCommand::BeginDrop { made: Slot(3) },
+            CatalogCommand::FinishDrop { made: Slot(3) },
         ];
         push(log, uid, 0, &accept(1, 2, epoch_start(2)));
         for (slot, order) in (2..).zip(orders) {
@@ -148,7 +148,7 @@ impl Room {
         }
         push(log, uid, 5, &Record::Chosen);
         for slot in [2, 3] {
-            let uid = config.made_uid(shard as u64, slot);
+            let uid = config.dynamic_uid(shard as u64, slot);
             push(log, uid, 0, &accept(1, 3, epoch_start(3)));
             push(log, uid, 1, &accept(2, 3, batch(3, b"of a made one", (0, 0))));
         }
@@ -165,7 +165,7 @@ impl Open {
         let mut log = NewLog::create(disk(of).unwrap(), shard, self.directory.log_id(shard), 4 * MIB).unwrap();
         fill(&mut log);
         log.flush().unwrap();
-        meta::note_opened(&logs, shard).unwrap();
+        meta::mark_opened(&logs, shard).unwrap();
         fs::create_dir(directory.join("checkpoints")).unwrap();
         for id in (1..=GROUPS).filter(|id| *id as usize % self.directory.shards() == shard) {
             let name = crate::checkpoint::contents::whole_name(self.config.group_uid(id), 2);
@@ -179,7 +179,7 @@ impl Open {
     }
 
     /// Every group's state digest and replica id, by uid. Also checks that each group is on the right shard.
-    fn digests(&self) -> BTreeMap<u128, (Digest, u128)> {
+    fn digests(&self) -> BTreeMap<u128, (GroupDigest, u128)> {
         let mut recoverer = Recoverer::default();
         let shards = self.directory.shards();
         let shard_map = Config { shards, ..self.config.clone() }.shard_map();
@@ -190,7 +190,7 @@ impl Open {
             let dir = meta::log_dir(&self.directory.logs(), shard);
             recover(&mut FileSource::new(&dir), expect, &mut |place, _, header, body| {
                 assert_eq!(*on.entry(header.uid).or_insert(shard), shard, "a group is on one shard");
-                recoverer.note(place, header, body);
+                recoverer.replay_unindexed(place, header, body);
             })
             .unwrap();
         }
@@ -408,7 +408,7 @@ fn an_era_that_is_gone_is_no_new_one() {
     let room = Room::new();
     room.open(3).reshard(STEPS.len()).unwrap();
     fs::remove_dir_all(room.config.dir.join("era-1")).unwrap();
-    let error = Directory::open(&room.config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap_err().to_string();
+    let error = DataDir::open(&room.config.dir, CLUSTER, 1, (GROUPS, 0, false)).unwrap_err().to_string();
     assert!(error.contains("era-1 is damaged or gone"), "{error}");
 }
 
@@ -475,7 +475,7 @@ fn who_has_not_met_the_others_waits_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let room = Room::without_logs();
     let config = Config { dir: dir.path().join("other"), ..room.config.clone() };
-    Directory::init(&config.dir, &MetaV8::draw(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false)), vec![1, 2, 3])
+    DataDir::init(&config.dir, &MetaV8::generate(CLUSTER, 1, (2, 2), (GROUPS, 0), (false, false)), vec![1, 2, 3])
         .unwrap();
     let room = Room { config, _dir: dir };
     let error = room.open(3).reshard(STEPS.len()).unwrap_err().to_string();
@@ -492,7 +492,7 @@ fn logs_that_were_never_opened_have_nothing_to_copy() {
 
 #[test]
 fn more_earlier_logs_than_a_handshake_can_name_are_refused() {
-    let meta = MetaV8::draw(CLUSTER, 1, (200, 200), (GROUPS, 0), (false, false));
+    let meta = MetaV8::generate(CLUSTER, 1, (200, 200), (GROUPS, 0), (false, false));
     check_rules(&meta, 2).unwrap();
     check_rules(&meta, 200).unwrap();
     let error = check_rules(&meta, 1).unwrap_err().to_string();

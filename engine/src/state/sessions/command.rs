@@ -61,7 +61,7 @@ impl Command {
 }
 
 /// Whether a value holds user entries (a batch or a part of a large entry) rather than a command.
-pub(crate) fn is_of_users(flags: u8, client: u64) -> bool {
+pub(crate) fn has_user_entries(flags: u8, client: u64) -> bool {
     matches!(flags, BATCH | PART) && !is_command(client)
 }
 

@@ -11,7 +11,7 @@ fn open(sessions: &mut Sessions, slot: u64, sessions_max: u64) -> u64 {
     slot
 }
 
-fn append(sessions: &mut Sessions, id: u64, sequence: u64, slot: u64) -> Judgement {
+fn append(sessions: &mut Sessions, id: u64, sequence: u64, slot: u64) -> SequenceCheck {
     sessions.append(id, sequence, 1, (Slot(slot), slot))
 }
 
@@ -30,14 +30,14 @@ fn recoded(sessions: &Sessions, slot: u64, next_index: u64) -> Option<Sessions> 
 fn a_duplicate_is_answered_with_its_position() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 2, 8);
-    assert_eq!(sessions.append(id, 1, 3, (Slot(3), 10)), Judgement::Next);
-    assert_eq!(sessions.append(id, 4, 2, (Slot(5), 20)), Judgement::Next);
-    assert_eq!(sessions.append(id, 1, 3, (Slot(6), 30)), Judgement::Duplicate(Some((Slot(3), 10))));
-    assert_eq!(sessions.append(id, 4, 2, (Slot(7), 30)), Judgement::Duplicate(Some((Slot(5), 20))));
-    assert_eq!(sessions.append(id, 5, 1, (Slot(8), 30)), Judgement::Duplicate(Some((Slot(5), 21))));
+    assert_eq!(sessions.append(id, 1, 3, (Slot(3), 10)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, 4, 2, (Slot(5), 20)), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, 1, 3, (Slot(6), 30)), SequenceCheck::Duplicate(Some((Slot(3), 10))));
+    assert_eq!(sessions.append(id, 4, 2, (Slot(7), 30)), SequenceCheck::Duplicate(Some((Slot(5), 20))));
+    assert_eq!(sessions.append(id, 5, 1, (Slot(8), 30)), SequenceCheck::Duplicate(Some((Slot(5), 21))));
     // Ranges that span two batches have no position.
-    assert_eq!(sessions.append(id, 3, 2, (Slot(9), 30)), Judgement::Duplicate(None));
-    assert_eq!(sessions.append(id, 6, 1, (Slot(10), 30)), Judgement::Next);
+    assert_eq!(sessions.append(id, 3, 2, (Slot(9), 30)), SequenceCheck::Duplicate(None));
+    assert_eq!(sessions.append(id, 6, 1, (Slot(10), 30)), SequenceCheck::Next);
 }
 
 #[test]
@@ -45,22 +45,22 @@ fn only_the_last_eight_positions_of_a_session_are_known() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 1, 8);
     for sequence in 1..=9 {
-        assert_eq!(append(&mut sessions, id, sequence, sequence + 1), Judgement::Next);
+        assert_eq!(append(&mut sessions, id, sequence, sequence + 1), SequenceCheck::Next);
     }
-    assert_eq!(append(&mut sessions, id, 1, 11), Judgement::Duplicate(None));
-    assert_eq!(append(&mut sessions, id, 2, 12), Judgement::Duplicate(Some((Slot(3), 3))));
+    assert_eq!(append(&mut sessions, id, 1, 11), SequenceCheck::Duplicate(None));
+    assert_eq!(append(&mut sessions, id, 2, 12), SequenceCheck::Duplicate(Some((Slot(3), 3))));
 }
 
 #[test]
 fn a_gap_and_what_overlaps_the_end_are_refused() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 1, 8);
-    assert_eq!(append(&mut sessions, id, 2, 2), Judgement::Gap);
-    assert_eq!(append(&mut sessions, id, 0, 3), Judgement::Gap);
-    assert_eq!(append(&mut sessions, id, 1, 4), Judgement::Next);
-    assert_eq!(sessions.append(id, 1, 2, (Slot(5), 5)), Judgement::Gap);
-    assert_eq!(append(&mut sessions, id, 3, 6), Judgement::Gap);
-    assert_eq!(append(&mut sessions, id, 2, 7), Judgement::Next);
+    assert_eq!(append(&mut sessions, id, 2, 2), SequenceCheck::Gap);
+    assert_eq!(append(&mut sessions, id, 0, 3), SequenceCheck::Gap);
+    assert_eq!(append(&mut sessions, id, 1, 4), SequenceCheck::Next);
+    assert_eq!(sessions.append(id, 1, 2, (Slot(5), 5)), SequenceCheck::Gap);
+    assert_eq!(append(&mut sessions, id, 3, 6), SequenceCheck::Gap);
+    assert_eq!(append(&mut sessions, id, 2, 7), SequenceCheck::Next);
 }
 
 #[test]
@@ -69,24 +69,24 @@ fn sequences_near_the_end_of_all_numbers_are_refused() {
     let id = open(&mut sessions, 1, 8);
     sessions.by_id.get_mut(&id).unwrap().last = NUMBER_MAX - 1;
     for sequence in [u64::MAX, u64::MAX - 1, NUMBER_MAX + 1] {
-        assert_eq!(sessions.append(id, sequence, 2, (Slot(2), 2)), Judgement::Gap);
+        assert_eq!(sessions.append(id, sequence, 2, (Slot(2), 2)), SequenceCheck::Gap);
     }
-    assert_eq!(append(&mut sessions, id, NUMBER_MAX, 3), Judgement::Next);
-    assert_eq!(append(&mut sessions, id, NUMBER_MAX + 1, 4), Judgement::Gap);
-    assert_eq!(append(&mut sessions, id, NUMBER_MAX, 5), Judgement::Duplicate(Some((Slot(3), 3))));
+    assert_eq!(append(&mut sessions, id, NUMBER_MAX, 3), SequenceCheck::Next);
+    assert_eq!(append(&mut sessions, id, NUMBER_MAX + 1, 4), SequenceCheck::Gap);
+    assert_eq!(append(&mut sessions, id, NUMBER_MAX, 5), SequenceCheck::Duplicate(Some((Slot(3), 3))));
 }
 
 #[test]
 fn an_evicted_session_that_retries_its_first_batch_is_unknown() {
     let mut sessions = Sessions::default();
     let one = open(&mut sessions, 1, 2);
-    assert_eq!(append(&mut sessions, one, 1, 2), Judgement::Next);
+    assert_eq!(append(&mut sessions, one, 1, 2), SequenceCheck::Next);
     let two = open(&mut sessions, 3, 2);
     let three = open(&mut sessions, 4, 2);
-    assert_eq!(append(&mut sessions, one, 1, 5), Judgement::Unknown);
-    assert_eq!(append(&mut sessions, one, 2, 6), Judgement::Unknown);
-    assert_eq!(append(&mut sessions, two, 1, 7), Judgement::Next);
-    assert_eq!(append(&mut sessions, three, 1, 8), Judgement::Next);
+    assert_eq!(append(&mut sessions, one, 1, 5), SequenceCheck::Unknown);
+    assert_eq!(append(&mut sessions, one, 2, 6), SequenceCheck::Unknown);
+    assert_eq!(append(&mut sessions, two, 1, 7), SequenceCheck::Next);
+    assert_eq!(append(&mut sessions, three, 1, 8), SequenceCheck::Next);
 }
 
 #[test]
@@ -113,11 +113,11 @@ fn expiry_ends_what_was_not_used_behind_a_slot() {
     append(&mut sessions, one, 1, 5);
     assert!(sessions.any_idle_since(Slot(2)) && !sessions.any_idle_since(Slot(1)));
     sessions.command(Slot(6), Command::Expire { unused_since: Slot(4) });
-    assert_eq!(append(&mut sessions, two, 1, 7), Judgement::Unknown);
-    assert_eq!(append(&mut sessions, one, 2, 8), Judgement::Next);
+    assert_eq!(append(&mut sessions, two, 1, 7), SequenceCheck::Unknown);
+    assert_eq!(append(&mut sessions, one, 2, 8), SequenceCheck::Next);
     sessions.command(Slot(9), Command::Close { session: one });
     sessions.command(Slot(10), Command::Close { session: one });
-    assert_eq!(append(&mut sessions, one, 3, 11), Judgement::Unknown);
+    assert_eq!(append(&mut sessions, one, 3, 11), SequenceCheck::Unknown);
     assert_eq!(sessions, Sessions::default());
 }
 
@@ -129,14 +129,14 @@ fn positions_of_a_group_are_bounded_and_each_session_keeps_its_last() {
     for sequence in 1..=8 {
         for id in &ids {
             slot += 1;
-            assert_eq!(append(&mut sessions, *id, sequence, slot), Judgement::Next);
+            assert_eq!(append(&mut sessions, *id, sequence, slot), SequenceCheck::Next);
         }
     }
     assert_eq!(sessions.earlier.len(), EARLIER_POSITIONS_MAX);
     let held: usize = sessions.by_id.values().map(|session| session.positions.len()).sum();
     assert_eq!(held, EARLIER_POSITIONS_MAX + ids.len());
-    assert_eq!(append(&mut sessions, ids[0], 8, slot + 1), Judgement::Duplicate(Some((Slot(801), 801))));
-    assert_eq!(append(&mut sessions, ids[0], 4, slot + 2), Judgement::Duplicate(None));
+    assert_eq!(append(&mut sessions, ids[0], 8, slot + 1), SequenceCheck::Duplicate(Some((Slot(801), 801))));
+    assert_eq!(append(&mut sessions, ids[0], 4, slot + 2), SequenceCheck::Duplicate(None));
     assert_eq!(recoded(&sessions, slot + 2, slot + 1), Some(sessions));
 }
 
@@ -211,7 +211,7 @@ proptest! {
                 _ => {
                     let last = sessions.by_id.get(&id).map_or(0, |session| session.last);
                     let sequence = if what < 10 { last + 1 } else { sequence };
-                    if sessions.append(id, sequence, entries, (Slot(slot), index)) == Judgement::Next {
+                    if sessions.append(id, sequence, entries, (Slot(slot), index)) == SequenceCheck::Next {
                         index += u64::from(entries);
                     }
                 }

@@ -144,7 +144,7 @@ fn an_answer_is_judged_like_a_hello() {
     let status = |change: fn(&mut HelloReply), known: Option<&KnownPeer>| {
         let mut answer = answer.clone();
         change(&mut answer);
-        judge_answer(&answer, 2, 5, known).map_err(|refusal| refusal.status)
+        judge_reply(&answer, 2, 5, known).map_err(|refusal| refusal.status)
     };
     let known = known();
     assert_eq!(status(|_| {}, Some(&known)), Ok(()));

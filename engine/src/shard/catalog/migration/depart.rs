@@ -4,34 +4,34 @@ use synod_core::Slot;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::record::RecordHeader;
 
-use super::{Passing, RECORDS_BYTES_MAX, pass, post_pass};
+use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message, post_pass};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, readable_record};
 use crate::shard::apply::Applier;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
-use crate::shard::group::UnderWay;
+use crate::shard::group::PendingWork;
 use crate::shard::groups::Groups;
-use crate::shard::request::Purpose;
+use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
-use crate::shard::storage::records::{read_back, record_of};
+use crate::shard::storage::records::{split_record, split_value_record};
 use crate::state::group_idx::GroupIdx;
 
 /// An outgoing migration.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Departing {
-    pub(super) at: GroupIdx,
+    pub(super) idx: GroupIdx,
     pub(super) to: usize,
     pub(super) number: u64,
     pub(super) stage: DepartureStage,
     /// When the migration last made progress.
-    pub(super) moved_ns: u64,
+    pub(super) progress_ns: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DepartureStage {
     /// Waiting for the group's WAL writes and its state machine to finish.
-    Settling,
+    Draining,
     /// The checkpoint at this slot is being opened for the target.
     Exporting { slot: Slot },
     /// Records are being read, from slot `next` on.
@@ -45,30 +45,30 @@ pub(crate) enum DepartureStage {
 
 impl Catalog {
     pub(super) fn take_departing(&mut self, id: GroupId, number: u64) -> Option<Departing> {
-        self.moves.departing.get(&id).filter(|departing| departing.number == number)?;
-        self.moves.departing.remove(&id)
+        self.migrations.departing.get(&id).filter(|departing| departing.number == number)?;
+        self.migrations.departing.remove(&id)
     }
 
     pub(super) fn set_stage(&mut self, id: GroupId, stage: DepartureStage, cx: &Context) {
         let now_ns = cx.now_ns;
-        if let Some(departing) = self.moves.departing.get_mut(&id) {
-            (departing.stage, departing.moved_ns) = (stage, now_ns);
+        if let Some(departing) = self.migrations.departing.get_mut(&id) {
+            (departing.stage, departing.progress_ns) = (stage, now_ns);
         }
     }
 
     /// The outgoing migration of the group at this index.
-    pub(crate) fn leaving(&self, at: GroupIdx) -> Option<(GroupId, Departing)> {
-        self.moves.departing.iter().find(|(_, departing)| departing.at == at).map(|(id, of)| (*id, *of))
+    pub(crate) fn departing_at(&self, idx: GroupIdx) -> Option<(GroupId, Departing)> {
+        self.migrations.departing.iter().find(|(_, departing)| departing.idx == idx).map(|(id, of)| (*id, *of))
     }
 
-    pub(super) fn send_to_new_shard(&self, id: GroupId, what: Passing, cx: &mut Context) {
-        let Departing { to, number, .. } = self.moves.departing[&id];
-        let pass = pass(id, number, what, cx);
+    pub(super) fn send_to_new_shard(&self, id: GroupId, what: MigrationBody, cx: &mut Context) {
+        let Departing { to, number, .. } = self.migrations.departing[&id];
+        let pass = migration_message(id, number, what, cx);
         post_pass(to, pass, cx);
     }
 
     /// Sends the next records, now that the target has persisted the previous ones.
-    pub(super) fn send_more(
+    pub(super) fn send_next_records(
         &mut self,
         id: GroupId,
         number: u64,
@@ -76,72 +76,79 @@ impl Catalog {
         groups: &Groups,
         storage: &mut Storage,
     ) {
-        let departing = self.moves.departing.get(&id).filter(|departing| departing.number == number).copied();
-        let Some(Departing { at, stage: DepartureStage::Waiting { next, runs }, .. }) = departing else { return };
-        let group = &groups[at];
+        let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
+        let Some(Departing { idx, stage: DepartureStage::Waiting { next, runs }, .. }) = departing else { return };
+        let group = &groups[idx];
         if next <= group.replica.log().last() {
-            let places = storage.index().range(group.names.uid, next.0, RECORDS_BYTES_MAX);
+            let places = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
             let mut places: Vec<RecordPlace> = places.map(|(_, place)| place.record()).collect();
             if places.is_empty() {
-                return self.break_off(id, format!("slot {next} is not in the log's index"), cx);
+                return self.request_abort(id, format!("slot {next} is not in the log's index"), cx);
             }
             // Include the apply state before the first record, for lagging replicas.
-            let begin = group.anchor_at(group.retention.gone()).filter(|_| next == group.retention.gone().next());
-            places.splice(0..0, begin.map(|begin| begin.place));
+            let begin = group
+                .anchor_at(group.retention.reclaimed_to())
+                .filter(|_| next == group.retention.reclaimed_to().next());
+            places.splice(0..0, begin.map(|begin| begin.location));
             self.set_stage(id, DepartureStage::Reading { next }, cx);
-            storage.read_disk(places, Purpose::Leave { group: at });
+            storage.read_disk(places, ReadPurpose::Migration { group: idx });
             return;
         }
         let all = group.indexes.len();
         let of = group.indexes.range(runs..(runs + READABLE_RUNS_MAX).min(all));
         let of: Vec<_> = of.map(|(slot, index)| (*slot, group.indexes.slots(*slot), *index)).collect();
-        let (runs, records) = (runs + of.len(), vec![readable_record(group.names.uid, group.retention.gone(), &of)]);
+        let (runs, records) =
+            (runs + of.len(), vec![readable_record(group.ids.uid, group.retention.reclaimed_to(), &of)]);
         let last = runs == all;
         self.set_stage(id, if last { DepartureStage::Sent } else { DepartureStage::Waiting { next, runs } }, cx);
-        self.send_to_new_shard(id, Passing::Records { records, last }, cx);
+        self.send_to_new_shard(id, MigrationBody::Records { records, last }, cx);
     }
 
     /// Asks the target to abort the migration, unless the commit has begun.
-    pub(super) fn break_off(&self, id: GroupId, reason: String, cx: &mut Context) {
+    pub(super) fn request_abort(&self, id: GroupId, reason: String, cx: &mut Context) {
         tracing::error!(group = id, reason, "a group is not moved to another shard");
-        self.send_to_new_shard(id, Passing::GiveUp { reason }, cx);
+        self.send_to_new_shard(id, MigrationBody::Abort { reason }, cx);
     }
 
     /// Sends the records that were read from the WAL to the target.
-    pub(crate) fn on_leaving_read(
+    pub(crate) fn on_departure_read(
         &mut self,
-        at: GroupIdx,
+        idx: GroupIdx,
         result: Vec<Result<Vec<u8>, DiskError>>,
         cx: &mut Context,
         groups: &Groups,
     ) {
-        let Some((id, Departing { stage: DepartureStage::Reading { next }, .. })) = self.leaving(at) else { return };
-        let uid = groups[at].names.uid;
+        let Some((id, Departing { stage: DepartureStage::Reading { next }, .. })) = self.departing_at(idx) else {
+            return;
+        };
+        let uid = groups[idx].ids.uid;
         let (mut next, mut records): (Slot, Vec<(RecordHeader, Vec<u8>)>) = (next, Vec::new());
         for record in result {
             let record = match record {
                 Ok(record) => record,
-                Err(error) => return self.break_off(id, error.to_string(), cx),
+                Err(error) => return self.request_abort(id, error.to_string(), cx),
             };
-            let begin = record_of(&record).filter(|(header, _)| header.uid == uid && read_back(&record).is_none());
+            let begin =
+                split_record(&record).filter(|(header, _)| header.uid == uid && split_value_record(&record).is_none());
             if let Some((state, known)) = begin.and_then(|(header, body)| base_of(&header, body)) {
                 records.push(base_record(uid, &state, known));
                 continue;
             }
-            let found = read_back(&record).filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, next.0));
+            let found =
+                split_value_record(&record).filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, next.0));
             let Some((header, body)) = found else {
-                return self.break_off(id, format!("the record of slot {next} is not what the index says"), cx);
+                return self.request_abort(id, format!("the record of slot {next} is not what the index says"), cx);
             };
             records.push((header, body.to_vec()));
             next = next.next();
         }
         self.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, cx);
-        self.send_to_new_shard(id, Passing::Records { records, last: false }, cx);
+        self.send_to_new_shard(id, MigrationBody::Records { records, last: false }, cx);
     }
 }
 
 /// Whether a frozen group has persisted and applied everything, and responded to its proposals and commands.
-pub(super) fn is_settled(at: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
-    let UnderWay { proposals, reads: _, orders, state } = groups[at].under_way();
-    !proposals && !orders && !state && !applier.is_applying(at, groups)
+pub(super) fn is_group_drained(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
+    let PendingWork { proposals, reads: _, admin_commands: orders, state } = groups[idx].pending_work();
+    !proposals && !orders && !state && !applier.is_applying(idx, groups)
 }

@@ -9,7 +9,7 @@ use synod_core::Slot;
 use synod_core::planted::{AnyBug, is_any};
 
 use super::profile;
-use crate::api::groups::{DIRECTORY_NUMBERS, GroupError};
+use crate::api::groups::{CATALOG_IDS_START, GroupError};
 use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
@@ -22,30 +22,30 @@ use crate::shard::peers::Peers;
 use crate::shard::request::Callback;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
-use crate::state::directory::GroupDirectory;
+use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Command;
 
 /// Space that a full catalog reserves for replica moves. In-flight commands fit into the rest of a frame.
 const MOVES_BYTES_MAX: usize = 176 << 10;
 /// The timeout of a command on behalf of a group's leader. Until then it blocks other commands for the group.
-pub(super) const HEARD_NS: u64 = 5_000_000_000;
+pub(super) const INTERNAL_TIMEOUT_NS: u64 = 5_000_000_000;
 /// A peer that does not respond to the greeting within this time runs a release without placement.
 pub(super) const GREETING_NS: u64 = 1_000_000_000;
 
 /// A placement command in flight.
-pub(crate) struct Pending {
-    pub(super) directory: GroupIdx,
+pub(crate) struct PendingPlacement {
+    pub(super) catalog: GroupIdx,
     pub(super) command: Command,
-    pub(super) told: Arc<OnceLock<Outcome>>,
-    pub(super) until_ns: u64,
+    pub(super) outcome: Arc<OnceLock<Outcome>>,
+    pub(super) deadline_ns: u64,
     pub(super) reply: Callback<PlacementOutcome>,
 }
 
-impl Pending {
+impl PendingPlacement {
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self.command {
-            Command::Make { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } => Some(id),
+            Command::Create { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } => Some(id),
             _ => None,
         }
     }
@@ -53,7 +53,7 @@ impl Pending {
 
 /// A catalog's size and its replica count per node. Cached, so that a large catalog is not recounted for each command.
 #[derive(Default)]
-pub(crate) struct Census {
+pub(crate) struct CatalogUsage {
     /// The catalog slot at which the cache expires.
     until: u64,
     bytes: usize,
@@ -61,14 +61,14 @@ pub(crate) struct Census {
 }
 
 #[derive(Default)]
-pub(crate) struct Orders {
-    pub(super) pending: Vec<Pending>,
+pub(crate) struct PlacementCommands {
+    pub(super) pending: Vec<PendingPlacement>,
     /// By the catalog's group index.
-    pub(super) censuses: BTreeMap<GroupIdx, Census>,
+    pub(super) usage: BTreeMap<GroupIdx, CatalogUsage>,
 }
 
-impl Orders {
-    pub(crate) fn is_any(&self) -> bool {
+impl PlacementCommands {
+    pub(crate) fn is_busy(&self) -> bool {
         !self.pending.is_empty()
     }
 
@@ -76,16 +76,16 @@ impl Orders {
         self.pending.iter().any(|of| of.group() == Some(id))
     }
 
-    pub(crate) fn names(&self, node: NodeId) -> bool {
+    pub(crate) fn names_node(&self, node: NodeId) -> bool {
         self.pending.iter().any(
-            |of| matches!(&of.command, Command::Make { nodes, .. } | Command::Set { nodes, .. } if nodes.contains(&node)),
+            |of| matches!(&of.command, Command::Create { nodes, .. } | Command::Set { nodes, .. } if nodes.contains(&node)),
         )
     }
 
     /// The nodes that in-flight commands will drain in a catalog.
     fn draining(&self, directory: GroupIdx) -> impl Iterator<Item = NodeId> {
         self.pending.iter().filter_map(move |of| match of.command {
-            Command::Drain { node, drained: true } if of.directory == directory => Some(node),
+            Command::Drain { node, drained: true } if of.catalog == directory => Some(node),
             _ => None,
         })
     }
@@ -93,7 +93,7 @@ impl Orders {
 
 impl Catalog {
     /// The index of the catalog of group `key`, if it accepts a command on this node now.
-    pub(super) fn leading(
+    pub(super) fn led_catalog_idx(
         &self,
         key: GroupId,
         cx: &Context,
@@ -102,9 +102,9 @@ impl Catalog {
         storage: &Storage,
         writes: &Writes,
     ) -> Result<GroupIdx, Rejection> {
-        let (place, _) = groups.directory_of(key).ok_or(Rejection::UnknownGroup)?;
+        let (place, _) = groups.catalog_of(key).ok_or(Rejection::UnknownGroup)?;
         writes.admit_command(&groups[place], cx, peers, storage)?;
-        if self.placing.orders.pending.len() >= GROUP_ORDERS_MAX {
+        if self.placing.commands.pending.len() >= GROUP_ORDERS_MAX {
             return Err(Overload::Group.rejection());
         }
         Ok(place)
@@ -119,30 +119,31 @@ impl Catalog {
         groups: &Groups,
         peers: &Peers,
     ) {
-        let counts = &self.placing.orders.censuses[&place].counts;
+        let counts = &self.placing.commands.usage[&place].counts;
         let others =
             peers.counterparts(&groups[place]).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
         for (node, groups_max) in others.chain([(cx.node, profile(cx).groups_max)]) {
-            if let Ok(at) = nodes.binary_search_by_key(&node, |of| of.node) {
-                nodes[at].full |= counts.replicas(node) as u64 >= groups_max;
+            if let Ok(idx) = nodes.binary_search_by_key(&node, |of| of.node) {
+                nodes[idx].full |= counts.replicas(node) as u64 >= groups_max;
             }
         }
     }
 
-    pub(super) fn take_census(&mut self, place: GroupIdx, groups: &Groups) {
-        let (state, Orders { pending, censuses }) = (&groups[place].apply, &mut self.placing.orders);
+    pub(super) fn refresh_usage(&mut self, place: GroupIdx, groups: &Groups) {
+        let (state, PlacementCommands { pending, usage: censuses }) =
+            (&groups[place].apply, &mut self.placing.commands);
         let census = censuses.entry(place).or_default();
         if state.slot.0 < census.until {
             return;
         }
-        let bytes = 8 * state.directory.numbers().count();
-        *census = Census { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
-        for assignment in state.directory.placements().iter().flat_map(|all| all.groups.values()) {
+        let bytes = 8 * state.catalog.encode_words().count();
+        *census = CatalogUsage { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
+        for assignment in state.catalog.placements().iter().flat_map(|all| all.groups.values()) {
             census.counts.add(assignment.wanted.iter().map(|of| of.node));
         }
-        for of in pending.iter().filter(|of| of.directory == place) {
-            if let Command::Make { id, nodes, .. } = &of.command
-                && state.directory.find(*id).is_none()
+        for of in pending.iter().filter(|of| of.catalog == place) {
+            if let Command::Create { id, nodes, .. } = &of.command
+                && state.catalog.find(*id).is_none()
             {
                 census.counts.add(nodes.iter().copied());
             }
@@ -158,7 +159,7 @@ impl Catalog {
         expected: &[NodeId],
     ) -> Result<Command, String> {
         let applied = nodes.iter().filter(|of| of.drained).map(|of| of.node);
-        let in_flight = self.placing.orders.draining(place).filter(|_| !is_any(AnyBug::DrainsInFlightAreIgnored));
+        let in_flight = self.placing.commands.draining(place).filter(|_| !is_any(AnyBug::DrainsInFlightAreIgnored));
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
             // A retry finds the node already drained; the first attempt passed this check.
@@ -171,8 +172,8 @@ impl Catalog {
 
     pub(super) fn check_group(
         &self,
-        directory: &GroupDirectory,
-        census: &Census,
+        directory: &CatalogState,
+        census: &CatalogUsage,
         id: GroupId,
         is_new: bool,
         cx: &Context,
@@ -180,17 +181,17 @@ impl Catalog {
     ) -> Result<(), String> {
         let (is_configured, is_made) = (id <= cx.shard_map.groups, directory.find(id).is_some());
         let errors = [
-            (id == 0 || id >= DIRECTORY_NUMBERS, GroupError::BadNumber(id)),
+            (id == 0 || id >= CATALOG_IDS_START, GroupError::BadNumber(id)),
             (is_new && is_configured, GroupError::Configured(id)),
             (is_new && is_made, GroupError::Exists(id)),
-            (self.placing.orders.is_for(id), GroupError::Busy),
-            (!is_new && !is_configured && !is_made || directory.is_ending(id), GroupError::UnknownGroup(id)),
+            (self.placing.commands.is_for(id), GroupError::Busy),
+            (!is_new && !is_configured && !is_made || directory.is_dropping(id), GroupError::UnknownGroup(id)),
         ];
         if let Some((_, error)) = errors.into_iter().find(|(holds, _)| *holds) {
             return Err(error.to_string());
         }
-        let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_directory(id);
-        let mut sizes = peers.other_sizes().chain([(cx.node, cx.shards)]);
+        let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_catalog(id);
+        let mut sizes = peers.other_shard_counts().chain([(cx.node, cx.shards)]);
         if let Some((node, shards)) = sizes.find(|(_, shards)| is_apart(*shards)) {
             let first = cx.shard_map.first_shards;
             return Err(format!(
@@ -199,24 +200,24 @@ impl Catalog {
             ));
         }
         if census.bytes >= DIRECTORY_BYTES_MAX + directory.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
-            return Err(format!("directory {} is full: drop some of its groups", cx.shard_map.directory(id)));
+            return Err(format!("directory {} is full: drop some of its groups", cx.shard_map.catalog(id)));
         }
         Ok(())
     }
 
     /// Responds to the commands that have completed or timed out.
-    pub(crate) fn answer_placement_orders(&mut self, cx: &Context, groups: &Groups) {
+    pub(crate) fn complete_placement_commands(&mut self, cx: &Context, groups: &Groups) {
         let (now_ns, stopping) = (cx.now_ns, cx.stopping);
-        let is_over = |of: &mut Pending| of.told.get().is_some() || of.until_ns <= now_ns || stopping;
-        for of in self.placing.orders.pending.extract_if(.., is_over) {
-            let directory = &groups[of.directory].apply.directory;
-            let outcome = match (of.told.get(), of.group()) {
+        let is_over = |of: &mut PendingPlacement| of.outcome.get().is_some() || of.deadline_ns <= now_ns || stopping;
+        for of in self.placing.commands.pending.extract_if(.., is_over) {
+            let directory = &groups[of.catalog].apply.catalog;
+            let outcome = match (of.outcome.get(), of.group()) {
                 // The group may have been moved or dropped since.
-                (Some(Ok(at)), Some(id)) if self.made.receipts.covers(id, Slot(at.slot)) => Ok(at.slot),
-                (Some(Ok(at)), Some(id)) if directory.version_of(id) != at.slot => {
-                    Err(PlacementError::Refused(overtaken(id)))
+                (Some(Ok(idx)), Some(id)) if self.dynamic.receipts.covers(id, Slot(idx.slot)) => Ok(idx.slot),
+                (Some(Ok(idx)), Some(id)) if directory.version_of(id) != idx.slot => {
+                    Err(PlacementError::Refused(version_conflict(id)))
                 }
-                (Some(Ok(at)), _) => Ok(at.slot),
+                (Some(Ok(idx)), _) => Ok(idx.slot),
                 (Some(Err(ProposeError::Rejected(rejection))), _) => Err((*rejection).into()),
                 (Some(Err(ProposeError::Superseded)), _) => Err(Rejection::NotLeader { leader: None }.into()),
                 _ => Err(PlacementError::Unknown),
@@ -229,7 +230,7 @@ impl Catalog {
 /// Before a catalog's first placement, every node must have reported that it supports placement.
 pub(super) fn check_releases(
     place: GroupIdx,
-    directory: &GroupDirectory,
+    directory: &CatalogState,
     order: &Order,
     cx: &Context,
     groups: &Groups,
@@ -261,6 +262,6 @@ pub(super) fn check_releases(
     Ok(())
 }
 
-pub(super) fn overtaken(id: GroupId) -> String {
+pub(super) fn version_conflict(id: GroupId) -> String {
     format!("another order has changed group {id} in the meantime: look again")
 }

@@ -7,25 +7,25 @@ use crate::shard::group::{Group, GroupKind};
 use crate::shard::peers::Peers;
 use crate::state::placements::Stage;
 
-pub(super) const LOOK_NS: u64 = 1_000_000_000;
+pub(super) const CHECK_NS: u64 = 1_000_000_000;
 /// How long an unneeded connection stays open.
 pub(super) const LINGER_NS: u64 = 5_000_000_000;
 
 /// Marks the nodes that a group needs. Returns false if it needs all.
 pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> bool {
-    let mut mark = |node| peers.nodes().place(node).into_iter().for_each(|place| needed[place] = true);
+    let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|place| needed[place] = true);
     let voters = &group.replica.configuration().voters;
     voters.iter().for_each(|voter| mark(voter.node));
     match (group.kind, &group.placed) {
-        (GroupKind::Gone, _) => true,
-        (GroupKind::Directory, _) if group.replica.votes() => {
-            let known = |node| group.apply.directory.placements()?.nodes.get(&node);
+        (GroupKind::Vacant, _) => true,
+        (GroupKind::Catalog, _) if group.replica.votes() => {
+            let known = |node| group.apply.catalog.placements()?.nodes.get(&node);
             // A drained node may be gone permanently. If not, it dials this node.
             let nodes = peers.iter().map(|peer| peer.node);
             nodes.filter(|node| known(*node).is_none_or(|known| !known.drained)).for_each(mark);
             true
         }
-        (GroupKind::Directory, _) => !voters.is_empty(),
+        (GroupKind::Catalog, _) => !voters.is_empty(),
         (_, None) => false,
         (_, Some(placed)) => {
             placed.assignment.holders().for_each(|holder| mark(holder.node));

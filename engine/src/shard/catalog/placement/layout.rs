@@ -8,14 +8,14 @@ use crate::shard::groups::Groups;
 use crate::shard::leadership::membership::membership;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::state::directory::GroupDirectory;
+use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Stage};
 
 /// The limit on node ids in one response, which must fit into a wire frame.
-pub(super) const NAMED_MAX: usize = 1 << 16;
+pub(super) const NODE_IDS_MAX: usize = 1 << 16;
 /// How long clients are redirected to the same node, when this node cannot tell which are up.
-const TURN_NS: u64 = 70_000_000;
+const REDIRECT_ROTATION_NS: u64 = 70_000_000;
 
 /// All nodes, sorted by id.
 pub(crate) fn node_layouts(
@@ -27,8 +27,8 @@ pub(crate) fn node_layouts(
 ) -> Vec<NodeLayout> {
     let group = &groups[place];
     // Only a catalog's voters are connected to all nodes.
-    let (directory, decides) = (&group.apply.directory, group.replica.votes());
-    let own = (cx.node, Some(profile(cx)), true, storage.writer().starved().is_some());
+    let (directory, decides) = (&group.apply.catalog, group.replica.votes());
+    let own = (cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
     let others =
         peers.counterparts(&groups[place]).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
     let nodes = others.chain([own]).map(|(node, profile, up, full)| {
@@ -51,7 +51,7 @@ pub(crate) fn node_layouts(
 }
 
 pub(super) fn group_layout(
-    directory: &GroupDirectory,
+    directory: &CatalogState,
     group: GroupId,
     cx: &Context,
     groups: &Groups,
@@ -59,8 +59,8 @@ pub(super) fn group_layout(
 ) -> GroupLayout {
     let assignment = directory.assignment(group);
     let voters = || {
-        let at = groups.find(group).filter(|_| !directory.is_ending(group));
-        at.map(|at| membership(&groups[at], cx, peers).voters).unwrap_or_default()
+        let idx = groups.find(group).filter(|_| !directory.is_dropping(group));
+        idx.map(|idx| membership(&groups[idx], cx, peers).voters).unwrap_or_default()
     };
     let leaving = |of: &Assignment| match of.stage {
         Stage::Everywhere => cx.config.nodes().into_iter().filter(|node| !of.wants(*node)).collect(),
@@ -77,14 +77,14 @@ pub(super) fn group_layout(
 }
 
 /// The redirect for a placed group with no local replica: to a node that has one, normally its preferred leader.
-pub(crate) fn elsewhere(id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Rejection> {
+pub(crate) fn redirect(id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Rejection> {
     let assignment = groups.assignment_of(id).filter(|of| !of.wanted.is_empty())?;
     let others = assignment.holders().filter(|of| of.node != cx.node && peers.is_up(of.node, cx));
     // The target of a replica move in progress may have no data yet.
     let mut others: Vec<_> = others.collect();
-    others.sort_by_key(|of| assignment.stage != Stage::Settled && of.stay == assignment.version);
+    others.sort_by_key(|of| assignment.stage != Stage::Settled && of.incarnation == assignment.version);
     // Without a connection, this node cannot tell which nodes are down, so it rotates through them.
     let is_seen = |node| peers.peers_on(node).any(|peer| peer.is_up());
-    let in_turn = || others.get((cx.now_ns / TURN_NS) as usize % others.len().max(1));
+    let in_turn = || others.get((cx.now_ns / REDIRECT_ROTATION_NS) as usize % others.len().max(1));
     Some(Rejection::NotLeader { leader: others.iter().find(|of| is_seen(of.node)).or_else(in_turn).map(|of| of.node) })
 }

@@ -15,24 +15,28 @@ impl Catalog {
     pub(super) fn may_evict(
         &mut self,
         directory: GroupIdx,
-        at: GroupIdx,
+        idx: GroupIdx,
         groups: &Groups,
         storage: &mut Storage,
     ) -> bool {
-        let frame =
-            self.placing.leaving.get(&at).copied().unwrap_or_else(|| storage.record_directory(&groups[directory]));
-        self.placing.leaving.insert(at, frame);
+        let frame = self
+            .placing
+            .evicting
+            .get(&idx)
+            .copied()
+            .unwrap_or_else(|| storage.persist_catalog_slot(&groups[directory]));
+        self.placing.evicting.insert(idx, frame);
         // A state machine that is returned after the eviction would delete the next incarnation's data.
-        let group = &groups[at];
-        !group.checkpoints.is_under_way() && !group.is_machine_lent() && storage.is_durable(frame)
+        let group = &groups[idx];
+        !group.checkpoints.is_in_progress() && !group.is_machine_in_job() && storage.is_durable(frame)
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.
-    pub(crate) fn forget_placement(&mut self, at: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        self.placing.leaving.remove(&at);
-        let group = &groups[at];
-        if group.stay > 0 {
-            peers.tell_all(&PlacementMessage::Stays(vec![(group.names.uid, 0)]), cx);
+    pub(crate) fn forget_placement(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        self.placing.evicting.remove(&idx);
+        let group = &groups[idx];
+        if group.incarnation > 0 {
+            peers.broadcast_placement(&PlacementMessage::Stays(vec![(group.ids.uid, 0)]), cx);
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use synod_core::Slot;
 
-use super::Placed;
+use super::ReplicaPlacement;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -15,28 +15,30 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 
 /// The retry interval for messages and proposals.
-pub(super) const AGAIN_NS: u64 = 50_000_000;
-pub(super) const HAND_OVER_NS: u64 = 500_000_000;
+pub(super) const RETRY_NS: u64 = 50_000_000;
+pub(super) const TRANSFER_TIMEOUT_NS: u64 = 500_000_000;
 /// A new voter may lag by this many slots, which can be chosen while its response is in flight.
 const LAG_MAX: u64 = 256;
 
 impl Group {
-    pub(crate) fn placed(&mut self) -> &mut Placed {
+    pub(crate) fn placed(&mut self) -> &mut ReplicaPlacement {
         self.placed.as_mut().expect("only placed groups move")
     }
 }
 
 pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
-    let (uid, chosen) = (group.names.uid, group.replica.log().chosen());
+    let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
     group.placed().goal.get_or_insert(chosen);
-    group.placed().due_ns = cx.now_ns + AGAIN_NS;
-    let readers = group.readers().map(|(name, index)| (name.to_owned(), index)).collect();
-    peers.tell(peer, &PlacementMessage::Awaited { uid, readers }, cx);
+    group.placed().due_ns = cx.now_ns + RETRY_NS;
+    let readers = group.cursors().map(|(name, index)| (name.to_owned(), index)).collect();
+    peers.send_placement(peer, &PlacementMessage::Awaited { uid, readers }, cx);
 }
 
 pub(super) fn on_reached(peer: usize, uid: u128, reached: Slot, groups: &mut Groups, peers: &Peers) {
-    let Some(at) = groups.find_uid(uid).filter(|at| peers.is_current(&groups[*at], peer)) else { return };
-    let group = &mut groups[at];
+    let Some(idx) = groups.find_uid(uid).filter(|idx| peers.is_current_incarnation(&groups[*idx], peer)) else {
+        return;
+    };
+    let group = &mut groups[idx];
     let keeps_up = reached.0.saturating_add(LAG_MAX) >= group.replica.log().chosen().0;
     if let Some(placed) = &mut group.placed
         && placed.goal.is_some_and(|goal| goal <= reached && keeps_up)

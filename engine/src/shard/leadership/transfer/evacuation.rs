@@ -5,7 +5,7 @@
 
 use synod_core::planted::{AnyBug, is_any};
 
-use super::HOME_LAG_MAX;
+use super::FAILBACK_LAG_MAX;
 use crate::codec::wire::condition::DiskSpeed;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -19,7 +19,7 @@ use crate::state::group_idx::GroupIdx;
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
 const TRANSFERS_MAX: usize = 256;
 /// The timeout of one transfer.
-pub(crate) const TRY_NS: u64 = 1_000_000_000;
+pub(crate) const TRANSFER_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The interval between sweeps during shutdown, and with a slow disk.
 const SWEEP_LEAVING_NS: u64 = 2_000_000;
 const SWEEP_SLOW_NS: u64 = 500_000_000;
@@ -51,38 +51,41 @@ impl Evacuation {
 
 impl Leadership {
     /// Whether this shard wants other nodes to lead its groups.
-    pub(crate) fn shuns_leadership(&self) -> bool {
+    pub(crate) fn avoids_leadership(&self) -> bool {
         self.is_leaving() && !is_any(AnyBug::StopsKeepTheLead)
             || self.transfers.disk.speed() == DiskSpeed::Slow && !is_any(AnyBug::SlowDisksKeepTheLead)
     }
 
     /// Called once a turn. Returns true if a sweep has just found nothing to transfer, now or soon.
     pub(crate) fn evacuate(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) -> bool {
-        if !self.shuns_leadership() || cx.stopping {
+        if !self.avoids_leadership() || cx.stopping {
             return true;
         }
         let mut is_done = false;
         if self.transfers.evacuation.queue.is_empty() && cx.now_ns >= self.transfers.evacuation.sweep_ns {
-            let leads = |at: &GroupIdx| groups[*at].replica.leads() && !groups[*at].is_gone();
-            let queue: Vec<GroupIdx> =
-                groups.indexes().filter(leads).filter(|at| self.successor(&groups[*at], cx, peers).is_some()).collect();
-            is_done = queue.is_empty() && !self.transfers.is_any();
+            let leads = |idx: &GroupIdx| groups[*idx].replica.leads() && !groups[*idx].is_vacant();
+            let queue: Vec<GroupIdx> = groups
+                .indexes()
+                .filter(leads)
+                .filter(|idx| self.successor(&groups[*idx], cx, peers).is_some())
+                .collect();
+            is_done = queue.is_empty() && !self.transfers.is_busy();
             let sweep_ns =
                 if self.is_leaving() { cx.now_ns + SWEEP_LEAVING_NS } else { groups.next_sweep_ns(SWEEP_SLOW_NS, cx) };
             self.transfers.evacuation = Evacuation { queue, sweep_ns };
         }
         while self.transfers.groups.len() < TRANSFERS_MAX
-            && let Some(at) = self.transfers.evacuation.queue.pop()
+            && let Some(idx) = self.transfers.evacuation.queue.pop()
         {
-            if !groups[at].is_gone()
-                && !groups[at].still
-                && let Some(peer) = self.successor(&groups[at], cx, peers)
+            if !groups[idx].is_vacant()
+                && !groups[idx].frozen
+                && let Some(peer) = self.successor(&groups[idx], cx, peers)
             {
                 // The next sweep retries a group that is already in a transfer or does not accept proposals yet.
                 let _ = self.begin_transfer(
-                    at,
+                    idx,
                     peers[peer].node,
-                    TRY_NS + self.election_sync_ns(&groups[at], peers),
+                    TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers),
                     cx,
                     groups,
                     peers,
@@ -98,10 +101,14 @@ impl Leadership {
         let configuration = group.replica.configuration();
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
         let needed = group.replica.quorums().phase_2;
-        if !peers.works(group, configuration, cx) || self.is_leaving() && peers.staying_voters(group).count() < needed {
+        if !peers.has_quorums(group, configuration, cx)
+            || self.is_leaving() && peers.staying_voters(group).count() < needed
+        {
             return None;
         }
-        let lags = |peer: usize| group.replica.lags(peers.address(group, peer)).is_some_and(|lag| lag > HOME_LAG_MAX);
+        let lags = |peer: usize| {
+            group.replica.lag_of(peers.member_id_of(group, peer)).is_some_and(|lag| lag > FAILBACK_LAG_MAX)
+        };
         let is_able = |index: &usize| {
             let peer = &peers[*index];
             let is_faster = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
@@ -111,11 +118,11 @@ impl Leadership {
         let rank = |index: &usize| {
             let peer = &peers[*index];
             // A node that has just started refuses to campaign. After a failed transfer, `healthy_ns` is in the future.
-            let doubt_ns = if now_ns < peer.well_ns + 2 * SUPPORT_NS { peer.well_ns } else { 0 };
-            let is_quiet = now_ns > peer.answered_ns + 3 * HEARTBEAT_NS;
+            let doubt_ns = if now_ns < peer.healthy_since_ns + 2 * SUPPORT_NS { peer.healthy_since_ns } else { 0 };
+            let is_quiet = now_ns > peer.acked_ns + 3 * HEARTBEAT_NS;
             let is_slow = peer.fitness.disk() == DiskSpeed::Slow;
             // Spreads the groups over peers that are equally good.
-            let lot = (group.names.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let lot = (group.ids.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let lot = (lot ^ lot >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             (peer.disk_full, is_quiet, doubt_ns, lags(*index), is_slow, peer.node != group.preference.preferred, lot)
         };

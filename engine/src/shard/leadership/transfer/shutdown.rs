@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use synod_core::planted::{AnyBug, is_any};
 
-use super::evacuation::TRY_NS;
+use super::evacuation::TRANSFER_TIMEOUT_NS;
 use crate::codec::wire::condition::Condition;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -18,7 +18,7 @@ use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
 
 /// Long enough to try a second successor.
-const STALL_NS: u64 = 5 * TRY_NS / 2;
+const STALL_NS: u64 = 5 * TRANSFER_TIMEOUT_NS / 2;
 const LEAVE_NS_MAX: u64 = 10_000_000_000;
 /// The maximum duration of this phase.
 pub(crate) const LEAVE_TIME_MAX: Duration = Duration::from_nanos(LEAVE_NS_MAX);
@@ -53,7 +53,7 @@ impl Leadership {
     /// Ends the phase once the groups are transferred and the peers have released this shard, or on timeout.
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
-        let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_consent_due());
+        let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_release_pending());
         let is_done = is_evacuated && (!is_needed || is_any(AnyBug::VotersLeaveUnasked));
         let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);
         if !is_done && (!is_late || is_any(AnyBug::StopsWaitForEver)) {

@@ -25,7 +25,7 @@ const FACTOR: u64 = 4;
 /// How long a disk must be suspect before it counts as slow.
 const CONFIRM_NS: u64 = 2_000_000_000;
 /// How often the disk is evaluated, and how often an idle WAL is probed while a disk is suspect.
-const JUDGE_NS: u64 = 100_000_000;
+const EVALUATE_NS: u64 = 100_000_000;
 /// How often an idle WAL on a slow disk is probed, to detect recovery without traffic.
 const PROBE_SLOW_NS: u64 = 1_000_000_000;
 /// The typical sync time is the mean of this many samples, excluding the slowest eighth.
@@ -34,11 +34,11 @@ const SAMPLES: usize = 16;
 const ALLOWANCE_NS_MAX: u64 = 2_000_000_000;
 
 // Probes must displace a burst of slow samples before the disk is declared slow.
-const _: () = assert!(SAMPLES as u64 * JUDGE_NS < CONFIRM_NS);
+const _: () = assert!(SAMPLES as u64 * EVALUATE_NS < CONFIRM_NS);
 
 /// The slow disk detector: recent WAL sync times and the resulting verdict.
 #[derive(Debug, Default)]
-pub(crate) struct DiskWatch {
+pub(crate) struct SlowDiskDetector {
     samples_us: [u32; SAMPLES],
     count: usize,
     /// The WAL frame of the latest sample, and when it became durable.
@@ -51,7 +51,7 @@ pub(crate) struct DiskWatch {
     due_ns: u64,
 }
 
-impl DiskWatch {
+impl SlowDiskDetector {
     pub(super) fn speed(&self) -> DiskSpeed {
         self.speed
     }
@@ -70,7 +70,7 @@ impl DiskWatch {
     }
 
     /// Updates the verdict. `peers_us` is `None` while no peer reports a sync time.
-    fn judge(&mut self, peers_us: Option<u32>, now_ns: u64) {
+    fn evaluate(&mut self, peers_us: Option<u32>, now_ns: u64) {
         let (mut sorted, count) = (self.samples_us, self.count.min(SAMPLES));
         sorted[..count].sort_unstable();
         let kept = &sorted[..count - count / 8];
@@ -97,7 +97,7 @@ impl DiskWatch {
         match self.speed {
             DiskSpeed::Normal if !is_peer_suspect => false,
             DiskSpeed::Slow if 2 * latest_us > FLOOR_US => now_ns >= self.sampled.1 + PROBE_SLOW_NS,
-            _ => now_ns >= self.sampled.1 + JUDGE_NS / 2,
+            _ => now_ns >= self.sampled.1 + EVALUATE_NS / 2,
         }
     }
 
@@ -143,7 +143,7 @@ impl Leadership {
             return;
         }
         // Slightly early, so that an idle shard skips no tick.
-        self.transfers.disk.due_ns = now_ns + JUDGE_NS * 3 / 4;
+        self.transfers.disk.due_ns = now_ns + EVALUATE_NS * 3 / 4;
         let config = &cx.config;
         // A witness writes no payloads, so its sync times are not comparable.
         let full_replicas = peers.iter().filter(|peer| peer.is_up() && !config.is_witness(peer.node));
@@ -151,13 +151,13 @@ impl Leadership {
         times_us.sort_unstable();
         let median_us = times_us.get(times_us.len().saturating_sub(1) / 2).copied();
         let was_slow = self.slow_disk().is_some();
-        self.transfers.disk.judge(median_us, now_ns);
+        self.transfers.disk.evaluate(median_us, now_ns);
         self.report_disk(was_slow, cx);
 
         let is_peer_suspect = peers.iter().any(|peer| peer.is_up() && peer.fitness.disk() == DiskSpeed::Suspect);
         let is_idle = storage.frames().is_idle();
         let has_room = storage.writer().has_reserve()
-            && storage.writer().starved().is_none()
+            && storage.writer().out_of_space().is_none()
             && !storage.writer().bytes_over_limit();
         if is_idle && has_room && !cx.stopping && self.transfers.disk.wants_probe(is_peer_suspect, now_ns) {
             storage.probe_disk();
@@ -175,11 +175,11 @@ impl Leadership {
                     time_text(own),
                     time_text(peers)
                 );
-                cx.tell_event(Event::DiskSlow { shard });
+                cx.emit_event(Event::DiskSlow { shard });
             }
             None if was_slow => {
                 tracing::info!(shard, "this node's disk is no longer slower than those of other nodes");
-                cx.tell_event(Event::DiskRecovered { shard });
+                cx.emit_event(Event::DiskRecovered { shard });
             }
             _ => {}
         }
@@ -193,18 +193,18 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// One write and one verdict every 100 ms; the sync times repeat.
-    fn run(watch: &mut DiskWatch, steps: usize, syncs_ms: &[u64], peers_ms: u32) -> DiskSpeed {
+    fn run(watch: &mut SlowDiskDetector, steps: usize, syncs_ms: &[u64], peers_ms: u32) -> DiskSpeed {
         for sync_ms in syncs_ms.iter().cycle().take(steps) {
-            let (sequence, now_ns) = (watch.sampled.0 + 1, watch.sampled.1 + JUDGE_NS);
+            let (sequence, now_ns) = (watch.sampled.0 + 1, watch.sampled.1 + EVALUATE_NS);
             watch.sample(sequence, sync_ms * MS, now_ns);
-            watch.judge(Some(peers_ms * 1000), now_ns);
+            watch.evaluate(Some(peers_ms * 1000), now_ns);
         }
         watch.speed
     }
 
     #[test]
     fn a_disk_is_slow_only_if_it_stays_far_behind_its_peers() {
-        let verdict = |syncs_ms: &[u64], peers_ms| run(&mut DiskWatch::default(), 100, syncs_ms, peers_ms);
+        let verdict = |syncs_ms: &[u64], peers_ms| run(&mut SlowDiskDetector::default(), 100, syncs_ms, peers_ms);
         assert_eq!(verdict(&[200], 1), DiskSpeed::Slow);
         assert_eq!(verdict(&[1, 200, 1], 1), DiskSpeed::Slow, "every third sync stalls");
         assert_eq!(verdict(&[200], 100), DiskSpeed::Normal, "all disks are slow");
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_burst_passes_and_a_verdict_outlasts_small_changes() {
-        let mut watch = DiskWatch::default();
+        let mut watch = SlowDiskDetector::default();
         run(&mut watch, 20, &[1], 1);
         assert_eq!(run(&mut watch, 5, &[400], 1), DiskSpeed::Suspect);
         assert!((0..30).all(|_| run(&mut watch, 1, &[1], 1) != DiskSpeed::Slow));

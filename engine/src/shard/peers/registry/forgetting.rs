@@ -9,37 +9,37 @@ use crate::config::introductions::{IntroduceError, Introduction};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::shard::request::Notice;
-use crate::shard::requests::admin::{Response, retry};
+use crate::shard::requests::admin::{AdminResult, retry};
 
 impl Peers {
     /// The ids of the forgotten nodes.
-    pub(crate) fn forgotten(&self) -> impl Iterator<Item = NodeId> {
-        self.introduced.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
+    pub(crate) fn forgotten_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.registry.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
     }
 
     /// Whether a node must get no vote and no replica.
     pub(crate) fn is_fenced(&self, node: NodeId, cx: &Context) -> bool {
-        self.introduced.fences.tokens(node, cx.now_ns).next().is_some() && !is_any(AnyBug::FencedNodesGetVotes)
+        self.registry.fences.tokens(node, cx.now_ns).next().is_some() && !is_any(AnyBug::FencedNodesGetVotes)
     }
 
     /// Asks this node to persist a tombstone. Responds with a retry until the tombstone is durable and has reached this
     /// shard.
-    pub(crate) fn request_forgetting(&self, node: NodeId, token: u64, cx: &mut Context) -> Response {
-        if self.forgotten().any(|forgotten| forgotten == node) {
+    pub(crate) fn request_forgetting(&self, node: NodeId, token: u64, cx: &mut Context) -> AdminResult {
+        if self.forgotten_nodes().any(|forgotten| forgotten == node) {
             return Ok(AdminReply::Done);
         }
-        if !self.introduced.fences.tokens(node, cx.now_ns).any(|held| held == token) {
+        if !self.registry.fences.tokens(node, cx.now_ns).any(|held| held == token) {
             return Err(format!("node {} has restarted, or the checks took too long: try again", cx.node));
         }
         let config = &cx.config;
         let Some(member) = config.members.iter().find(|member| member.node == node && node != cx.node) else {
             return Err(format!("node {} has no peer {node}", cx.node));
         };
-        let list = &self.introduced.list;
+        let list = &self.registry.list;
         if list.len() >= INTRODUCED_MAX && list.iter().all(|entry| entry.node != node) {
             return Err(format!("a forgotten node counts as introduced, and {}", IntroduceError::TooMany));
         }
-        cx.notices.push(Notice::Heard(vec![Introduction::tombstone(*member, config.is_witness(node))]));
+        cx.notices.push(Notice::Registrations(vec![Introduction::tombstone(*member, config.is_witness(node))]));
         Ok(retry(format!("node {} has not persisted the removal yet: see its log", cx.node)))
     }
 }

@@ -3,11 +3,11 @@
 use std::error::Error;
 use std::sync::{Arc, Mutex};
 
-use super::{AtPoint, PointRead, PointReply};
+use super::{AtReadIndex, IndexRead, IndexReadReply};
 use crate::api::machine::{CommittedBatch, StateMachine};
 use crate::api::reads::{Consistency, ReadError};
 use crate::shard::Shard;
-use crate::shard::clients::Asker;
+use crate::shard::clients::ClientLiveness;
 use crate::shard::tests::started_with;
 
 struct Nothing;
@@ -28,26 +28,26 @@ type Answers = Arc<Mutex<Vec<Result<bool, ReadError>>>>;
 /// Starts a stale read of the only group with deadline `until_ns`, and serves the reads that are ready.
 fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
     let answers = Arc::clone(answers);
-    let reply = move |answer: AtPoint<'_>| {
+    let reply = move |answer: AtReadIndex<'_>| {
         answers.lock().unwrap().push(answer.map(|(_, machine)| machine.is_some()));
     };
-    let reply = PointReply::Query(Box::new(reply));
-    shard.read_point(1, PointRead::new(Consistency::Stale, until_ns, Asker::default(), reply));
-    shard.serve_points();
+    let reply = IndexReadReply::Query(Box::new(reply));
+    shard.start_index_read(1, IndexRead::new(Consistency::Stale, until_ns, ClientLiveness::default(), reply));
+    shard.serve_index_reads();
 }
 
 #[test]
 fn a_read_waits_while_the_state_machine_is_being_restored() {
     let mut shard = started_with(1);
-    let (at, answers) = (shard.groups.find(1).unwrap(), Answers::default());
-    shard.groups[at].checkpoints.away = true;
+    let (idx, answers) = (shard.groups.find(1).unwrap(), Answers::default());
+    shard.groups[idx].checkpoints.restoring = true;
     let now_ns = shard.cx.now_ns;
     read(&mut shard, now_ns + 5, &answers);
     assert!(answers.lock().unwrap().is_empty());
     read(&mut shard, now_ns, &answers);
     assert_eq!(*answers.lock().unwrap(), [Err(ReadError::TimedOut)]);
-    shard.groups[at].checkpoints.away = false;
-    shard.groups[at].delivery.return_machine(Box::new(Nothing), None);
-    shard.serve_points();
+    shard.groups[idx].checkpoints.restoring = false;
+    shard.groups[idx].delivery.return_machine(Box::new(Nothing), None);
+    shard.serve_index_reads();
     assert_eq!(answers.lock().unwrap()[1..], [Ok(true)]);
 }

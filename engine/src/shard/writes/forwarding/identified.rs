@@ -19,9 +19,9 @@ use crate::state::requests::RequestKey;
 /// Further requests wait in the queue.
 const IN_FLIGHT_MAX: usize = 64;
 
-type Answers = Vec<Option<Vec<u8>>>;
+type Responses = Vec<Option<Vec<u8>>>;
 
-struct Request {
+struct IdempotentRequest {
     key: RequestKey,
     submission: Submission,
     /// The number and epoch of the latest attempt; zeros once its verdict has arrived.
@@ -31,22 +31,22 @@ struct Request {
     open_attempts: u32,
     due_ns: u64,
     /// Set once the request is committed. The responses may still be missing.
-    outcome: Option<(Committed, Option<Answers>)>,
+    outcome: Option<(Committed, Option<Responses>)>,
 }
 
 #[derive(Default)]
-pub(crate) struct Identified {
+pub(crate) struct IdempotentRequests {
     /// The first `IN_FLIGHT_MAX` are in flight.
-    requests: VecDeque<Request>,
+    requests: VecDeque<IdempotentRequest>,
     bytes: usize,
     route: Option<Route>,
     /// The error to report if a request times out without having taken effect.
-    obstacle: Option<SubmitError>,
+    timeout_error: Option<SubmitError>,
     /// A lower bound on all deadlines.
     deadline_ns: u64,
 }
 
-impl Identified {
+impl IdempotentRequests {
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -57,15 +57,16 @@ impl Identified {
 
     pub(crate) fn push(&mut self, key: RequestKey, submission: Submission) {
         debug_assert!(submission.reply.is_some());
-        self.obstacle.take_if(|_| self.requests.is_empty());
+        self.timeout_error.take_if(|_| self.requests.is_empty());
         self.bytes += submission.bytes();
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
         let (attempt, outcome) = ((0, 0), None);
-        let request = Request { key, submission, attempt, highest_epoch: 0, open_attempts: 0, due_ns: 0, outcome };
+        let request =
+            IdempotentRequest { key, submission, attempt, highest_epoch: 0, open_attempts: 0, due_ns: 0, outcome };
         self.requests.push_back(request);
     }
 
-    fn in_flight(&mut self) -> impl Iterator<Item = &mut Request> {
+    fn in_flight(&mut self) -> impl Iterator<Item = &mut IdempotentRequest> {
         self.requests.iter_mut().take(IN_FLIGHT_MAX)
     }
 
@@ -74,15 +75,15 @@ impl Identified {
     }
 
     /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
-    pub(super) fn note_moved(&mut self) {
+    pub(super) fn on_migrated(&mut self) {
         self.route = None;
         for request in self.in_flight().filter(|request| request.open_attempts > 0) {
             (request.attempt, request.highest_epoch) = ((0, 0), request.highest_epoch + 1);
         }
     }
 
-    pub(super) fn note_no_route(&mut self) {
-        self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
+    pub(super) fn on_no_route(&mut self) {
+        self.timeout_error = Some(Rejection::NotLeader { leader: None }.into());
     }
 
     /// Like [`Submitter::next_attempt`](super::submitter::Submitter::next_attempt).
@@ -94,7 +95,7 @@ impl Identified {
         timeout_ns: u64,
     ) -> Option<(Attempt, Entries)> {
         if self.route.replace(route) != Some(route) {
-            self.obstacle = None;
+            self.timeout_error = None;
             self.in_flight().for_each(|request| request.due_ns = 0);
         }
         let request = self.in_flight().find(|request| request.outcome.is_none() && request.due_ns <= now_ns)?;
@@ -106,20 +107,20 @@ impl Identified {
 
     /// Handles a verdict. Returns whether `attempt` is the latest attempt of one of these requests.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
-        let is_meant = |request: &mut Request| request.attempt.0 == attempt && request.outcome.is_none();
-        let Some(at) = self.in_flight().position(is_meant) else { return false };
-        let request = &mut self.requests[at];
+        let is_meant = |request: &mut IdempotentRequest| request.attempt.0 == attempt && request.outcome.is_none();
+        let Some(idx) = self.in_flight().position(is_meant) else { return false };
+        let request = &mut self.requests[idx];
         debug_assert!(request.open_attempts > 0 && request.attempt.1 <= request.highest_epoch);
         let is_latest_epoch = std::mem::take(&mut request.attempt).1 == request.highest_epoch;
         request.due_ns = now_ns + RETRY_NS;
         match verdict {
-            Verdict::IdReused => self.remove(at).submission.fail(SubmitError::IdReused),
-            Verdict::IdOutdated => self.remove(at).submission.fail(SubmitError::IdOutdated),
+            Verdict::IdReused => self.remove(idx).submission.fail(SubmitError::IdReused),
+            Verdict::IdOutdated => self.remove(idx).submission.fail(SubmitError::IdOutdated),
             Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.meaning() {
-                (error, None) => self.remove(at).submission.fail(error),
+                (error, None) => self.remove(idx).submission.fail(error),
                 (error, Some(pause_ns)) => {
                     (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));
-                    self.obstacle = Some(error);
+                    self.timeout_error = Some(error);
                 }
             },
             Verdict::Rejected(_) | Verdict::NotLeader => request.open_attempts -= 1,
@@ -128,16 +129,16 @@ impl Identified {
         true
     }
 
-    fn remove(&mut self, at: usize) -> Request {
-        let request = self.requests.remove(at).expect("the position is valid");
+    fn remove(&mut self, idx: usize) -> IdempotentRequest {
+        let request = self.requests.remove(idx).expect("the position is valid");
         self.bytes -= request.submission.bytes();
         debug_assert!(!self.requests.is_empty() || self.bytes == 0);
         request
     }
 
     /// Records that a replica has applied a request. `answers` is empty if that replica no longer has the responses.
-    pub(super) fn on_answers(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Answers) {
-        self.obstacle = None;
+    pub(super) fn on_responses(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Responses) {
+        self.timeout_error = None;
         for request in self.in_flight().filter(|request| request.key == key) {
             let count = request.submission.entries.len();
             let (_, known) =
@@ -152,13 +153,14 @@ impl Identified {
     pub(crate) fn finish(
         &mut self,
         is_applied: impl Fn(Committed) -> bool,
-        recall: impl Fn(Committed) -> Option<Answers>,
+        recall: impl Fn(Committed) -> Option<Responses>,
     ) {
-        let is_done =
-            |request: &mut Request| request.outcome.as_ref().is_some_and(|(committed, _)| is_applied(*committed));
+        let is_done = |request: &mut IdempotentRequest| {
+            request.outcome.as_ref().is_some_and(|(committed, _)| is_applied(*committed))
+        };
         loop {
-            let Some(at) = self.in_flight().position(is_done) else { return };
-            let Request { mut submission, outcome, .. } = self.remove(at);
+            let Some(idx) = self.in_flight().position(is_done) else { return };
+            let IdempotentRequest { mut submission, outcome, .. } = self.remove(idx);
             let (committed, answers) = outcome.expect("the request is committed");
             match answers.or_else(|| recall(committed)) {
                 Some(answers) => {
@@ -171,14 +173,14 @@ impl Identified {
 
     pub(crate) fn expire(&mut self, now_ns: u64) {
         if now_ns >= self.deadline_ns {
-            self.give_up(|submission| submission.deadline_ns <= now_ns);
+            self.fail_matching(|submission| submission.deadline_ns <= now_ns);
             self.deadline_ns = self.requests.iter().map(|of| of.submission.deadline_ns).min().unwrap_or(u64::MAX);
         }
     }
 
     /// Fails the submissions that `ended` selects, each with the most specific error known.
-    pub(crate) fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
-        let obstacle = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
+    pub(crate) fn fail_matching(&mut self, ended: impl Fn(&Submission) -> bool) {
+        let obstacle = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
         self.fail_where(|request| {
             ended(&request.submission).then_some(match request.outcome {
                 Some((committed, _)) => SubmitError::AnswerLost(Some(committed)),
@@ -193,7 +195,7 @@ impl Identified {
         self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
     }
 
-    fn fail_where(&mut self, error_of: impl Fn(&Request) -> Option<SubmitError>) {
+    fn fail_where(&mut self, error_of: impl Fn(&IdempotentRequest) -> Option<SubmitError>) {
         self.requests.retain_mut(|request| {
             let Some(error) = error_of(request) else { return true };
             self.bytes -= request.submission.bytes();

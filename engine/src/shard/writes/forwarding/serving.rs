@@ -3,14 +3,14 @@
 
 use synod_core::{Body, Slot};
 
-use super::{Origin, send_forwarding, send_forwarding_with};
+use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, Reply, Run};
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::request::ShardRequest;
@@ -18,12 +18,12 @@ use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::BatchHeader;
-use crate::state::requests::Standing;
+use crate::state::requests::RequestStatus;
 use crate::state::sessions::command::is_session;
 
 /// An attempt that this node has accepted as leader.
-pub(crate) struct Forwarded {
-    pub(super) origin: Origin,
+pub(crate) struct ForwardedAttempt {
+    pub(super) origin: SubmitterOrigin,
     pub(super) group: GroupId,
     pub(super) attempt: Attempt,
     /// The positions of the entries that `before_propose` rejected.
@@ -32,8 +32,8 @@ pub(crate) struct Forwarded {
 
 /// A batch whose responses a submitter awaits.
 #[derive(Clone, Copy)]
-pub(crate) struct Watched {
-    origin: Origin,
+pub(crate) struct WatchedBatch {
+    origin: SubmitterOrigin,
     session: u64,
     sequence: u64,
 }
@@ -42,7 +42,7 @@ impl Group {
     /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
     fn has_skipped(&self, committed: Committed) -> bool {
         let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
-        is_behind || self.is_gone() || committed.first_index < self.delivery.fed_from()
+        is_behind || self.is_vacant() || committed.first_index < self.delivery.fed_from()
     }
 }
 
@@ -53,19 +53,19 @@ impl Writes {
     }
 
     /// Reports the outcome of an attempt to its submitter.
-    pub(crate) fn judge_attempt(
+    pub(crate) fn finish_attempt(
         &mut self,
-        forwarded: Forwarded,
+        forwarded: ForwardedAttempt,
         outcome: Outcome,
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let Forwarded { origin, group, attempt, refused } = forwarded;
+        let ForwardedAttempt { origin, group, attempt, refused } = forwarded;
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
-            let answers = groups.find(group).and_then(|at| recall_answers(&groups[at], committed, cx));
-            let watched = Watched { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_answers(group, &watched, committed, answers.unwrap_or_default(), cx, peers);
+            let answers = groups.find(group).and_then(|idx| cached_responses(&groups[idx], committed, cx));
+            let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
+            return self.send_responses(group, &watched, committed, answers.unwrap_or_default(), cx, peers);
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -97,13 +97,13 @@ impl Writes {
     /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
     /// applied everything chosen under earlier leaders, and their remaining proposals are void.
     fn may_take_effect(&self, id: GroupId, attempt: Attempt, groups: &Groups) -> bool {
-        let Some(at) = groups.find(id).filter(|_| groups.leads_at(id) == Some(attempt.epoch)) else { return true };
-        let group = &groups[at];
+        let Some(idx) = groups.find(id).filter(|_| groups.leader_epoch(id) == Some(attempt.epoch)) else { return true };
+        let group = &groups[idx];
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
-            groups[at].session_here(Some((attempt.session, attempt.sequence))).expect("a session was passed");
+            groups[idx].convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
         let is_settled = match attempt.request() {
-            Some(key) => !matches!(group.apply.standing(key), Standing::First | Standing::Follows(_)),
+            Some(key) => !matches!(group.apply.request_status(key), RequestStatus::First | RequestStatus::Follows(_)),
             None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
         };
         let is_proposed = |slot| {
@@ -118,12 +118,12 @@ impl Writes {
             && (is_settled
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
                 || group.proposals.open.iter().any(|batch| batch.session == Some((session, sequence)))
-                || self.deferred.of(id).any(is_deferred))
+                || self.deferred.requests_of(id).any(is_deferred))
     }
 
     pub(super) fn send_verdict(
         &mut self,
-        origin: Origin,
+        origin: SubmitterOrigin,
         group: GroupId,
         attempt: u64,
         verdict: Verdict,
@@ -131,9 +131,9 @@ impl Writes {
         peers: &mut Peers,
     ) {
         match origin {
-            Origin::Here => self.forwarding.verdicts.push((group, attempt, verdict)),
-            Origin::Peer(connection) => {
-                if let Some(peer) = peers.peer_with(connection) {
+            SubmitterOrigin::Here => self.forwarding.verdicts.push((group, attempt, verdict)),
+            SubmitterOrigin::Peer(connection) => {
+                if let Some(peer) = peers.peer_by_connection(connection) {
                     send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, cx, peers);
                 }
             }
@@ -148,20 +148,21 @@ impl Writes {
         header: BatchHeader,
         committed: Committed,
         cx: &Context,
-    ) -> Option<Run> {
-        let (id, (session, sequence)) = (group.names.id, group.session_here(Some((header.client, header.sequence)))?);
+    ) -> Option<ProposalRun> {
+        let (id, (session, sequence)) =
+            (group.ids.id, group.convert_session_id(Some((header.client, header.sequence)))?);
         let origin = self.forwarding.watcher_of(id, session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
         (0..u64::from(committed.count)).for_each(|next| group.delivery.answers().expect(committed.first_index + next));
-        let reply = Reply::Watched(Box::new(Watched { origin, session, sequence }));
-        Some(Run { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
+        let reply = ProposalReply::Watched(Box::new(WatchedBatch { origin, session, sequence }));
+        Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
     }
 
     /// Reports the responses to a watched batch, once the state machine has applied it.
-    pub(crate) fn report_answers(
+    pub(crate) fn report_responses(
         &mut self,
         group: &Group,
-        watched: &Watched,
+        watched: &WatchedBatch,
         committed: Committed,
         cx: &Context,
         peers: &mut Peers,
@@ -170,23 +171,23 @@ impl Writes {
         if group.has_skipped(committed) {
             answers.clear();
         }
-        self.send_answers(group.names.id, watched, committed, answers, cx, peers);
+        self.send_responses(group.ids.id, watched, committed, answers, cx, peers);
     }
 
-    fn send_answers(
+    fn send_responses(
         &mut self,
         id: GroupId,
-        to: &Watched,
+        to: &WatchedBatch,
         committed: Committed,
         answers: Vec<Option<Vec<u8>>>,
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let (Watched { origin, session, sequence }, position) = (*to, position(committed));
+        let (WatchedBatch { origin, session, sequence }, position) = (*to, position(committed));
         match origin {
-            Origin::Here => self.forwarding.on_answers(id, (session, sequence), position, answers),
-            Origin::Peer(connection) => {
-                if let Some(peer) = peers.peer_with(connection) {
+            SubmitterOrigin::Here => self.forwarding.on_responses(id, (session, sequence), position, answers),
+            SubmitterOrigin::Peer(connection) => {
+                if let Some(peer) = peers.peer_by_connection(connection) {
                     let message = ForwardMessage::Applied { session, sequence, position };
                     send_forwarding_with(peer, id, &message, &pack_answers(&answers), cx, peers);
                 }
@@ -198,51 +199,51 @@ impl Writes {
 /// Why the group cannot accept a new request id, if it cannot. A replica on an older release would skip the
 /// entries.
 pub(super) fn obstacle_to_request(
-    at: GroupIdx,
-    standing: Standing,
+    idx: GroupIdx,
+    standing: RequestStatus,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
     storage: &mut Storage,
 ) -> Option<Obstacle> {
-    let apply = &groups[at].apply;
-    debug_assert!(matches!(standing, Standing::First | Standing::Follows(_)));
+    let apply = &groups[idx].apply;
+    debug_assert!(matches!(standing, RequestStatus::First | RequestStatus::Follows(_)));
     let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
-    let replicas = peers.sharers(&groups[at]);
+    let replicas = peers.replica_peers(&groups[idx]);
     let node_that_is = |upgraded| {
-        replicas.iter().filter(|peer| peers.is_upgraded(**peer) == upgraded).map(|peer| peers[*peer].node).max()
+        replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == upgraded).map(|peer| peers[*peer].node).max()
     };
     if let Some(node) = node_that_is(Some(false)) {
         return Some(Obstacle::OldReplica(node));
     } else if let Some(node) = node_that_is(None).filter(|_| is_first) {
         return Some(Obstacle::UnseenReplica(node));
     }
-    let has_room = standing != Standing::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
+    let has_room = standing != RequestStatus::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
     let what = if is_full { Overload::Group } else { Overload::Log };
     (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
 }
 
 /// Whether this leader knows that the attempt's session has ended.
 fn has_expired(group: GroupId, attempt: Attempt, groups: &Groups) -> bool {
-    let at =
-        groups.find(group).filter(|_| is_session(attempt.session) && groups.leads_at(group) == Some(attempt.epoch));
-    at.is_some_and(|at| {
-        let group = &groups[at];
-        !group.apply.sessions.contains(attempt.session ^ group.kind.session_mark())
+    let idx =
+        groups.find(group).filter(|_| is_session(attempt.session) && groups.leader_epoch(group) == Some(attempt.epoch));
+    idx.is_some_and(|idx| {
+        let group = &groups[idx];
+        !group.apply.sessions.contains(attempt.session ^ group.kind.session_id_prefix())
     })
 }
 
 /// Whether both the replica and its state machine have applied these entries.
 pub(super) fn has_applied(group: &Group, committed: Committed, applier: &Applier) -> bool {
     let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
-    group.apply.next_index > last_index && !applier.awaits_machine(group, last_index) && !group.checkpoints.lacks
+    group.apply.next_index > last_index && !applier.awaits_machine(group, last_index) && !group.checkpoints.needs_fetch
 }
 
 /// The cached responses to a request that this replica has applied.
-pub(super) fn recall_answers(group: &Group, committed: Committed, cx: &Context) -> Option<Vec<Option<Vec<u8>>>> {
+pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context) -> Option<Vec<Option<Vec<u8>>>> {
     if !group.has_machine() {
         return (!cx.is_witness()).then(|| vec![None; committed.count as usize]);
     }
-    let answers = group.delivery.answers().recall(committed.first_index).filter(|_| !group.has_skipped(committed));
+    let answers = group.delivery.answers().cached(committed.first_index).filter(|_| !group.has_skipped(committed));
     answers.filter(|answers| answers.len() == committed.count as usize)
 }

@@ -39,12 +39,12 @@ pub(crate) struct Submission {
     /// `None` once the caller has its outcome, such as a timeout.
     pub(super) reply: Option<SubmitReply>,
     /// Must not be merged with other submissions: the leader rejected the merged batch as too large.
-    pub(super) is_alone: bool,
+    pub(super) is_unmergeable: bool,
 }
 
 impl Submission {
     pub(crate) fn new(entries: Entries, deadline_ns: u64, reply: SubmitReply) -> Self {
-        Self { entries, id: None, deadline_ns, reply: Some(reply), is_alone: false }
+        Self { entries, id: None, deadline_ns, reply: Some(reply), is_unmergeable: false }
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {

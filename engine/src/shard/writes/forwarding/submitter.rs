@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use synod_core::planted::{AnyBug, is_any};
 
-use super::identified::Identified;
+use super::identified::IdempotentRequests;
 use super::submission::Submission;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, POSITIONS_MAX};
@@ -39,22 +39,22 @@ pub(crate) struct Route {
 }
 
 /// Submissions that were merged and assigned sequence numbers.
-struct Batch {
+struct SequencedBatch {
     sequence: u64,
     count: u32,
     submissions: Vec<Submission>,
-    made_ns: u64,
+    created_ns: u64,
     /// The number of the latest attempt; 0 once that has failed.
     attempt: u64,
     /// Attempts that may have taken effect, or still may.
     open_attempts: u32,
     /// When to retry.
     due_ns: u64,
-    progress: Progress,
+    progress: BatchState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum BatchState {
     Open,
     /// A leader reported the batch committed, at this local time.
     Committed(Option<Position>, u64),
@@ -62,13 +62,13 @@ enum Progress {
     Applying(Position),
 }
 
-impl Batch {
+impl SequencedBatch {
     /// Each submission with its position in the log, if known.
     fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
         let mut position = match self.progress {
-            Progress::Open => None,
-            Progress::Committed(position, _) => position,
-            Progress::Applying(position) => Some(position),
+            BatchState::Open => None,
+            BatchState::Committed(position, _) => position,
+            BatchState::Applying(position) => Some(position),
         };
         self.submissions.iter_mut().map(move |submission| {
             let count = submission.entries.len() as u32;
@@ -79,8 +79,8 @@ impl Batch {
     }
 
     /// Fails the submissions that `ended` selects: outcome unknown, or committed with the response lost.
-    pub(crate) fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
-        let is_open = self.progress == Progress::Open;
+    pub(crate) fn fail_matching(&mut self, ended: impl Fn(&Submission) -> bool) {
+        let is_open = self.progress == BatchState::Open;
         for (submission, committed) in self.positions().filter(|(submission, _)| ended(submission)) {
             submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
         }
@@ -92,7 +92,7 @@ impl Batch {
 }
 
 #[derive(Clone, Copy)]
-struct Session {
+struct SubmitterSession {
     id: u64,
     next_sequence: u64,
     /// The highest epoch of any attempt in this session.
@@ -102,11 +102,11 @@ struct Session {
 #[derive(Default)]
 pub(crate) struct Submitter {
     queue: VecDeque<Submission>,
-    flying: VecDeque<Batch>,
+    in_flight: VecDeque<SequencedBatch>,
     /// Memory used by queued and by in-flight submissions.
     queued_bytes: usize,
-    flying_bytes: usize,
-    session: Option<Session>,
+    in_flight_bytes: usize,
+    session: Option<SubmitterSession>,
     /// The number of the last attempt to open a session.
     opening: u64,
     /// The route of the last attempt.
@@ -114,7 +114,7 @@ pub(crate) struct Submitter {
     /// No new batch or session is attempted before this time.
     paused_until_ns: u64,
     /// The error to report if a queued submission times out.
-    obstacle: Option<SubmitError>,
+    timeout_error: Option<SubmitError>,
     /// A lower bound on all deadlines.
     deadline_ns: u64,
     used_ns: u64,
@@ -124,16 +124,16 @@ pub(crate) struct Submitter {
     /// The connections to replicas that watch the session.
     pub(super) watching: Vec<u64>,
     /// The submissions with request ids, which need no session.
-    pub(super) identified: Identified,
+    pub(super) idempotent: IdempotentRequests,
 }
 
 impl Submitter {
     pub(crate) fn bytes(&self) -> usize {
-        self.queued_bytes + self.flying_bytes + self.identified.bytes()
+        self.queued_bytes + self.in_flight_bytes + self.idempotent.bytes()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.flying.is_empty() && self.identified.is_empty()
+        self.queue.is_empty() && self.in_flight.is_empty() && self.idempotent.is_empty()
     }
 
     pub(crate) fn session(&self) -> Option<u64> {
@@ -144,10 +144,10 @@ impl Submitter {
     /// of a retried batch unknown.
     pub(crate) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
         if let Some(key) = submission.id {
-            return self.identified.push(key, submission);
+            return self.idempotent.push(key, submission);
         }
-        if self.queue.is_empty() && self.flying.is_empty() {
-            (self.deadline_ns, self.obstacle) = (u64::MAX, None);
+        if self.queue.is_empty() && self.in_flight.is_empty() {
+            (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
             if now_ns - self.used_ns >= idle_ns {
                 self.forget_session();
             }
@@ -164,18 +164,18 @@ impl Submitter {
     }
 
     /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
-    pub(super) fn note_moved(&mut self) {
+    pub(super) fn on_migrated(&mut self) {
         (self.route, self.opening) = (None, 0);
         self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
-        self.flying.iter_mut().for_each(|batch| batch.attempt = 0);
+        self.in_flight.iter_mut().for_each(|batch| batch.attempt = 0);
         self.watching.clear();
-        self.identified.note_moved();
+        self.idempotent.on_migrated();
     }
 
     /// Records that no leader is reachable.
-    pub(super) fn note_no_route(&mut self) {
-        self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
-        self.identified.note_no_route();
+    pub(super) fn on_no_route(&mut self) {
+        self.timeout_error = Some(Rejection::NotLeader { leader: None }.into());
+        self.idempotent.on_no_route();
     }
 
     /// The next attempt to send, with its entries. An attempt without a verdict is retried after `timeout_ns`.
@@ -186,28 +186,28 @@ impl Submitter {
         now_ns: u64,
         timeout_ns: u64,
     ) -> Option<(Attempt, Entries)> {
-        if let Some(attempt) = self.identified.next_attempt(route, number, now_ns, timeout_ns) {
+        if let Some(attempt) = self.idempotent.next_attempt(route, number, now_ns, timeout_ns) {
             return Some(attempt);
         }
         if self.route.replace(route) != Some(route) {
-            (self.paused_until_ns, self.obstacle) = (0, None);
-            self.flying.iter_mut().for_each(|batch| batch.due_ns = 0);
+            (self.paused_until_ns, self.timeout_error) = (0, None);
+            self.in_flight.iter_mut().for_each(|batch| batch.due_ns = 0);
             if is_any(AnyBug::ForwardedEntriesRepeat) {
-                self.requeue(self.flying.iter().take_while(|batch| batch.progress != Progress::Open).count());
-                self.session.take_if(|_| self.flying.is_empty());
+                self.requeue(self.in_flight.iter().take_while(|batch| batch.progress != BatchState::Open).count());
+                self.session.take_if(|_| self.in_flight.is_empty());
             }
         }
-        let Some(Session { id, .. }) = self.session else {
-            debug_assert!(self.flying.is_empty(), "batches are in flight only within a session");
+        let Some(SubmitterSession { id, .. }) = self.session else {
+            debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
             let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
             return is_due.then(|| {
                 (self.opening, self.paused_until_ns) = (number, now_ns + timeout_ns);
                 (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
             });
         };
-        let at = self.due_batch(now_ns)?;
+        let idx = self.due_batch(now_ns)?;
         self.session.iter_mut().for_each(|session| session.highest_epoch = session.highest_epoch.max(route.epoch));
-        let batch = &mut self.flying[at];
+        let batch = &mut self.in_flight[idx];
         if batch.open_attempts > 0 {
             mark(Mark::SubmissionRepeated);
         }
@@ -220,38 +220,46 @@ impl Submitter {
 
     /// The position of the first batch due for a retry, or else of a newly formed batch.
     fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
-        for (at, batch) in self.flying.iter().enumerate().filter(|(_, batch)| batch.progress == Progress::Open) {
+        for (idx, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.progress == BatchState::Open) {
             if batch.due_ns <= now_ns {
-                return Some(at);
+                return Some(idx);
             } else if batch.attempt == 0 {
                 // This batch is backing off. Sending later batches would leave a sequence gap.
                 return None;
             }
         }
         let window = if self.queued_bytes >= MERGED_BYTES_MAX { POSITIONS_MAX } else { PARTIAL_BATCHES_MAX };
-        if self.flying.len() >= window || now_ns < self.paused_until_ns {
+        if self.in_flight.len() >= window || now_ns < self.paused_until_ns {
             return None;
         }
         let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
-        let (mut count, mut bytes, is_alone) = (first.entries.len(), first.entries.body_bytes(), first.is_alone);
+        let (mut count, mut bytes, is_alone) = (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
         let mut submissions = vec![first];
-        while let Some(next) = self.queue.front().filter(|next| !is_alone && !next.is_alone)
+        while let Some(next) = self.queue.front().filter(|next| !is_alone && !next.is_unmergeable)
             && count + next.entries.len() <= BATCH_ENTRIES_MAX
             && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
         {
             (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
             submissions.extend(self.queue.pop_front());
         }
-        let (sequence, count, progress) = (session.next_sequence, count as u32, Progress::Open);
+        let (sequence, count, progress) = (session.next_sequence, count as u32, BatchState::Open);
         session.next_sequence += u64::from(count);
-        let batch =
-            Batch { sequence, count, submissions, made_ns: now_ns, attempt: 0, open_attempts: 0, due_ns: 0, progress };
+        let batch = SequencedBatch {
+            sequence,
+            count,
+            submissions,
+            created_ns: now_ns,
+            attempt: 0,
+            open_attempts: 0,
+            due_ns: 0,
+            progress,
+        };
         let bytes = batch.bytes();
-        (self.queued_bytes, self.flying_bytes) = (self.queued_bytes - bytes, self.flying_bytes + bytes);
+        (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
-        debug_assert!(self.flying.back().is_none_or(|last| last.sequence + u64::from(last.count) <= sequence));
-        self.flying.push_back(batch);
-        Some(self.flying.len() - 1)
+        debug_assert!(self.in_flight.back().is_none_or(|last| last.sequence + u64::from(last.count) <= sequence));
+        self.in_flight.push_back(batch);
+        Some(self.in_flight.len() - 1)
     }
 
     /// Handles a leader's verdict. Ignores verdicts on all but a batch's latest attempt.
@@ -260,24 +268,26 @@ impl Submitter {
             return;
         } else if attempt == self.opening {
             return self.on_opened(verdict, now_ns);
-        } else if self.identified.on_verdict(attempt, verdict, now_ns) {
+        } else if self.idempotent.on_verdict(attempt, verdict, now_ns) {
             self.located.take_if(|_| *verdict == Verdict::NotLeader);
             return;
         }
-        let is_open = |batch: &Batch| batch.progress == Progress::Open;
-        let Some(at) = self.flying.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else { return };
-        debug_assert!(self.flying[at].open_attempts > 0);
+        let is_open = |batch: &SequencedBatch| batch.progress == BatchState::Open;
+        let Some(idx) = self.in_flight.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else {
+            return;
+        };
+        debug_assert!(self.in_flight[idx].open_attempts > 0);
         let is_latest_epoch = self.session.zip(self.route).is_some_and(|(of, route)| of.highest_epoch == route.epoch);
         match verdict {
-            Verdict::Committed(position) => self.note_progress(at, Progress::Committed(*position, now_ns)),
-            Verdict::Rejected(obstacle) if is_latest_epoch && !self.flying.range(..at).any(is_open) => {
-                self.on_rejected(at, obstacle, now_ns);
+            Verdict::Committed(position) => self.set_state(idx, BatchState::Committed(*position, now_ns)),
+            Verdict::Rejected(obstacle) if is_latest_epoch && !self.in_flight.range(..idx).any(is_open) => {
+                self.on_rejected(idx, obstacle, now_ns);
             }
-            Verdict::SessionExpired if at == 0 => self.on_expired(),
+            Verdict::SessionExpired if idx == 0 => self.on_expired(),
             Verdict::IdReused | Verdict::IdOutdated => {}
             Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
                 self.located.take_if(|_| *verdict == Verdict::NotLeader);
-                let batch = &mut self.flying[at];
+                let batch = &mut self.in_flight[idx];
                 batch.open_attempts -= u32::from(*verdict != Verdict::Retry);
                 (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
             }
@@ -285,30 +295,30 @@ impl Submitter {
     }
 
     fn on_opened(&mut self, verdict: &Verdict, now_ns: u64) {
-        assert!(self.session.is_none() && self.flying.is_empty());
+        assert!(self.session.is_none() && self.in_flight.is_empty());
         (self.opening, self.paused_until_ns) = (0, now_ns + RETRY_NS);
         match verdict {
             Verdict::Committed(Some((id, _))) => {
                 self.forget_session();
-                self.session = Some(Session { id: *id, next_sequence: 1, highest_epoch: 0 });
+                self.session = Some(SubmitterSession { id: *id, next_sequence: 1, highest_epoch: 0 });
             }
-            Verdict::Rejected(obstacle) => self.note_obstacle(obstacle, now_ns),
+            Verdict::Rejected(obstacle) => self.on_obstacle(obstacle, now_ns),
             Verdict::NotLeader => self.located = None,
             _ => {}
         }
     }
 
-    fn note_progress(&mut self, at: usize, progress: Progress) {
-        (self.flying[at].progress, self.obstacle) = (progress, None);
+    fn set_state(&mut self, idx: usize, progress: BatchState) {
+        (self.in_flight[idx].progress, self.timeout_error) = (progress, None);
         // The next batch may have failed only because of the sequence gap, so retry it now.
-        self.flying.get_mut(at + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
+        self.in_flight.get_mut(idx + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
     }
 
-    /// Handles a definite rejection: the batch at `at` will never take effect, and so neither will later batches.
-    fn on_rejected(&mut self, at: usize, obstacle: &Obstacle, now_ns: u64) {
-        debug_assert!(self.flying.iter().position(|batch| batch.progress == Progress::Open) == Some(at));
+    /// Handles a definite rejection: the batch at `idx` will never take effect, and so neither will later batches.
+    fn on_rejected(&mut self, idx: usize, obstacle: &Obstacle, now_ns: u64) {
+        debug_assert!(self.in_flight.iter().position(|batch| batch.progress == BatchState::Open) == Some(idx));
         mark(Mark::SubmissionRejected);
-        let submissions = &mut self.flying[at].submissions;
+        let submissions = &mut self.in_flight[idx].submissions;
         match (obstacle, &mut submissions[..]) {
             (Obstacle::Refused(positions), all) => {
                 let mut end = 0;
@@ -321,16 +331,16 @@ impl Submitter {
                 }
             }
             (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
-            (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_alone = true),
+            (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_unmergeable = true),
             _ => {}
         }
-        self.requeue(at);
-        self.note_obstacle(obstacle, now_ns);
+        self.requeue(idx);
+        self.on_obstacle(obstacle, now_ns);
     }
 
-    fn note_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
+    fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
         match obstacle.meaning() {
-            (error, Some(pause_ns)) => (self.obstacle, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
+            (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
             (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_queue(error),
             (_, None) => {}
         }
@@ -339,64 +349,64 @@ impl Submitter {
     /// The session expired with the first batch undecided. If that batch had only this open attempt, no batch has taken
     /// effect, and all can be retried in a new session.
     fn on_expired(&mut self) {
-        if self.flying[0].open_attempts == 1 {
+        if self.in_flight[0].open_attempts == 1 {
             self.requeue(0);
         }
-        self.abandon_flying();
+        self.abandon_in_flight();
     }
 
-    /// Returns the batches from `at` on to the queue, and releases their sequence numbers.
-    fn requeue(&mut self, at: usize) {
-        for batch in self.flying.drain(at..).rev() {
-            self.flying_bytes -= batch.bytes();
+    /// Returns the batches from `idx` on to the queue, and releases their sequence numbers.
+    fn requeue(&mut self, idx: usize) {
+        for batch in self.in_flight.drain(idx..).rev() {
+            self.in_flight_bytes -= batch.bytes();
             self.session.iter_mut().for_each(|session| session.next_sequence = batch.sequence);
             for submission in batch.submissions.into_iter().rev().filter(|of| of.reply.is_some()) {
                 self.queued_bytes += submission.bytes();
                 self.queue.push_front(submission);
             }
         }
-        debug_assert_eq!(self.flying_bytes, self.flying.iter().map(Batch::bytes).sum::<usize>());
+        debug_assert_eq!(self.in_flight_bytes, self.in_flight.iter().map(SequencedBatch::bytes).sum::<usize>());
         debug_assert_eq!(self.queued_bytes, self.queue.iter().map(Submission::bytes).sum::<usize>());
     }
 
     /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
-    fn abandon_flying(&mut self) {
-        self.flying.drain(..).for_each(|mut batch| batch.give_up(|_| true));
-        self.flying_bytes = 0;
+    fn abandon_in_flight(&mut self) {
+        self.in_flight.drain(..).for_each(|mut batch| batch.fail_matching(|_| true));
+        self.in_flight_bytes = 0;
         self.forget_session();
     }
 
     pub(crate) fn find(&self, session: u64, sequence: u64) -> Option<usize> {
-        self.flying.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
+        self.in_flight.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
     }
 
     /// Called when a batch takes effect in the local log. Returns whether the batch is this submitter's.
     pub(crate) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
         match RequestKey::of(session, sequence) {
-            Some(key) => self.identified.has(key),
+            Some(key) => self.idempotent.has(key),
             None => {
-                self.find(session, sequence).map(|at| self.note_progress(at, Progress::Applying(position))).is_some()
+                self.find(session, sequence).map(|idx| self.set_state(idx, BatchState::Applying(position))).is_some()
             }
         }
     }
 
     /// Called when a replica has applied a batch; `answers` is empty if the responses were too large. If the batch is
     /// in this session, completes it and returns its number of submissions and its creation time.
-    pub(super) fn on_answers(
+    pub(super) fn on_responses(
         &mut self,
         (session, sequence): (u64, u64),
         position: Position,
         answers: &mut Vec<Option<Vec<u8>>>,
     ) -> Option<(u32, u64)> {
         if let Some(key) = RequestKey::of(session, sequence) {
-            self.identified.on_answers(key, position, answers);
+            self.idempotent.on_responses(key, position, answers);
             return None;
         }
-        let at = self.find(session, sequence)?;
-        self.note_progress(at, Progress::Applying(position));
-        let mut batch = self.remove(at);
+        let idx = self.find(session, sequence)?;
+        self.set_state(idx, BatchState::Applying(position));
+        let mut batch = self.remove(idx);
         if answers.len() != batch.count as usize {
-            batch.give_up(|_| true);
+            batch.fail_matching(|_| true);
         }
         let mut answers = answers.drain(..);
         for (submission, committed) in batch.positions() {
@@ -407,63 +417,63 @@ impl Submitter {
             }
         }
         debug_assert!(batch.submissions.iter().all(|submission| submission.reply.is_none()));
-        Some((batch.submissions.len() as u32, batch.made_ns))
+        Some((batch.submissions.len() as u32, batch.created_ns))
     }
 
-    fn remove(&mut self, at: usize) -> Batch {
-        let batch = self.flying.remove(at).expect("the position is valid");
-        self.flying_bytes -= batch.bytes();
-        debug_assert!(!self.flying.is_empty() || self.flying_bytes == 0);
+    fn remove(&mut self, idx: usize) -> SequencedBatch {
+        let batch = self.in_flight.remove(idx).expect("the position is valid");
+        self.in_flight_bytes -= batch.bytes();
+        debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
     }
 
     /// Fails committed batches whose responses will never arrive. `is_lost` takes session, sequence and commit time.
-    pub(super) fn end_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
+    pub(super) fn fail_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
         let Some(session) = self.session() else { return };
-        let is_lost = |batch: &Batch| match batch.progress {
-            Progress::Committed(_, since_ns) => is_lost(session, batch.sequence, since_ns),
-            Progress::Open | Progress::Applying(_) => false,
+        let is_lost = |batch: &SequencedBatch| match batch.progress {
+            BatchState::Committed(_, since_ns) => is_lost(session, batch.sequence, since_ns),
+            BatchState::Open | BatchState::Applying(_) => false,
         };
-        while let Some(at) = self.flying.iter().position(is_lost) {
-            self.remove(at).give_up(|_| true);
+        while let Some(idx) = self.in_flight.iter().position(is_lost) {
+            self.remove(idx).fail_matching(|_| true);
         }
     }
 
     /// Fails the submissions that have timed out.
     pub(crate) fn expire(&mut self, now_ns: u64) {
-        self.identified.expire(now_ns);
+        self.idempotent.expire(now_ns);
         if now_ns < self.deadline_ns {
             return;
         }
         let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
-        let error = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
+        let error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
         self.queue.iter_mut().filter(|submission| is_late(submission)).for_each(|submission| submission.fail(error));
         self.queue.retain(|submission| submission.reply.is_some());
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
-        self.flying.iter_mut().for_each(|batch| batch.give_up(is_late));
-        let flying = || self.flying.iter().flat_map(|batch| &batch.submissions).filter(|of| of.reply.is_some());
+        self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
+        let flying = || self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|of| of.reply.is_some());
         self.deadline_ns = flying().chain(&self.queue).map(|of| of.deadline_ns).min().unwrap_or(u64::MAX);
         if flying().next().is_some() {
             return;
-        } else if self.flying.iter().any(|batch| batch.progress == Progress::Open) {
-            return self.abandon_flying();
+        } else if self.in_flight.iter().any(|batch| batch.progress == BatchState::Open) {
+            return self.abandon_in_flight();
         }
-        self.flying.clear();
-        self.flying_bytes = 0;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
     }
 
     /// Rejects the submissions that were not sent.
     pub(super) fn fail_queue(&mut self, error: SubmitError) {
         self.queue.drain(..).for_each(|mut submission| submission.fail(error));
         self.queued_bytes = 0;
-        self.identified.fail_unsent(error);
+        self.idempotent.fail_unsent(error);
     }
 
     /// Fails all submissions, queued and in flight.
     pub(crate) fn fail_all(&mut self, error: SubmitError) {
         self.fail_queue(error);
-        self.abandon_flying();
-        self.identified.give_up(|_| true);
+        self.abandon_in_flight();
+        self.idempotent.fail_matching(|_| true);
         assert!(self.is_idle() && self.bytes() == 0);
     }
 }

@@ -1,11 +1,11 @@
 use super::*;
 use crate::api::limits::{DIRECTORY_BYTES_MAX, ZONE_BYTES_MAX};
 use crate::api::placement::Policy;
-use crate::state::directory::Order;
+use crate::state::catalog::CatalogCommand;
 
 #[derive(Default)]
 struct Log {
-    directory: GroupDirectory,
+    directory: CatalogState,
     slot: Slot,
 }
 
@@ -21,7 +21,7 @@ impl Log {
     fn apply(&mut self, command: &Command) {
         for (client, sequence) in command.pieces().into_iter().map(|piece| piece.header()) {
             self.slot = self.slot.next();
-            self.directory.order(self.slot, Order::of(client, sequence).unwrap(), None);
+            self.directory.apply(self.slot, CatalogCommand::of(client, sequence).unwrap(), None);
         }
     }
 }
@@ -46,29 +46,29 @@ fn the_longest_commands_fit_and_one_that_lacks_a_piece_does_nothing() {
 fn a_directory_has_room_for_twenty_thousand_groups() {
     let mut log = Log::with_nodes(99);
     for id in 1..=20_000 {
-        log.apply(&Command::Make {
+        log.apply(&Command::Create {
             id,
             phase_2: 0,
             policy: Policy::Free,
             nodes: (1..=3).map(|at| id % 33 * 3 + at).collect(),
         });
     }
-    let bytes = 8 * log.directory.numbers().count();
+    let bytes = 8 * log.directory.encode_words().count();
     assert!(log.directory.len() == 20_000 && bytes < DIRECTORY_BYTES_MAX, "{bytes}");
-    assert!(GroupDirectory::take(log.slot, &mut log.directory.numbers()).as_ref() == Some(&log.directory));
+    assert!(CatalogState::decode_words(log.slot, &mut log.directory.encode_words()).as_ref() == Some(&log.directory));
 }
 
 #[test]
 fn a_state_with_any_bit_changed_is_refused_or_is_another_whole_one() {
     let mut log = Log::with_nodes(3);
-    log.apply(&Command::Make { id: 7, phase_2: 1, policy: Policy::Zones, nodes: vec![1, 2] });
+    log.apply(&Command::Create { id: 7, phase_2: 1, policy: Policy::Zones, nodes: vec![1, 2] });
     log.apply(&Command::Set { id: 7, version: log.slot.0, policy: Policy::Pinned, nodes: vec![3, 2] });
-    let numbers: Vec<u64> = log.directory.numbers().collect();
+    let numbers: Vec<u64> = log.directory.encode_words().collect();
     for bit in 0..64 * numbers.len() {
         let mut changed = numbers.clone();
         changed[bit / 64] ^= 1 << (bit % 64);
-        if let Some(other) = GroupDirectory::take(log.slot, &mut changed.iter().copied()) {
-            assert_eq!(other.numbers().collect::<Vec<_>>(), changed);
+        if let Some(other) = CatalogState::decode_words(log.slot, &mut changed.iter().copied()) {
+            assert_eq!(other.encode_words().collect::<Vec<_>>(), changed);
         }
     }
 }

@@ -6,7 +6,7 @@ use synod_core::Slot;
 use synod_core::planted::{AnyBug, is_any};
 use synod_wal::frame::FRAME_BYTES_MAX;
 
-use super::{Birth, GroupDirectory, Made};
+use super::{CatalogState, DynamicGroup, InitialConfig};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::state::compact;
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, are_voters};
@@ -19,7 +19,7 @@ pub(super) const COMPACT: u64 = 1 << 63 | VERSION;
 /// Words above this are stored once, in a table, because every group repeats the halves of the same few replica ids.
 const SMALL_MAX: u64 = 1 << 32;
 
-impl GroupDirectory {
+impl CatalogState {
     pub(crate) fn placements(&self) -> Option<&Placements> {
         self.placements.as_deref()
     }
@@ -35,8 +35,9 @@ impl GroupDirectory {
     }
 
     /// Whether a group is being dropped, or is a dropped static group.
-    pub(crate) fn is_ending(&self, id: GroupId) -> bool {
-        self.find(id).is_some_and(|(_, made)| made.ending) || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
+    pub(crate) fn is_dropping(&self, id: GroupId) -> bool {
+        self.find(id).is_some_and(|(_, made)| made.dropping)
+            || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
     }
 
     /// The placement version that this group follows: see [`Command::Follow`].
@@ -49,7 +50,7 @@ impl GroupDirectory {
     }
 
     pub(super) fn apply_placement(&mut self, slot: Slot, command: Command) {
-        if let Command::Make { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } = command {
+        if let Command::Create { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } = command {
             self.all().last = id;
         }
         match command {
@@ -58,15 +59,15 @@ impl GroupDirectory {
                 (known.replica, known.zone) = (replica, zone);
             }
             Command::Drain { node, drained } => self.all().nodes.entry(node).or_default().drained = drained,
-            Command::Make { id, phase_2, policy, nodes } => {
+            Command::Create { id, phase_2, policy, nodes } => {
                 let Some(birth) = self.birth(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else { return };
-                self.insert(slot, Made { id, ending: false, birth, placed: None });
-                let wanted = nodes.into_iter().map(|node| Holder { node, stay: 0 }).collect();
+                self.insert(slot, DynamicGroup { id, dropping: false, initial: birth, placed: None });
+                let wanted = nodes.into_iter().map(|node| Holder { node, incarnation: 0 }).collect();
                 let first = Assignment { version: slot.0, policy, stage: Stage::Settled, wanted, leaving: Vec::new() };
                 self.all().groups.insert(id, first);
             }
             Command::Set { id, version, policy, nodes } => {
-                if self.version_of(id) == version && !self.is_ending(id) && are_voters(&nodes) {
+                if self.version_of(id) == version && !self.is_dropping(id) && are_voters(&nodes) {
                     let (stage, wanted, leaving) = (Stage::Everywhere, Vec::new(), Vec::new());
                     let of =
                         self.all().groups.entry(id).or_insert(Assignment { version, policy, stage, wanted, leaving });
@@ -94,10 +95,10 @@ impl GroupDirectory {
         }
     }
 
-    fn birth(&self, nodes: &[NodeId], phase_2: u16) -> Option<Birth> {
+    fn birth(&self, nodes: &[NodeId], phase_2: u16) -> Option<InitialConfig> {
         let known = &self.placements()?.nodes;
         let voter = |node: &NodeId| Some((*node, known.get(node).filter(|of| of.replica != 0)?.replica));
-        let birth = Birth { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
+        let birth = InitialConfig { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
         birth.genesis()?.with_phase_2(phase_2).map(|_| birth)
     }
 

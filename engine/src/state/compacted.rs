@@ -9,15 +9,15 @@ use std::ops::Bound;
 
 use synod_core::Slot;
 use synod_core::planted::{AnyBug, is_any};
-use synod_wal::index::{Index, Place};
+use synod_wal::index::{Index, SlotLocation};
 
 use crate::state::anchors::{Anchor, Anchors};
 use crate::state::indexes::Indexes;
 
 /// A value copied by compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct KeptValue {
-    pub(crate) place: Place,
+pub(crate) struct CompactedValue {
+    pub(crate) location: SlotLocation,
     /// The number of slots of the entry that ends with this value.
     pub(crate) slots: u64,
     /// The index of the value's first entry; 0 if the value had no effect.
@@ -26,20 +26,20 @@ pub(crate) struct KeptValue {
 
 /// One group's copied values, and the base states from which its log may start.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Kept {
-    pub(crate) values: BTreeMap<Slot, KeptValue>,
+pub(crate) struct CompactedValues {
+    pub(crate) values: BTreeMap<Slot, CompactedValue>,
     pub(crate) bases: BTreeMap<Slot, Anchor>,
 }
 
 /// The start of a group's log and its indexes, which [`Kept::restore`] extends backwards.
-pub(crate) struct Beginning<'a> {
+pub(crate) struct LogStart<'a> {
     pub(crate) gone: &'a mut Slot,
     pub(crate) indexes: &'a mut Indexes,
     pub(crate) anchors: &'a Anchors,
     pub(crate) bases: &'a mut Anchors,
 }
 
-impl Kept {
+impl CompactedValues {
     /// The content without WAL locations, for comparison.
     pub(crate) fn digest(&self) -> (Vec<(Slot, u64, u64)>, Vec<Slot>) {
         let values = self.values.iter().map(|(slot, of)| (*slot, of.slots, of.first_index));
@@ -48,7 +48,7 @@ impl Kept {
 
     /// Extends a group's log backwards through contiguous copies, to the earliest base that they reach. Returns the
     /// slot up to which all values in the log are copies.
-    pub(crate) fn restore(self, uid: u128, log: Beginning<'_>, index: &mut Index) -> Slot {
+    pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Slot {
         if is_any(AnyBug::CopiesAreForgotten) {
             return *log.gone;
         }
@@ -59,13 +59,13 @@ impl Kept {
         }
         if let Some((begin, _)) = bases.range(from..=*log.gone).next() {
             let copied = values.range((Bound::Excluded(*begin), Bound::Included(*log.gone)));
-            let bytes: u64 = copied.clone().map(|(_, of)| u64::from(of.place.bytes)).sum();
+            let bytes: u64 = copied.clone().map(|(_, of)| u64::from(of.location.bytes)).sum();
             let known = log.anchors.at(*log.gone).map_or(bases[begin].written, |of| of.written);
             let mut written = known.saturating_sub(bytes);
             log.bases.insert(Anchor { written, ..bases[begin] });
             let later = std::mem::take(log.indexes);
             for (slot, of) in copied {
-                written += u64::from(of.place.bytes);
+                written += u64::from(of.location.bytes);
                 if of.first_index > 0 {
                     log.indexes.push(*slot, of.slots, of.first_index);
                 }
@@ -85,7 +85,7 @@ impl Kept {
             if *slot != to.next() {
                 break;
             }
-            index.restore(uid, slot.0, of.place);
+            index.restore(uid, slot.0, of.location);
             to = *slot;
         }
         to

@@ -38,31 +38,31 @@ const PLACE_MADE_LAST: u64 = PLACE_MADE | u32::MAX as u64;
 
 /// A catalog command. Like a session command, it is encoded in the header of a batch with one empty entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Order {
+pub(crate) enum CatalogCommand {
     /// Creates a group with the catalog's voters, if the id is free, the catalog has room, and there are enough voters
     /// for the quorum.
-    Make {
+    Create {
         id: GroupId,
         /// The initial phase-2 quorum; 0 means a majority.
         phase_2: u16,
     },
     /// Starts dropping a group: it rejects proposals, and its leader proposes its last slot.
-    End {
+    BeginDrop {
         /// The slot of the group's create command.
         made: Slot,
     },
     /// Finishes dropping a group whose last slot is chosen: deletes it and frees its id.
-    Forget {
+    FinishDrop {
         /// The slot of the group's create command.
         made: Slot,
     },
     /// Assigns a static group to a shard, if the catalog has room.
-    Place { id: GroupId, on: On },
+    MigrateStatic { id: GroupId, on: TargetShard },
     /// Assigns a dynamic group to a shard.
-    PlaceMade {
+    MigrateDynamic {
         /// The slot of the group's create command.
         made: Slot,
-        on: On,
+        on: TargetShard,
     },
     /// A fragment of a replica placement command.
     Piece(Piece),
@@ -70,12 +70,12 @@ pub(crate) enum Order {
 
 /// A target shard, and the shard count at the time of the assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct On {
+pub(crate) struct TargetShard {
     pub(crate) shard: u16,
     pub(crate) shards: u16,
 }
 
-impl On {
+impl TargetShard {
     /// The shard, if the number of shards is still the same.
     pub(crate) fn among(self, shards: usize) -> Option<usize> {
         (usize::from(self.shards) == shards).then_some(self.shard.into())
@@ -91,16 +91,16 @@ impl On {
     }
 }
 
-impl Order {
+impl CatalogCommand {
     /// The session and sequence fields of the batch that encodes this command.
     pub(crate) fn header(self) -> (u64, u64) {
         match self {
-            Self::Make { id, phase_2: 0 } => (MAKE, id),
-            Self::Make { id, phase_2 } => (MAKE_WITH + u64::from(phase_2), id),
-            Self::End { made } => (END, made.0),
-            Self::Forget { made } => (FORGET, made.0),
-            Self::Place { id, on } => (PLACE | on.pack(), id),
-            Self::PlaceMade { made, on } => (PLACE_MADE | on.pack(), made.0),
+            Self::Create { id, phase_2: 0 } => (MAKE, id),
+            Self::Create { id, phase_2 } => (MAKE_WITH + u64::from(phase_2), id),
+            Self::BeginDrop { made } => (END, made.0),
+            Self::FinishDrop { made } => (FORGET, made.0),
+            Self::MigrateStatic { id, on } => (PLACE | on.pack(), id),
+            Self::MigrateDynamic { made, on } => (PLACE_MADE | on.pack(), made.0),
             Self::Piece(piece) => piece.header(),
         }
     }
@@ -108,15 +108,15 @@ impl Order {
     /// The command that a batch encodes; `None` for any other batch.
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         match client {
-            MAKE => Some(Self::Make { id: sequence, phase_2: 0 }),
+            MAKE => Some(Self::Create { id: sequence, phase_2: 0 }),
             MAKE_WITH..=MAKE_WITH_ALL if client > MAKE_WITH => {
-                Some(Self::Make { id: sequence, phase_2: (client - MAKE_WITH) as u16 })
+                Some(Self::Create { id: sequence, phase_2: (client - MAKE_WITH) as u16 })
             }
-            END => Some(Self::End { made: Slot(sequence) }),
-            FORGET => Some(Self::Forget { made: Slot(sequence) }),
-            PLACE..=PLACE_LAST => Some(Self::Place { id: sequence, on: On::unpack(client - PLACE)? }),
+            END => Some(Self::BeginDrop { made: Slot(sequence) }),
+            FORGET => Some(Self::FinishDrop { made: Slot(sequence) }),
+            PLACE..=PLACE_LAST => Some(Self::MigrateStatic { id: sequence, on: TargetShard::unpack(client - PLACE)? }),
             PLACE_MADE..=PLACE_MADE_LAST => {
-                Some(Self::PlaceMade { made: Slot(sequence), on: On::unpack(client - PLACE_MADE)? })
+                Some(Self::MigrateDynamic { made: Slot(sequence), on: TargetShard::unpack(client - PLACE_MADE)? })
             }
             _ => Piece::of(client, sequence).map(Self::Piece),
         }
@@ -125,14 +125,14 @@ impl Order {
 
 /// The initial voters and quorum of a dynamic group.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Birth {
+pub(crate) struct InitialConfig {
     /// The initial phase-2 quorum; 0 means a majority.
     pub(crate) phase_2: u16,
     /// (node, replica id) pairs. If empty, the voters are the shard's initial members.
     voters: Vec<(u64, u128)>,
 }
 
-impl Birth {
+impl InitialConfig {
     /// A fixed, valid sample value.
     #[cfg(feature = "simulation")]
     pub(crate) fn specimen() -> Self {
@@ -155,75 +155,75 @@ impl Birth {
 
 /// A dynamic group: one created at run time.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Made {
+pub(crate) struct DynamicGroup {
     pub(crate) id: GroupId,
     /// The group is being dropped.
-    pub(crate) ending: bool,
-    pub(crate) birth: Birth,
+    pub(crate) dropping: bool,
+    pub(crate) initial: InitialConfig,
     /// The latest shard assignment, if any: its command's slot, and the target.
-    pub(crate) placed: Option<(Slot, On)>,
+    pub(crate) placed: Option<(Slot, TargetShard)>,
 }
 
 /// A group that was assigned to a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PlacedGroup {
+pub(crate) struct ShardAssignment {
     pub(crate) id: GroupId,
     /// The slot of the group's create command; 0 for a static group.
     pub(crate) made: Slot,
-    pub(crate) on: On,
+    pub(crate) on: TargetShard,
 }
 
 /// The state built by a catalog's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct GroupDirectory {
+pub(crate) struct CatalogState {
     /// The dynamic groups, by the slot of their create command.
-    made: BTreeMap<Slot, Made>,
+    made: BTreeMap<Slot, DynamicGroup>,
     /// The latest shard assignment of each static group that has one: its command's slot, and the target.
-    placed: BTreeMap<GroupId, (Slot, On)>,
+    placed: BTreeMap<GroupId, (Slot, TargetShard)>,
     /// The keys of the dynamic groups, by group id.
     slots: BTreeMap<GroupId, Slot>,
     /// Replica placement. While this is `None`, the encoding is the one that the first release reads.
     placements: Option<Box<Placements>>,
 }
 
-impl GroupDirectory {
+impl CatalogState {
     /// Applies the command chosen in `slot`, under the configuration in force at that slot.
-    pub(crate) fn order(&mut self, slot: Slot, order: Order, configuration: Option<&Configuration>) {
+    pub(crate) fn apply(&mut self, slot: Slot, order: CatalogCommand, configuration: Option<&Configuration>) {
         match order {
-            Order::Make { id, phase_2 } => {
+            CatalogCommand::Create { id, phase_2 } => {
                 let voters = configuration.map_or(&[][..], |configuration| &configuration.voters);
                 // No configuration yet: the proposing node has checked the quorum against the initial members.
                 let enough = voters.is_empty()
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
                 if enough && !self.is_full() && self.find(id).is_none() {
                     let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
-                    let birth = Birth { phase_2, voters };
-                    self.insert(slot, Made { id, ending: false, birth, placed: None });
+                    let birth = InitialConfig { phase_2, voters };
+                    self.insert(slot, DynamicGroup { id, dropping: false, initial: birth, placed: None });
                 }
             }
-            Order::End { made } => {
+            CatalogCommand::BeginDrop { made } => {
                 if let Some(made) = self.made.get_mut(&made) {
-                    made.ending = true;
+                    made.dropping = true;
                     let assignment = self.placements.as_mut().and_then(|all| all.groups.get_mut(&made.id));
                     assignment.into_iter().for_each(|assignment| assignment.set(slot.0, &[]));
                 }
             }
-            Order::Forget { made } => {
-                if self.made.get(&made).is_some_and(|made| made.ending) {
+            CatalogCommand::FinishDrop { made } => {
+                if self.made.get(&made).is_some_and(|made| made.dropping) {
                     self.remove(made);
                 }
             }
-            Order::Piece(piece) => {
+            CatalogCommand::Piece(piece) => {
                 if let Some(command) = self.placements.get_or_insert_default().join(piece) {
                     self.apply_placement(slot, command);
                 }
             }
-            Order::Place { id, on } => {
+            CatalogCommand::MigrateStatic { id, on } => {
                 if self.has_room_for(id) {
                     self.placed.insert(id, (slot, on));
                 }
             }
-            Order::PlaceMade { made, on } => {
+            CatalogCommand::MigrateDynamic { made, on } => {
                 if let Some(made) = self.made.get_mut(&made) {
                     made.placed = Some((slot, on));
                 }
@@ -231,13 +231,13 @@ impl GroupDirectory {
         }
     }
 
-    fn insert(&mut self, slot: Slot, made: Made) {
+    fn insert(&mut self, slot: Slot, made: DynamicGroup) {
         self.slots.insert(made.id, slot);
         self.made.insert(slot, made);
     }
 
     fn remove(&mut self, slot: Slot) {
-        let Some(Made { id, .. }) = self.made.remove(&slot) else { return };
+        let Some(DynamicGroup { id, .. }) = self.made.remove(&slot) else { return };
         self.slots.remove(&id);
         self.placements.iter_mut().for_each(|all| drop(all.groups.remove(&id)));
     }
@@ -253,9 +253,12 @@ impl GroupDirectory {
     }
 
     /// All shard assignments.
-    pub(crate) fn placed(&self) -> impl Iterator<Item = PlacedGroup> + '_ {
-        let made = |(slot, made): (Slot, &Made)| made.placed.map(|(_, on)| PlacedGroup { id: made.id, made: slot, on });
-        let configured = |(id, (_, on)): (&GroupId, &(Slot, On))| PlacedGroup { id: *id, made: Slot::ZERO, on: *on };
+    pub(crate) fn placed(&self) -> impl Iterator<Item = ShardAssignment> + '_ {
+        let made = |(slot, made): (Slot, &DynamicGroup)| {
+            made.placed.map(|(_, on)| ShardAssignment { id: made.id, made: slot, on })
+        };
+        let configured =
+            |(id, (_, on)): (&GroupId, &(Slot, TargetShard))| ShardAssignment { id: *id, made: Slot::ZERO, on: *on };
         self.placed.iter().map(configured).chain(self.iter().filter_map(made))
     }
 
@@ -274,33 +277,33 @@ impl GroupDirectory {
     }
 
     /// All dynamic groups, in creation order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &Made)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &DynamicGroup)> {
         self.made.iter().map(|(slot, made)| (*slot, made))
     }
 
     /// The ids of the dynamic groups, ascending from `from`.
-    pub(crate) fn names_from(&self, from: GroupId) -> impl Iterator<Item = GroupId> {
+    pub(crate) fn ids_from(&self, from: GroupId) -> impl Iterator<Item = GroupId> {
         self.slots.range(from..).map(|(id, _)| *id)
     }
 
     /// The group created in this slot, if it still exists.
-    pub(crate) fn get(&self, made: Slot) -> Option<&Made> {
+    pub(crate) fn get(&self, made: Slot) -> Option<&DynamicGroup> {
         self.made.get(&made)
     }
 
     /// The group with this id, and the slot of its create command.
-    pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &Made)> {
+    pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &DynamicGroup)> {
         self.slots.get(&id).map(|slot| (*slot, &self.made[slot]))
     }
 
     /// Encodes the catalog as 64-bit words.
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
+    pub(crate) fn encode_words(&self) -> impl Iterator<Item = u64> + '_ {
         self.compact_numbers().unwrap_or_else(|| self.plain_numbers().collect()).into_iter()
     }
 
     fn plain_numbers(&self) -> impl Iterator<Item = u64> + '_ {
-        let group = |(slot, made): (&Slot, &Made)| {
-            let Made { id, ending, birth: Birth { phase_2, voters }, placed } = made;
+        let group = |(slot, made): (&Slot, &DynamicGroup)| {
+            let DynamicGroup { id, dropping: ending, initial: InitialConfig { phase_2, voters }, placed } = made;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
             let head = [slot.0, *id, u64::from(*ending), u64::from(*phase_2), placed_by, on, voters.len() as u64];
             let voters: Vec<u64> =
@@ -313,7 +316,7 @@ impl GroupDirectory {
     }
 
     /// Decodes a catalog; `None` if commands up to `slot` could not have produced it.
-    pub(crate) fn take(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn decode_words(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         match numbers.next()? {
             placing::COMPACT => Self::take_compact(slot, numbers),
             count if count > GROUPS_MADE_MAX as u64 => None,
@@ -329,7 +332,7 @@ impl GroupDirectory {
             let phase_2 = u16::try_from(numbers.next()?).ok()?;
             let placed = match (Slot(numbers.next()?), numbers.next()?) {
                 (Slot::ZERO, 0) => None,
-                (ordered, on) if made < ordered && ordered <= slot => Some((ordered, On::unpack(on)?)),
+                (ordered, on) if made < ordered && ordered <= slot => Some((ordered, TargetShard::unpack(on)?)),
                 _ => return None,
             };
             let voters = numbers.next()?;
@@ -344,8 +347,9 @@ impl GroupDirectory {
                 let (node, low, high) = (numbers.next()?, numbers.next()?, numbers.next()?);
                 of.push((node, u128::from(high) << 64 | u128::from(low)));
             }
-            let group = Made { id, ending: ending == 1, birth: Birth { phase_2, voters: of }, placed };
-            if directory.find(id).is_some() || group.birth.genesis().is_some_and(|genesis| !genesis.is_legal()) {
+            let group =
+                DynamicGroup { id, dropping: ending == 1, initial: InitialConfig { phase_2, voters: of }, placed };
+            if directory.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {
                 return None;
             }
             directory.insert(made, group);
@@ -356,7 +360,7 @@ impl GroupDirectory {
             return None;
         }
         for _ in 0..count {
-            let (id, ordered, on) = (numbers.next()?, Slot(numbers.next()?), On::unpack(numbers.next()?)?);
+            let (id, ordered, on) = (numbers.next()?, Slot(numbers.next()?), TargetShard::unpack(numbers.next()?)?);
             let follows = directory.placed.last_key_value().is_none_or(|(last, _)| *last < id);
             if !follows || ordered == Slot::ZERO || ordered > slot {
                 return None;
@@ -373,27 +377,28 @@ mod tests {
 
     use super::*;
 
-    const MAKE_7: Order = Order::Make { id: 7, phase_2: 0 };
+    const MAKE_7: CatalogCommand = CatalogCommand::Create { id: 7, phase_2: 0 };
 
     fn configuration() -> Configuration {
         Configuration::genesis([(4, ReplicaId(u128::MAX >> 1)), (9, ReplicaId(3))])
     }
 
-    fn ordered(orders: &[Order]) -> GroupDirectory {
-        let mut directory = GroupDirectory::default();
+    fn ordered(orders: &[CatalogCommand]) -> CatalogState {
+        let mut directory = CatalogState::default();
         for (at, order) in orders.iter().enumerate() {
-            directory.order(Slot(at as u64 + 1), *order, Some(&configuration()));
+            directory.apply(Slot(at as u64 + 1), *order, Some(&configuration()));
         }
         directory
     }
 
-    fn names(directory: &GroupDirectory) -> Vec<(u64, GroupId)> {
+    fn names(directory: &CatalogState) -> Vec<(u64, GroupId)> {
         directory.iter().map(|(slot, made)| (slot.0, made.id)).collect()
     }
 
     #[test]
     fn a_name_is_free_only_when_its_group_has_ended() {
-        let (make, end, forget) = (MAKE_7, Order::End { made: Slot(1) }, Order::Forget { made: Slot(1) });
+        let (make, end, forget) =
+            (MAKE_7, CatalogCommand::BeginDrop { made: Slot(1) }, CatalogCommand::FinishDrop { made: Slot(1) });
         assert_eq!(names(&ordered(&[make, make])), [(1, 7)]);
         assert_eq!(names(&ordered(&[make, forget])), [(1, 7)], "nobody said that it is to end");
         assert_eq!(names(&ordered(&[make, end, make])), [(1, 7)]);
@@ -403,70 +408,72 @@ mod tests {
 
     #[test]
     fn there_are_no_more_groups_than_may_be() {
-        let orders: Vec<Order> = (0..GROUPS_MADE_MAX as u64 + 5).map(|id| Order::Make { id, phase_2: 0 }).collect();
+        let orders: Vec<CatalogCommand> =
+            (0..GROUPS_MADE_MAX as u64 + 5).map(|id| CatalogCommand::Create { id, phase_2: 0 }).collect();
         assert_eq!(ordered(&orders).len(), GROUPS_MADE_MAX);
     }
 
     #[test]
     fn a_group_begins_with_the_quorums_that_were_ordered() {
-        let directory = ordered(&[Order::Make { id: 7, phase_2: 1 }, Order::Make { id: 8, phase_2: 3 }]);
+        let directory =
+            ordered(&[CatalogCommand::Create { id: 7, phase_2: 1 }, CatalogCommand::Create { id: 8, phase_2: 3 }]);
         assert_eq!(names(&directory), [(1, 7)], "two cannot be three");
-        let genesis = directory.get(Slot(1)).unwrap().birth.genesis().unwrap();
+        let genesis = directory.get(Slot(1)).unwrap().initial.genesis().unwrap();
         assert_eq!(genesis.quorums(), synod_core::Quorums { phase_1: 2, phase_2: 1 });
-        let most = Order::Make { id: 7, phase_2: synod_core::replica::VOTERS_MAX as u16 };
+        let most = CatalogCommand::Create { id: 7, phase_2: synod_core::replica::VOTERS_MAX as u16 };
         let (client, sequence) = most.header();
-        assert_eq!(Order::of(client, sequence), Some(most));
-        assert_eq!((Order::of(MAKE_WITH, 7), Order::of(MAKE_WITH_ALL + 1, 7)), (None, None));
+        assert_eq!(CatalogCommand::of(client, sequence), Some(most));
+        assert_eq!((CatalogCommand::of(MAKE_WITH, 7), CatalogCommand::of(MAKE_WITH_ALL + 1, 7)), (None, None));
     }
 
     #[test]
     fn orders_and_directories_come_back() {
-        let place = |id, shard| Order::Place { id, on: On { shard, shards: 3 } };
+        let place = |id, shard| CatalogCommand::MigrateStatic { id, on: TargetShard { shard, shards: 3 } };
         let orders = [
             MAKE_7,
-            Order::Make { id: 8, phase_2: 2 },
-            Order::End { made: Slot(2) },
+            CatalogCommand::Create { id: 8, phase_2: 2 },
+            CatalogCommand::BeginDrop { made: Slot(2) },
             place(5, 2),
             place(4, 0),
             place(5, 1),
-            Order::PlaceMade { made: Slot(1), on: On { shard: 2, shards: 3 } },
-            Order::PlaceMade { made: Slot(3), on: On { shard: 2, shards: 3 } },
+            CatalogCommand::MigrateDynamic { made: Slot(1), on: TargetShard { shard: 2, shards: 3 } },
+            CatalogCommand::MigrateDynamic { made: Slot(3), on: TargetShard { shard: 2, shards: 3 } },
         ];
         for order in orders {
             let (client, sequence) = order.header();
-            assert_eq!(Order::of(client, sequence), Some(order));
+            assert_eq!(CatalogCommand::of(client, sequence), Some(order));
             assert_eq!(crate::state::sessions::command::Command::of(client, sequence), None);
             assert!(!crate::state::sessions::command::is_session(client), "no client can have it");
         }
         let directory = ordered(&orders);
-        assert_eq!(directory.get(Slot(1)).unwrap().birth.genesis().unwrap().voters, configuration().voters);
+        assert_eq!(directory.get(Slot(1)).unwrap().initial.genesis().unwrap().voters, configuration().voters);
         let placed: Vec<_> = directory.placed().map(|of| (of.id, of.made.0, of.on.shard)).collect();
         assert_eq!(placed, [(4, 0, 0), (5, 0, 1), (7, 1, 2)], "the last order counts, of groups that there are");
         assert_eq!(
             (directory.placed_by(5, None), directory.placed_by(7, Some(Slot(1)))),
             (Some(Slot(6)), Some(Slot(7)))
         );
-        let numbers: Vec<u64> = directory.numbers().collect();
-        assert_eq!(GroupDirectory::take(Slot(8), &mut numbers.iter().copied()), Some(directory));
-        assert_eq!(GroupDirectory::take(Slot(6), &mut numbers.iter().copied()), None, "placed later than that");
-        assert_eq!(GroupDirectory::take(Slot(1), &mut numbers.iter().copied()), None, "made later than that");
-        assert_eq!(GroupDirectory::take(Slot(8), &mut numbers[..numbers.len() - 1].iter().copied()), None);
-        let last = On { shard: u16::MAX - 1, shards: u16::MAX };
-        let (client, sequence) = Order::Place { id: 1, on: last }.header();
-        assert_eq!(Order::of(client, sequence), Some(Order::Place { id: 1, on: last }));
-        let made = Order::PlaceMade { made: Slot(9), on: last };
+        let numbers: Vec<u64> = directory.encode_words().collect();
+        assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers.iter().copied()), Some(directory));
+        assert_eq!(CatalogState::decode_words(Slot(6), &mut numbers.iter().copied()), None, "placed later than that");
+        assert_eq!(CatalogState::decode_words(Slot(1), &mut numbers.iter().copied()), None, "made later than that");
+        assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers[..numbers.len() - 1].iter().copied()), None);
+        let last = TargetShard { shard: u16::MAX - 1, shards: u16::MAX };
+        let (client, sequence) = CatalogCommand::MigrateStatic { id: 1, on: last }.header();
+        assert_eq!(CatalogCommand::of(client, sequence), Some(CatalogCommand::MigrateStatic { id: 1, on: last }));
+        let made = CatalogCommand::MigrateDynamic { made: Slot(9), on: last };
         let (client, sequence) = made.header();
-        assert_eq!(Order::of(client, sequence), Some(made));
-        assert_eq!(Order::of(PLACE | 3 << 16 | 3, 1), None, "there are only three");
+        assert_eq!(CatalogCommand::of(client, sequence), Some(made));
+        assert_eq!(CatalogCommand::of(PLACE | 3 << 16 | 3, 1), None, "there are only three");
     }
 
     proptest! {
         #[test]
         fn random_numbers_never_panic(numbers in prop::collection::vec(0u64..20, 0..60)) {
             let mut rest = numbers.iter().copied();
-            if let Some(directory) = GroupDirectory::take(Slot(100), &mut rest) {
+            if let Some(directory) = CatalogState::decode_words(Slot(100), &mut rest) {
                 let taken = numbers.len() - rest.count();
-                prop_assert_eq!(directory.numbers().collect::<Vec<_>>(), &numbers[..taken]);
+                prop_assert_eq!(directory.encode_words().collect::<Vec<_>>(), &numbers[..taken]);
             }
         }
     }
