@@ -5,7 +5,7 @@
 //! entry is lost or duplicated, the history is linearizable, all replicas have the same log, and every group commits
 //! again.
 //!
-//! Invariants: no check depends on timing, except for the generous timeout [`PATIENCE`](crate::PATIENCE). System
+//! Invariants: no check depends on timing, except for one generous timeout. System
 //! resources (processes, mounts, namespaces) are released when their owner is dropped, even on a panic.
 
 pub mod child;

@@ -1,5 +1,5 @@
-//! Classic mistakes of other systems that take whole shards to show: each by its name, on shards whose messages, disks,
-//! clocks and restarts are moved by hand. The others are in the core's `classics_test.rs` and the log's `classics.rs`.
+//! Well-known bugs of other consensus systems, as scripted scenarios on whole shards. Those that need only the core or
+//! the WAL are in the core's `classics_test.rs` and the WAL's `classics.rs`.
 
 use synod::simulation::NoShard;
 use synod::{Consistency, Outcome};
@@ -68,7 +68,7 @@ fn elected(world: &mut Shards, among: &[usize]) -> usize {
     *among.iter().find(|at| world.leads(**at)).expect("somebody is elected")
 }
 
-/// Commits an entry at the leader among these, however often that changes.
+/// Commits an entry at the leader among these nodes, retrying across leader changes.
 #[track_caller]
 fn commit(world: &mut Shards, group: u64, among: &[usize]) {
     for _ in 0..200 {

@@ -1,6 +1,5 @@
-//! Leases, read points and transfers on schedules of their own: three shards on simulated disks, whose messages, clocks and
-//! restarts are driven by hand. Without the rule that it is named for, each schedule reads something stale or keeps a group
-//! without a leader.
+//! Schedules for leases, ReadIndex and leadership transfer, on three nodes. Without the rule that it is named after,
+//! each schedule serves a stale read or leaves a group without a leader.
 
 use synod::{Consistency, ReadError, ReadPoint, TransferError};
 
@@ -14,7 +13,7 @@ pub(crate) fn with_lease() -> Shards {
     with_lease_in(Shards::new(Setup::default()).led())
 }
 
-/// The same, in a cluster that has a leader.
+/// Like [`with_lease`], in a cluster that already has a leader.
 pub(crate) fn with_lease_in(mut world: Shards) -> Shards {
     let committed = world.propose(0);
     world.deliver();
@@ -112,7 +111,7 @@ fn a_stale_leader_reads_nothing_by_its_lease() {
 
 fn a_voter_that_restarts_promises_nobody_at_once() {
     let mut world = with_lease();
-    // Node 1 keeps its lease by the support of node 2 alone, which restarts and forgets it.
+    // Node 1 keeps its lease by node 2's grant alone. Node 2 restarts and forgets the grant.
     world.hold(0, 2);
     world.run(SUPPORT_MS + 100);
     assert!(world.info(0).lease, "one voter besides the leader is enough");
@@ -135,8 +134,7 @@ fn a_voter_that_restarts_promises_nobody_at_once() {
 
 fn a_binding_in_a_lapsed_epoch_makes_no_lease() {
     let mut world = with_lease();
-    // Heartbeats fail to arrive for so long that support lapses at both voters, but not so long that they elect another
-    // leader.
+    // Heartbeats are lost for long enough that both lease grants expire, but not long enough for an election.
     world.hold(0, 1);
     world.hold(0, 2);
     world.run(SUPPORT_MS + 20);
@@ -144,7 +142,7 @@ fn a_binding_in_a_lapsed_epoch_makes_no_lease() {
     world.held.clear();
     world.run(50);
     if world.leads(0) {
-        // They support it again, in a new epoch, but the group is not bound to that one.
+        // Both voters grant a lease again, in a new epoch, but the group's lease promise belongs to the old one.
         assert!(!world.info(0).lease, "what was bound to an epoch that lapsed is bound no longer");
         let read = world.read(0, Consistency::Linearizable, 1000);
         world.run(30);
@@ -155,7 +153,7 @@ fn a_binding_in_a_lapsed_epoch_makes_no_lease() {
 
 fn a_transfer_that_fails_leaves_no_lease() {
     let mut world = with_lease();
-    // The order reaches node 2, but nothing that it does about it gets out in time.
+    // The transfer request reaches node 2, but none of node 2's messages get out in time.
     world.held.extend([(1, 0), (1, 2)]);
     let transfer = world.transfer(0, 2, 50);
     world.run(60);
@@ -176,7 +174,7 @@ fn a_transfer_that_fails_leaves_no_lease() {
 fn a_transfer_hands_over_and_loses_nothing() {
     let mut world = with_lease();
     let transfer = world.transfer(0, 3, 1000);
-    // What arrives meanwhile waits, and is refused once the other node leads.
+    // Proposals during the transfer wait, and are rejected once the other node leads.
     let refused = world.propose(0);
     world.run(50);
     assert_eq!(*transfer.lock().unwrap(), Some(Ok(())));
@@ -189,7 +187,7 @@ fn a_transfer_hands_over_and_loses_nothing() {
 
 fn a_round_that_was_asked_before_a_read_does_not_confirm_it() {
     let mut world = with_lease();
-    // A first read is confirmed by answers that are under way.
+    // The responses that confirm a first read are in flight.
     world.held.extend([(1, 0), (2, 0)]);
     let first = world.read(0, Consistency::Quorum, 5000);
     world.deliver();
@@ -264,7 +262,7 @@ fn a_lease_ends_before_voters_whose_clocks_run_fast_elect() {
     panic!("nobody else is elected");
 }
 
-/// All of them.
+/// The schedules of this module.
 pub const SCHEDULES: &[Schedule] = schedules! {
     a_lease_counts_from_when_heartbeats_were_sent shows LeasesCountFromReceipt,
     a_lease_read_asks_nobody,

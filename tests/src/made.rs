@@ -1,5 +1,5 @@
-//! Groups that are created at run time, on shards driven by hand: what must be durable before something else is deleted,
-//! and how a replica that was away follows a directory whose log is trimmed.
+//! Scripted scenarios for dynamic groups: what must be durable before data is deleted, and how a returning replica
+//! catches up with a catalog whose log is trimmed.
 
 use synod::simulation::DIRECTORIES;
 
@@ -58,7 +58,7 @@ fn no_segment_goes_before_a_groups_deletion_is_durable() {
     let mut cut = lone.nodes[0].disk.clone();
     cut.crash(&mut false);
     assert_eq!(*cut.segments().iter().min().unwrap(), 1);
-    // Once the deletion is durable, the segments go.
+    // Once the deletion is durable, the segments are reclaimed.
     lone.nodes[0].stalled = false;
     lone.release_disk(0);
     (0..1000).for_each(|_| lone.step_ms(0));
@@ -68,7 +68,7 @@ fn no_segment_goes_before_a_groups_deletion_is_durable() {
     assert!(lone.shard(0).uid(GROUP).is_none(), "it is back");
 }
 
-/// Repeats the order for a change of groups until it is done.
+/// Retries the creation or drop of a group until it succeeds.
 fn order(world: &mut Shards, group: u64, create: bool) {
     for _ in 0..200 {
         let leader = (0..2).find(|at| world.shard(*at).info(DIRECTORIES).is_some_and(|info| info.epoch > 0));
@@ -123,7 +123,7 @@ fn a_directory_is_learned_again_behind_its_trim_point() {
     assert_eq!(world.shard(2).made_groups(), made);
     let chain = |world: &mut Shards, at: usize| world.shard(at).info(DIRECTORIES).unwrap().chain;
     assert_eq!(chain(&mut world, 2), chain(&mut world, 0));
-    // It has the groups, and its votes count in them, including the directory's.
+    // Node 3 has the groups, and its votes count in them and in the catalog.
     assert_eq!(world.shard(2).uid(6), None);
     world.run(1000);
     world.kill(1);

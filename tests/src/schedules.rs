@@ -1,7 +1,7 @@
-//! Schedules with exact timing: each breaks a promise when the rule that it is named for is left out.
+//! Schedules: scripted scenarios that need exact timing. Each fails if the rule that it is named after is removed.
 //!
-//! They drive a few [`Shards`](crate::shards::Shards) by hand. What takes exact timing is shown here; what happens by
-//! itself in many runs is left to the simulator.
+//! They control a few [`Shards`](crate::shards::Shards) step by step. Behaviour that random runs reach is left to the
+//! simulator.
 
 use synod_core::planted::AnyBug;
 
@@ -22,11 +22,11 @@ mod stops;
 mod transfers;
 mod voters;
 
-/// A schedule. It panics when what it is named for does not hold.
+/// A scripted scenario.
 pub struct Schedule {
-    /// What holds.
+    /// The property that it checks.
     pub name: &'static str,
-    /// Carries it out.
+    /// Runs the scenario, and panics if the property is violated.
     pub run: fn(),
     /// The planted bugs that it catches.
     pub shows: &'static [AnyBug],

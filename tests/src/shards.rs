@@ -1,5 +1,5 @@
-//! Shards on simulated disks, whose messages, clocks, disks and restarts are driven by hand: the basis of the schedules
-//! with exact timing.
+//! The driver for scripted scenarios: shards on simulated disks, whose messages, clocks, disks and restarts the test
+//! controls.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,38 +22,38 @@ mod tls;
 pub use datagrams::Post;
 pub use synod::simulation::member;
 
-/// Nanoseconds of a millisecond.
+/// A millisecond, in nanoseconds.
 pub const MS: u64 = 1_000_000;
 
-/// The kind of the frames that hold records.
+/// The wire frame kind that carries records.
 const RECORDS: u8 = 3;
 
-/// An answer, once it has come.
+/// Holds a response once it has arrived.
 pub type Told<T> = Arc<Mutex<Option<T>>>;
 
-/// An answer that is yet to come, and the callback that delivers it.
+/// An empty response cell, and the callback that fills it.
 pub fn answer<T: Send + 'static>() -> (Told<T>, impl FnOnce(T) + Send + 'static) {
     let told = Told::default();
     let tell = Arc::clone(&told);
     (told, move |answer| *tell.lock().unwrap() = Some(answer))
 }
 
-/// How the nodes are set up.
+/// The parameters of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// How many there are at the start.
+    /// The number of initial members.
     pub nodes: usize,
-    /// Seed for the choice of timeouts.
+    /// The seed of the randomised timeouts.
     pub seed: u64,
-    /// Size of a segment of their logs, in bytes.
+    /// The WAL segment size.
     pub segment_bytes: u64,
     /// The groups' state machines, if they have any.
     pub machines: Option<Kind>,
-    /// Bytes of a part of a large entry; 0: as large as in production.
+    /// The part size of large entries; 0: the production size.
     pub part_bytes: usize,
-    /// Bytes of a checkpoint that a peer is asked for at once.
+    /// The chunk size of a checkpoint transfer.
     pub pull_bytes: u32,
-    /// Whether their shards are [crowded](SimShard::crowd).
+    /// Whether the shards behave as if they had thousands of groups: see [`SimShard::crowd`].
     pub crowded: bool,
     /// Whether the state machines run on apply threads.
     pub apply_threads: bool,
@@ -76,50 +76,50 @@ impl Default for Setup {
 
 /// A node with one shard.
 pub struct Node {
-    /// Its process, while it runs.
+    /// The shard, while its process runs.
     pub shard: Option<SimShard>,
     store: Option<SimStore>,
-    /// The disk of its log.
+    /// The WAL's disk.
     pub disk: SimDisk,
-    /// The disk takes operations, but finishes none.
+    /// The disk accepts operations, but completes none.
     pub stalled: bool,
     /// How long each operation of the disk takes, in milliseconds.
     pub sync_ms: u64,
-    /// How much longer the preparation of a segment takes.
+    /// The extra time to preallocate a segment.
     pub prepare_ms: u64,
     /// The groups whose state machines block their apply threads.
     pub blocked: Vec<GroupId>,
     jobs: Vec<SimJob>,
-    /// When the operations in progress end.
+    /// The completion times of the disk operations in flight.
     disk_due_ns: BTreeMap<OpId, u64>,
     files: SimFiles,
-    /// What it starts with.
+    /// The config for the next start.
     pub config: Config,
-    /// The introduced nodes that it durably knows.
+    /// The node registrations that it has persisted.
     pub known: Introductions,
     boot: u64,
-    /// How far its clock is ahead of the world's.
+    /// Its clock's offset from simulated time.
     pub ahead_ns: u64,
-    /// How much faster than the world's its clock runs.
+    /// How much faster than simulated time its clock runs.
     pub drift_ppm: u64,
-    /// The id of its log's replica; the first has the node's number.
+    /// The replica id of its WAL; initially the node id.
     pub replica: u128,
     /// Its process is paused.
     pub paused: bool,
-    /// Why it has ended by itself.
+    /// The fatal error that it exited with.
     pub ended: Option<String>,
-    /// It may end for other reasons than a log that has lost votes.
+    /// Allows any fatal error. By default only a WAL that has lost votes may stop the node.
     pub may_end: bool,
-    /// The uid of a group whose records do not reach it.
+    /// The uid of a group whose incoming records are dropped.
     pub misses: Option<u128>,
-    /// Bytes that it has written to its log.
+    /// Bytes written to the WAL.
     pub written: u64,
     /// Bytes that it has sent.
     pub sent: u64,
     held: BTreeMap<GroupId, Arc<Mutex<Held>>>,
 }
 
-/// The replica that a node is until its directory is replaced.
+/// A node's replica id until its data directory is replaced.
 fn first_replica(config: &Config, node: u64) -> u128 {
     synod_core::ReplicaId(node.into()).of_kind(config.witnesses.contains(&node)).0
 }
@@ -172,21 +172,21 @@ impl Node {
 pub struct Shards {
     setup: Setup,
     now_ns: u64,
-    /// Makes state machines of another kind than the setup knows.
+    /// Overrides the state machines of the setup.
     pub machines: Option<MachineFactory>,
     /// The nodes; node 1 is the first.
     pub nodes: Vec<Node>,
     /// Directions in which messages are held back.
     pub held: Vec<(usize, usize)>,
-    /// Nodes that do not notice yet that connections broke or were made.
+    /// Nodes that are not notified when connections open or close.
     pub deaf: Vec<usize>,
-    /// Nodes whose timers are stopped.
+    /// Nodes that get no ticks.
     pub still: Vec<usize>,
     wires: BTreeMap<(usize, usize), (Vec<u8>, Decoder)>,
     encryption: tls::Encryption,
-    /// This many nodes take datagrams.
+    /// The first this many nodes use UDP heartbeats.
     lanes: usize,
-    /// Datagrams on their way.
+    /// Datagrams in flight.
     pub datagrams: Vec<Post>,
     /// Directions in which datagrams are held back.
     pub late: Vec<(usize, usize)>,
@@ -195,7 +195,7 @@ pub struct Shards {
 }
 
 impl Shards {
-    /// Nodes that are not started yet, with one group, which node 1 prefers to lead.
+    /// Stopped nodes with one group, whose preferred leader is node 1.
     pub fn new(setup: Setup) -> Self {
         let members: Vec<Member> = (1..=setup.nodes as u64).map(member).collect();
         let nodes = (1..=setup.nodes as u64).map(|node| Node::new(&setup, node, members.clone())).collect();
@@ -216,7 +216,7 @@ impl Shards {
         }
     }
 
-    /// Changes the configurations, before the nodes are started.
+    /// Changes the nodes' configs. Call before starting them.
     pub fn configured(mut self, configure: impl Fn(&mut Config)) -> Self {
         for node in &mut self.nodes {
             configure(&mut node.config);
@@ -225,7 +225,7 @@ impl Shards {
         self
     }
 
-    /// A started cluster of one node: everything that it has durably is chosen.
+    /// A started single-node cluster, in which every durable vote is chosen.
     pub fn lone(seed: u64, configure: impl Fn(&mut Config)) -> Self {
         Self::lone_of(Setup { seed: 1000 * seed, ..Setup::default() }, configure)
     }
@@ -246,14 +246,14 @@ impl Shards {
         self
     }
 
-    /// One more node, made to join: its configuration has all nodes. It is not started, and no other node knows it.
+    /// Adds a stopped node whose config lists all nodes, and returns its index. No other node knows it yet.
     pub fn join(&mut self) -> usize {
         let node = self.nodes.len() as u64 + 1;
         self.nodes.push(Node::new(&self.setup, node, (1..=node).map(member).collect()));
         self.nodes.len() - 1
     }
 
-    /// The connection of two nodes.
+    /// The id of the connection between two nodes.
     pub fn conn(a: usize, b: usize) -> u64 {
         (a.min(b) * 10_000 + a.max(b)) as u64 + 1
     }
@@ -264,15 +264,15 @@ impl Shards {
 
     // ---- processes ----
 
-    /// Starts a node's process over what its disk holds.
+    /// Starts a node's process from its disk.
     ///
     /// # Panics
-    /// When it refuses its log.
+    /// If recovery fails.
     pub fn start(&mut self, at: usize) {
         self.try_start(at).unwrap();
     }
 
-    /// Starts a node's process, or returns why its log makes no shard.
+    /// Starts a node's process, or returns the recovery error.
     pub fn try_start(&mut self, at: usize) -> Result<(), NoShard> {
         let (now_ns, setup) = (self.local_ns(at), self.setup);
         let founders = setup.nodes as u64;
@@ -302,7 +302,7 @@ impl Shards {
         }
         let held = node.held.clone();
         let machines: MachineFactory = Arc::new(move |group| {
-            // Groups made at run time have none.
+            // Dynamic groups have no state machine.
             let Some(held) = held.get(&group).map(Arc::clone) else { return Ok(None) };
             Ok(Some(Box::new(Machine { kind, group, held, delivered: Arc::default(), asked: 0 })))
         });
@@ -369,12 +369,12 @@ impl Shards {
         }
     }
 
-    /// The nodes that one is connected to.
+    /// The nodes that `at` is connected to.
     pub fn connected(&self, at: usize) -> Vec<usize> {
         self.wires.range((at, 0)..(at + 1, 0)).map(|((_, to), _)| *to).collect()
     }
 
-    /// A node has closed a connection: a new one replaces it, unless a direction is held back.
+    /// Handles a closed connection: reconnects, unless a direction is held back.
     fn closed(&mut self, a: usize, b: usize) {
         for (of, to) in [(a, b), (b, a)] {
             self.wires.remove(&(of, to));
@@ -388,10 +388,10 @@ impl Shards {
         }
     }
 
-    /// A node is introduced to another one.
+    /// Registers `member` at a node.
     ///
     /// # Panics
-    /// When it cannot be.
+    /// If the registration is rejected.
     pub fn introduce(&mut self, at: usize, member: Member) {
         let to = &mut self.nodes[at];
         to.known.introduce(&to.config, member, false).expect("it can be");
@@ -399,7 +399,7 @@ impl Shards {
         self.turn(at);
     }
 
-    /// A node hears from peers which nodes they know.
+    /// Merges the registrations that a node has received from its peers.
     fn hear(&mut self, at: usize, heard: &[Introduction]) {
         let node = &mut self.nodes[at];
         let before = node.known.clone();
@@ -409,7 +409,7 @@ impl Shards {
         }
     }
 
-    /// A node's shard learns which nodes are durably known, and nodes that know each other are connected.
+    /// Passes a node's persisted registrations to its shard, and connects nodes that now know each other.
     fn follow_introductions(&mut self, at: usize) {
         let known = self.nodes[at].known.clone();
         self.shard(at).introduce(&known);
@@ -420,29 +420,29 @@ impl Shards {
         }
     }
 
-    /// The connection of two nodes is gone, and only `to` learns of it, in its next turn.
+    /// Breaks the connection between two nodes. Only `to` is notified, and reacts in its next turn.
     pub fn lose(&mut self, from: usize, to: usize) {
         self.wires.remove(&(from, to));
         self.wires.remove(&(to, from));
         self.shard(to).disconnected(Self::conn(from, to));
     }
 
-    /// Ends a node's process; its peers learn of it.
+    /// Kills a node's process. Its peers see their connections close.
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].disk.kill(&mut Dice::new(1));
         self.nodes[at].files.end(false, &mut Dice::new(1));
         self.ended(at);
     }
 
-    /// The power of a node goes, and `choice` decides what stays of the unsynced part of its log; its peers learn of it.
-    /// Any part of its checkpoints may stay.
+    /// Cuts a node's power. `choice` decides which unsynced WAL writes survive; unsynced checkpoint writes survive at
+    /// random. Its peers see their connections close.
     pub fn cut_power(&mut self, at: usize, choice: &mut dyn CrashChoice) {
         self.nodes[at].disk.crash(choice);
         self.nodes[at].files.end(true, &mut Dice::new(self.now_ns));
         self.ended(at);
     }
 
-    /// Bits flip in all of a node's checkpoints.
+    /// Flips 16 random bits in a node's checkpoints.
     pub fn rot_checkpoints(&mut self, at: usize) {
         let mut dice = Dice::new(1);
         for _ in 0..16 {
@@ -468,23 +468,23 @@ impl Shards {
 
     // ---- messages and time ----
 
-    /// From now on messages between two nodes are held back, both ways.
+    /// Holds back messages between two nodes, in both directions.
     pub fn hold(&mut self, a: usize, b: usize) {
         self.held.extend([(a, b), (b, a)]);
     }
 
-    /// From now on everything to and from a node is held back.
+    /// Holds back all messages to and from a node.
     pub fn cut_off(&mut self, at: usize) {
         (0..self.nodes.len()).filter(|other| *other != at).for_each(|other| self.hold(at, other));
     }
 
-    /// The bytes that wait in a direction.
+    /// The bytes in flight in one direction.
     pub fn wire(&mut self, from: usize, to: usize) -> &mut Vec<u8> {
         &mut self.wires.get_mut(&(from, to)).expect("they are connected").0
     }
 
-    /// One turn of a node, with what it asks of its disk and its store; returns whether it asked for anything. A node whose
-    /// log has lost votes ends.
+    /// Runs one turn of a node, and its disk and checkpoint operations. Returns whether it needs another turn. A node
+    /// whose WAL has lost votes exits.
     pub fn step(&mut self, at: usize) -> bool {
         let now_ns = self.local_ns(at);
         let node = &mut self.nodes[at];
@@ -517,7 +517,7 @@ impl Shards {
                 dones.extend(node.disk.finish(op, crate::disk::Outcome::Done));
             }
         }
-        // A write that ends later than it began gets a turn of its own.
+        // A delayed disk completion needs a turn of its own.
         let asked = asked || node.sync_ms + node.prepare_ms > 0 && !dones.is_empty();
         if dones.iter().any(|done| matches!(done, DiskDone::Prepared { .. })) {
             shard.on_free_space(node.disk.free_bytes());
@@ -546,12 +546,12 @@ impl Shards {
         asked
     }
 
-    /// Gives a node turns until it asks for nothing more; what it sends waits on the wires.
+    /// Runs a node's turns until it is idle. Its messages stay in flight.
     pub fn turn(&mut self, at: usize) {
         while self.step(at) {}
     }
 
-    /// A node's disk finishes everything that it has taken, stalled or not; the node has not had its turn yet.
+    /// Completes all of a node's disk operations, even if the disk is stalled, without running a turn.
     pub fn release_disk(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let shard = node.shard.as_mut().expect("it runs");
@@ -560,7 +560,7 @@ impl Shards {
         }
     }
 
-    /// Delivers everything that is not held back, until none of it is left.
+    /// Delivers messages until only those that are held back remain.
     pub fn deliver(&mut self) {
         loop {
             if let Some((from, to)) = self.due() {
@@ -571,19 +571,19 @@ impl Shards {
         }
     }
 
-    /// A direction in which something may arrive.
+    /// A direction that has deliverable bytes.
     pub fn due(&self) -> Option<(usize, usize)> {
         let may = |way: &(usize, usize)| !self.held.contains(way) && !self.nodes[way.1].paused;
         self.wires.iter().find(|(way, (wire, _))| !wire.is_empty() && may(way)).map(|(way, _)| *way)
     }
 
-    /// Delivers what waits in a direction, held back or not.
+    /// Delivers the bytes in flight in one direction, even if it is held back.
     pub fn deliver_one(&mut self, from: usize, to: usize) {
         self.feed(from, to);
         self.turn(to);
     }
 
-    /// Like [`Shards::deliver_one`], but the receiver has not had its turn yet.
+    /// Like [`Shards::deliver_one`], without running the receiver's turn.
     pub fn feed(&mut self, from: usize, to: usize) {
         let (wire, mut decoder) = self.wires.remove(&(from, to)).unwrap();
         let Ok(wire) = self.encryption.receive((to, from), wire) else { return self.closed(from, to) };
@@ -591,7 +591,7 @@ impl Shards {
         self.wires.insert((from, to), (Vec::new(), decoder));
     }
 
-    /// A node gets bytes over a connection; it has not had its turn yet.
+    /// Passes bytes from a connection to a node, without running a turn.
     pub fn receive(&mut self, at: usize, connection: u64, decoder: &mut Decoder, mut bytes: &[u8]) {
         let misses = self.nodes[at].misses;
         let shard = self.shard(at);
@@ -613,7 +613,7 @@ impl Shards {
         }
     }
 
-    /// A millisecond passes at a node, with a tick; it has not had its turn yet.
+    /// Ticks a node's timers, without running a turn.
     pub fn tick(&mut self, at: usize) {
         let now_ns = self.local_ns(at);
         let node = &mut self.nodes[at];
@@ -623,13 +623,13 @@ impl Shards {
         }
     }
 
-    /// A millisecond passes, without ticks.
+    /// Advances time by a millisecond, without ticks.
     pub fn pass_ms(&mut self) {
         self.now_ns += MS;
         self.nodes.iter_mut().for_each(|node| node.ahead_ns += node.drift_ppm * MS / 1_000_000);
     }
 
-    /// A millisecond passes, with ticks, and nothing arrives.
+    /// Advances time by a millisecond, with ticks and turns but no message delivery.
     pub fn pass_tick(&mut self) {
         self.pass_ms();
         for at in 0..self.nodes.len() {
@@ -640,12 +640,12 @@ impl Shards {
         }
     }
 
-    /// Milliseconds pass, with ticks.
+    /// Runs the cluster for `ms` milliseconds.
     pub fn run(&mut self, ms: u64) {
         self.run_until(ms, |_| false);
     }
 
-    /// Milliseconds pass, with ticks, until `done`, but no more than `ms`.
+    /// Runs the cluster until `done`, for at most `ms` milliseconds.
     pub fn run_until(&mut self, ms: u64, done: impl Fn(&Self) -> bool) {
         for _ in 0..ms {
             if done(self) {
@@ -656,7 +656,8 @@ impl Shards {
         }
     }
 
-    /// A millisecond passes at a node, with a tick and a single turn, so that a power cut can fall between two turns.
+    /// Advances time by a millisecond, and gives one node a tick and a single turn, so that a crash can fall between
+    /// two turns.
     pub fn step_ms(&mut self, at: usize) {
         self.pass_ms();
         self.tick(at);
@@ -666,7 +667,7 @@ impl Shards {
     /// Like [`Shards::step_ms`], until `done`.
     ///
     /// # Panics
-    /// With `what`, when that does not happen in time.
+    /// With the message `what`, on timeout.
     pub fn step_until(&mut self, at: usize, what: &str, done: impl Fn(&mut Self) -> bool) {
         for _ in 0..20_000 {
             if done(self) {
@@ -677,7 +678,7 @@ impl Shards {
         panic!("{what}");
     }
 
-    // ---- what they know ----
+    // ---- state ----
 
     /// A node's shard.
     ///
@@ -700,7 +701,7 @@ impl Shards {
         self.nodes[at].shard.as_ref().is_some_and(|shard| shard.epoch(group).is_some())
     }
 
-    /// What a node says of group 1.
+    /// A node's status of group 1.
     ///
     /// # Panics
     /// When the node does not run.
@@ -708,7 +709,7 @@ impl Shards {
         self.nodes[at].shard.as_ref().expect("it runs").info(1).expect("every node has group 1")
     }
 
-    /// A node notices that its machine was suspended.
+    /// Tells a node that its host was suspended, which invalidates its leases.
     ///
     /// # Panics
     /// When the node does not run.
@@ -724,12 +725,12 @@ impl Shards {
         self.nodes[at].shard.as_ref().expect("it runs").held(1).expect("every node has group 1").promised
     }
 
-    /// The last index that a node's machine of group 1 has applied.
+    /// The applied index of a node's state machine for group 1.
     pub fn machine_index(&self, at: usize) -> u64 {
         self.nodes[at].held[&1].lock().unwrap().last().0
     }
 
-    /// Checks that these nodes have applied the same in group 1.
+    /// Asserts that these nodes have applied the same log in group 1.
     ///
     /// # Panics
     /// When they have not.
@@ -742,7 +743,7 @@ impl Shards {
         assert!(applied.windows(2).all(|pair| pair[0] == pair[1]), "slot, next index, checksum: {applied:?}");
     }
 
-    // ---- what they are asked ----
+    // ---- requests ----
 
     /// Reads group 1 at a node.
     pub fn read(&mut self, at: usize, consistency: Consistency, ms: u64) -> Told<Result<ReadPoint, ReadError>> {
@@ -800,7 +801,7 @@ impl Shards {
         told
     }
 
-    /// Has group 1 handed over to node `to`.
+    /// Transfers the leadership of group 1 to node `to`.
     pub fn transfer(&mut self, at: usize, to: u64, ms: u64) -> Told<Result<(), TransferError>> {
         let (told, tell) = answer();
         self.shard(at).transfer(1, to, ms * MS, tell);
@@ -808,12 +809,12 @@ impl Shards {
         told
     }
 
-    /// Has the vote of `node` in group 1 taken away.
+    /// Removes `node` from the voters of group 1.
     pub fn remove_voter(&mut self, at: usize, node: u64, ms: u64) -> Told<MembershipOutcome> {
         self.change_voters(at, MembershipChange::Remove(node), ms)
     }
 
-    /// Has the voters of group 1 changed.
+    /// Changes the membership of group 1.
     pub fn change_voters(&mut self, at: usize, change: MembershipChange, ms: u64) -> Told<MembershipOutcome> {
         let ((told, tell), version) = (answer(), self.info(at).configuration);
         self.shard(at).change_membership(1, version, change, ms * MS, Box::new(tell));
@@ -821,7 +822,7 @@ impl Shards {
         told
     }
 
-    /// Has a group created, in which a majority chooses, or dropped, in the node's next turn.
+    /// Creates a group with majority quorums, or drops one, in the node's next turn.
     pub fn change_groups(&mut self, at: usize, group: GroupId, create: bool, ms: u64) -> Told<GroupOutcome> {
         let (told, tell) = answer();
         self.shard(at).change_groups(group, create.then_some(0), ms * MS, Box::new(tell));

@@ -1,4 +1,4 @@
-//! A cluster of 3 to 12 nodes under load, with the orders and faults that a seed draws.
+//! Randomised placement runs: 3 to 12 nodes under load, with admin commands and faults generated from a seed.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use super::World;
 use crate::disk::{Dice, SimDisk};
 use crate::shards::MS;
 
-/// The first two are in the config.
+/// The number of groups. The first two are static.
 const GROUPS: u64 = 6;
 const STEPS: u64 = 3000;
 const ORDER_NS: u64 = 3000 * MS;
 
-/// How often each thing has happened.
+/// Event counts, by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 struct Run {
@@ -27,7 +27,7 @@ struct Run {
 /// Runs a seed.
 ///
 /// # Panics
-/// When a promise is broken, or the groups do not settle once the faults are over.
+/// If an invariant is violated, or the groups do not converge after the faults.
 pub fn run(seed: u64) -> Counts {
     let mut dice = Dice::new(seed);
     let (nodes, has_machines, trims) = (3 + dice.below(10), dice.below(2) == 0, dice.below(3) == 0);
@@ -177,7 +177,7 @@ impl Run {
         self.heal();
     }
 
-    /// Every group that was not dropped commits after all that it has acknowledged, on all its nodes.
+    /// Checks that every group that was not dropped still commits, and converges on all its nodes.
     fn check_end(&mut self) {
         self.world.settle();
         let layout = self.world.layout().expect("it has settled");

@@ -1,4 +1,4 @@
-//! Moves with exact timing. Nodes 1 to 3 vote in the directory, and the group begins on nodes 4 to 6.
+//! Replica moves with exact timing. Nodes 1 to 3 are the catalog's voters, and the group starts on nodes 4 to 6.
 
 use synod::placement::{Order, Replicas};
 
@@ -47,7 +47,7 @@ fn begin() -> World {
 fn commit(world: &mut World) {
     let before = world.judge.acknowledged(GROUP);
     world.wait("a commit", |world| {
-        // So much that a new replica learns it in several answers.
+        // Enough that a new replica needs several catch-up responses.
         world.load(GROUP, 20_000);
         world.judge.acknowledged(GROUP) > before
     });
@@ -88,7 +88,7 @@ fn a_leader_whose_directory_lags_changes_no_voter() {
     world.hanging.clear();
     world.settle();
     world.wait("node 5 to lead", |world| world.leader(GROUP) == Some(4));
-    // Node 7 loses its vote again. Neither it nor node 4 hears of the order.
+    // Node 7 loses its vote again. Neither it nor node 4 learns of the admin command.
     world.lag(6);
     world.place(GROUP, &[5, 4]);
     world.run(2000);
@@ -157,8 +157,8 @@ fn a_log_is_given_up_only_for_what_a_restart_finds() {
     assert_eq!((info.first_index, info.checkpoint_index), (2, 1));
 }
 
-/// The group goes back and forth. Each time the power goes one step later: at both ends, at its leader and the directory's, or
-/// everywhere.
+/// The group moves back and forth. Each time the power fails one step later: at source and destination, at the group's
+/// and the catalog's leader, or everywhere.
 fn a_move_survives_a_power_cut_at_any_step() {
     let mut dice = Dice::new(1);
     for victims in [&[5, 6][..], &[0, 1, 3], &[0, 1, 2, 3, 4, 5, 6]] {

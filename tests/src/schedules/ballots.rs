@@ -48,7 +48,7 @@ fn no_ballot_is_begun_again_after_a_power_cut() {
     }
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     no_ballot_is_begun_again_after_a_power_cut shows PrepareLeavesEarly BallotIsNotRecorded,
 };

@@ -1,4 +1,4 @@
-//! Checkpoints that replicas take over from others.
+//! Checkpoint transfer to lagging replicas, and the trimming that depends on checkpoints.
 
 use super::{Schedule, schedules};
 use synod::Config;
@@ -36,8 +36,8 @@ fn far_behind(setup: Setup) -> Shards {
     world
 }
 
-/// A machine on disk that takes no checkpoints has applied everything but synced only a part: after a power cut it needs
-/// the log after that part, however much of it all voters know as chosen.
+/// An on-disk state machine without checkpoints has applied all entries but synced only some. After a power failure it
+/// needs the log from its durable index, whatever the commit index is.
 fn what_a_machine_has_not_synced_stays_in_the_log() {
     let setup = Setup { segment_bytes: 256 << 10, machines: Some(Kind::WithoutCheckpoints), ..Setup::default() };
     let configure = |config: &mut Config| (config.retain_mib, config.hold_entries, config.groups) = (0, 0, 2);
@@ -80,8 +80,8 @@ fn step(world: &mut Shards) {
     }
 }
 
-/// The power goes at any moment while a checkpoint is taken over. Whatever the log then relies on the checkpoint for must
-/// be there, without help from other nodes.
+/// The power fails at every step of a checkpoint transfer. If the WAL then relies on the checkpoint, the node must be
+/// able to restore it without help from its peers.
 fn what_the_log_counts_on_a_checkpoint_for_is_in_it() {
     let mut world = with_one_far_behind(1);
     let mut steps = 0u64;
@@ -215,8 +215,8 @@ fn who_lacks_a_state_lets_others_lead() {
     world.agree(&[0, 1, 2]);
 }
 
-/// The log grows by many segments between two looks at it, each with other groups. All of them take their checkpoints at
-/// once: asked one segment at a time, they would free the log more slowly than it can grow.
+/// The WAL grows by many segments between two trim checks, each segment with other groups. All these groups take
+/// checkpoints at once: one segment at a time, trimming would be slower than growth.
 fn all_groups_that_keep_the_log_take_checkpoints_together() {
     const GROUPS: u64 = 40;
     let setup = Setup { segment_bytes: 256 << 10, machines: Some(Kind::InMemory), ..Setup::default() };
@@ -237,7 +237,7 @@ fn all_groups_that_keep_the_log_take_checkpoints_together() {
     }
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     what_the_log_counts_on_a_checkpoint_for_is_in_it shows CheckpointsAreInstalledEarly,
     what_a_machine_has_not_synced_stays_in_the_log shows MachinesAreForgotten,

@@ -1,4 +1,4 @@
-//! State machines that block, entries that are submitted at any node, and followers at which somebody waits.
+//! Blocking state machines, forwarded submissions, and requests that wait at a follower.
 
 use std::sync::Arc;
 
@@ -165,7 +165,7 @@ fn a_submission_without_a_leader_is_rejected_and_one_in_flight_unknown() {
     assert_eq!(outcome(&mut world, &nowhere), Err(Rejection::UnknownGroup.into()));
 }
 
-/// Refuses entries that begin with 0, and makes those that begin with 1 very long.
+/// Rejects entries that start with 0, and rewrites those that start with 1 into very long ones.
 struct Picky;
 
 impl StateMachine for Picky {

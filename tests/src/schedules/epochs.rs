@@ -1,4 +1,4 @@
-//! What a leader proposed before another one took its place.
+//! The void rule: what happens to a deposed leader's proposals.
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
@@ -24,7 +24,7 @@ fn an_entry_is_void_without_the_one_before_it() {
     }
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     an_entry_is_void_without_the_one_before_it shows VoidTakesEffect,
 };

@@ -1,4 +1,4 @@
-//! Frames of the log that are where they do not belong.
+//! WAL recovery with corrupt, unreadable and misdirected frames.
 
 use std::rc::Rc;
 
@@ -63,7 +63,7 @@ fn a_frame_in_anothers_place_is_damage() {
     }
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_frame_in_anothers_place_is_damage shows FramesCountAnywhere,
     a_frame_that_rots_before_a_later_segment_is_damage shows SegmentsAreReadAlone,

@@ -1,4 +1,4 @@
-//! Clusters that grow while they run.
+//! Registering and adding nodes in a running cluster.
 
 use synod::{Introduction, Member, MembershipChange, Outcome};
 
@@ -22,23 +22,23 @@ fn committed(told: &Told<Outcome>) -> bool {
     matches!(*told.lock().unwrap(), Some(Ok(_)))
 }
 
-/// What a node has applied of group 1.
+/// A node's applied position in group 1.
 fn applied(world: &Shards, at: usize) -> u64 {
     world.info(at).applied_slot
 }
 
-/// The introductions that a node knows.
+/// The registrations that a node knows.
 fn known(world: &Shards, at: usize) -> &[Introduction] {
     world.nodes[at].known.list()
 }
 
-/// What nodes know about a node introduced with this member and version.
+/// The registration of this member at this version.
 fn introduction(Member { node, address }: Member, version: u64) -> Introduction {
     Introduction { node, address, witness: false, version }
 }
 
-/// A fourth node joins a running cluster of three, is introduced to one that does not lead, gets a vote, and is needed for
-/// a quorum; this still holds after all have restarted with their old configurations, which do not mention it.
+/// A fourth node joins a running cluster of three: it is registered at a follower, becomes a voter, and is needed for a
+/// quorum. This survives a restart of all nodes with their old configs, which do not list it.
 fn a_node_that_is_introduced_under_load_becomes_a_voter() {
     let mut world = Shards::new(Setup::default()).led();
     let mut told = Vec::new();
@@ -69,8 +69,8 @@ fn a_node_that_is_introduced_under_load_becomes_a_voter() {
     world.agree(&[0, 1, 2, 3]);
 }
 
-/// A node is introduced while another is away, and then again on each side of a partition, each time with another address.
-/// In the end all nodes know the same.
+/// A node is registered while another is down, and again on each side of a partition, each time with another address.
+/// All nodes must converge on one registration.
 fn introductions_reach_who_was_away_and_one_of_them_counts() {
     let mut world = Shards::new(Setup::default()).led();
     let fourth = world.join();
@@ -98,7 +98,7 @@ fn introductions_reach_who_was_away_and_one_of_them_counts() {
     world.agree(&[0, 1, 2, fourth]);
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,

@@ -1,4 +1,4 @@
-//! Many groups at once, and groups with nothing to do: what they cost is counted in writes and frames.
+//! The cost of many groups and of idle groups, counted in writes and frames.
 
 use synod::MembershipChange;
 use synod_transport::frame::Decoder;
@@ -33,7 +33,7 @@ fn frames(mut bytes: &[u8]) -> Vec<(u8, usize)> {
     frames
 }
 
-/// Milliseconds pass; returns how many records the nodes have sent.
+/// Runs for `ms` milliseconds, and returns how many records the nodes have sent.
 fn records_within(world: &mut Shards, ms: u64) -> usize {
     let mut sent = 0;
     for _ in 0..ms {
@@ -46,7 +46,7 @@ fn records_within(world: &mut Shards, ms: u64) -> usize {
     sent
 }
 
-/// The writes and the frames of all nodes within a second, and the frames of their logs.
+/// The socket writes, wire frames and WAL frames of all nodes in one idle second.
 fn second_of_silence(groups: u64) -> (usize, usize, u64) {
     let mut world = many(groups);
     (0..3).for_each(|node| world.start(node));
@@ -75,7 +75,7 @@ fn second_of_silence(groups: u64) -> (usize, usize, u64) {
     (writes, count, logs(&mut world) - before)
 }
 
-/// Heartbeats are exchanged per pair of shards: a question and an answer from each, in three writes.
+/// Heartbeats are per pair of shards, not per group: a request and a response from each, in three writes.
 fn idle_groups_cost_no_message() {
     let (writes, count, logs) = second_of_silence(1);
     assert!(writes <= 3 * 3 * 10 + 9, "{writes} writes");
@@ -138,7 +138,7 @@ fn elections_of_many_groups_end_on_a_slow_machine() {
     assert!(led >= 1900, "{led} groups have a leader");
 }
 
-/// No group settles without its third voter. All do when that is back.
+/// No group quiesces without its third voter. All do once it is back.
 fn a_node_that_is_down_costs_no_message_per_group() {
     const GROUPS: u64 = 2000;
     let mut world = many(GROUPS);
@@ -232,7 +232,7 @@ fn who_has_no_vote_is_told_and_hardly_asks() {
     assert!(matches!(*added.lock().unwrap(), Some(Ok(_))), "{added:?}");
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     idle_groups_cost_no_message,
     elections_of_many_groups_do_not_flood_a_slow_peer,

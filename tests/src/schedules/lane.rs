@@ -1,4 +1,4 @@
-//! Heartbeats as datagrams, next to connections that stall, and in every disorder.
+//! UDP heartbeats with stalled TCP connections, and with lost, duplicated and reordered datagrams.
 
 use synod_transport::datagram::Datagram;
 
@@ -6,12 +6,12 @@ use super::{Schedule, schedules};
 use crate::leases::with_lease_in;
 use crate::shards::{Setup, Shards};
 
-/// Wire frame kind: the answer to a heartbeat.
+/// Wire frame kind: a heartbeat response.
 const HEARTBEAT_ACK: u8 = 6;
 /// All directions between three nodes.
 const WAYS: [(usize, usize); 6] = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
 
-/// Node 1 leads, and heartbeats go as datagrams between all nodes.
+/// Three nodes with UDP heartbeats, of which node 1 leads.
 fn led() -> Shards {
     let mut world = Shards::new(Setup::default()).with_lanes(3).led();
     world.run(300);
@@ -19,7 +19,7 @@ fn led() -> Shards {
     world
 }
 
-/// By node: to how many peers datagrams get through.
+/// By node: how many peers its datagrams reach.
 fn lanes(world: &mut Shards) -> [usize; 3] {
     [0, 1, 2].map(|at| world.shard(at).lanes())
 }
@@ -151,7 +151,7 @@ fn no_disorder_of_datagrams_makes_a_lease_longer() {
     panic!("nobody else is elected");
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_leader_stays_while_its_connections_stand_still,
     a_leader_is_lost_behind_connections_that_stand_still,

@@ -1,4 +1,4 @@
-//! Busy groups.
+//! Groups under load: batching, the cache, catch-up rate limits and divergence detection.
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
@@ -47,8 +47,8 @@ fn slots_hold_no_more_entries_than_they_may() {
     assert_eq!(*entries.keys().next().unwrap(), first);
 }
 
-/// Accepts say what is chosen, but not what all voters have in their logs. Without that, only the leader could trim a log
-/// that is never idle.
+/// Accepts carry the commit index, but not the prefix that all voters have persisted. Without that prefix, only the
+/// leader could trim a log that is never idle.
 fn followers_of_a_busy_group_learn_what_all_have() {
     let mut world = Shards::new(Setup::default()).led();
     for _ in 0..100 {
@@ -61,8 +61,7 @@ fn followers_of_a_busy_group_learn_what_all_have() {
     }
 }
 
-/// A node that comes back fetches what it lacks slowly, so as not to slow down the others, unless nothing can be chosen
-/// without it.
+/// A returning node's catch-up is rate-limited to protect the others, unless the quorum needs that node.
 fn a_voter_that_is_waited_for_hurries() {
     const ENTRIES: u64 = 300;
     let mut world =
@@ -89,7 +88,7 @@ fn a_voter_that_is_waited_for_hurries() {
     assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "node 3 has {} of {ENTRIES}", world.info(2).next_index);
 }
 
-/// When there is nothing to hold up, a node gets what it lacks at once.
+/// Without foreground load, catch-up is not rate-limited.
 fn a_laggard_of_a_quiet_cluster_does_not_wait() {
     const ENTRIES: u64 = 300;
     let mut world = Shards::new(Setup::default()).configured(|config| config.learn_mib_per_second = 1).led();
@@ -144,8 +143,8 @@ fn commits(world: &mut Shards) -> bool {
     })
 }
 
-/// Replicas compare what they have applied: one that differs from the majority ends, whether it leads or not, and the
-/// others go on. When only two differ, neither can know which of them is wrong.
+/// Replicas compare checksums of their applied entries. One that differs from the majority exits, even if it leads, and
+/// the others continue. With only two replicas up, neither can know which is wrong.
 fn who_has_applied_something_else_than_most_ends() {
     for spoilt in [0, 2] {
         let mut world = with_faulty_memory();
@@ -172,7 +171,7 @@ fn who_has_applied_something_else_than_most_ends() {
     assert!(world.nodes[2].ended.is_some() && world.nodes[0].ended.is_none() && world.nodes[1].ended.is_none());
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     the_cache_fills_only_for_readers_and_voters_that_lag,
     every_proposal_is_answered shows AnswersAreDropped,

@@ -1,4 +1,4 @@
-//! Requests that clients repeat under the same id.
+//! Deduplication of requests that clients retry under the same id.
 
 use synod::{Entries, RequestId, SubmitError};
 

@@ -1,11 +1,11 @@
-//! A leader whose disk is slow: who leads then, and who leads afterwards.
+//! Leadership transfer away from a slow disk, and back once it has recovered.
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
 
 const SLOW_MS: u64 = 200;
 
-/// Node 1 prefers the group, and all nodes have been well for long.
+/// A cluster that has long been healthy, with node 1 as the preferred leader.
 fn well() -> Shards {
     let mut world = Shards::new(Setup::default()).led();
     world.nodes.iter_mut().for_each(|node| node.sync_ms = 1);
@@ -102,7 +102,7 @@ fn a_node_with_a_slow_disk_lets_others_campaign_first() {
     assert!(leader(&world).is_some_and(|leader| leader != 0));
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_leader_with_a_slow_disk_hands_over_until_it_recovers shows SlowDisksKeepTheLead GroupsReturnToSlowDisks,
     leadership_stays_where_all_disks_are_slow shows DisksAreJudgedAlone,

@@ -1,4 +1,4 @@
-//! Logs and disks that are full, and logs that are mostly the state of their groups.
+//! Full WALs and full disks, and WALs that consist mostly of group summaries.
 
 use synod::{Config, GroupId, Keep, Outcome, Overload, ProposeError, Rejection};
 
@@ -38,7 +38,7 @@ fn append_patiently(world: &mut Shards, group: GroupId) -> Outcome {
     append(world, group)
 }
 
-/// Appends until the group is refused for lack of `what`, and returns how many entries it took.
+/// Appends until the group rejects entries with the overload `what`, and returns how many it accepted.
 fn fill(world: &mut Shards, group: GroupId, what: Overload) -> u64 {
     for entries in 0..2000 {
         if let Err(error) = append_patiently(world, group) {

@@ -1,4 +1,4 @@
-//! Clean stops under load: the groups keep a leader, no outcome is unknown, and the stop ends in any case.
+//! Graceful shutdown under load: the groups keep a leader, no outcome is unknown, and the shutdown always finishes.
 
 use synod::{Outcome, ProposeError};
 
@@ -138,7 +138,7 @@ fn a_stop_without_a_successor_does_not_wait() {
     }
 }
 
-/// Whichever is tried first: one follower answers heartbeats, but takes no order.
+/// One follower answers heartbeats but ignores the transfer request. The shutdown must work whichever is tried first.
 fn a_stop_tries_another_successor() {
     for deaf in [1, 2] {
         let mut world = cluster(3, 1);
@@ -162,7 +162,7 @@ fn a_stop_ends_although_no_successor_takes_over() {
     assert!(left.lock().unwrap().is_some(), "the stop does not end");
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_leader_that_stops_hands_over_first shows StopsKeepTheLead,
     a_leader_hands_over_where_all_disks_are_slow shows ElectionsOutrunDisks,

@@ -1,14 +1,14 @@
-//! Transfers of leadership: where a group stays afterwards, and what waits meanwhile.
+//! Leadership transfer: whether leadership returns to the preferred node, and what happens to proposals meanwhile.
 
 use synod::TransferError;
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
 
-/// Longer than it takes until a group goes to the node that prefers it, in milliseconds.
+/// Longer than leadership takes to return to the preferred node.
 const HOME_MS: u64 = 8000;
 
-/// Node 1 prefers the group and has been well for a long time.
+/// A cluster that has long been healthy, with node 1 as the preferred leader.
 fn well(nodes: usize) -> Shards {
     let mut world = Shards::new(Setup { nodes, ..Setup::default() }).led();
     world.run(HOME_MS);
@@ -22,8 +22,8 @@ fn hand_over(world: &mut Shards, from: usize, to: usize) {
     assert!(world.leads(to));
 }
 
-/// This holds even when the voters are changed, for which its leader is elected anew. It goes home when the node that
-/// prefers it restarts: that is how a node is emptied before it is stopped.
+/// This holds even across a membership change, which re-elects the leader. Leadership returns when the preferred node
+/// restarts, because transfers are how an operator drains a node before stopping it.
 fn a_group_stays_where_a_user_has_sent_it() {
     let mut world = well(4);
     hand_over(&mut world, 0, 2);
@@ -41,7 +41,7 @@ fn a_group_stays_where_a_user_has_sent_it() {
     assert!(world.leads(0), "it never goes back");
 }
 
-/// The node that it was sent to is gone: whoever leads it then was not chosen by a user.
+/// The transfer's target is gone, so no user has chosen the next leader.
 fn a_group_whose_leader_is_lost_goes_home() {
     let mut world = well(5);
     hand_over(&mut world, 0, 2);
@@ -92,7 +92,7 @@ fn a_transfer_to_one_that_lags_stops_nothing() {
     assert!(world.leads(2));
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_group_stays_where_a_user_has_sent_it,
     a_group_whose_leader_is_lost_goes_home,

@@ -1,4 +1,4 @@
-//! Changes of the voters.
+//! Membership changes.
 
 use synod::MembershipError;
 
@@ -128,7 +128,7 @@ fn a_restarted_witness_knows_the_leader_of_an_idle_group() {
     assert_eq!(world.info(2).leader, 1);
 }
 
-/// All of them.
+/// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_node_that_stops_writes_what_it_has_learned shows StopsWriteNothing,
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,

@@ -1,14 +1,14 @@
-//! Datagrams between the nodes: each waits to be delivered, lost, duplicated or held back by hand.
+//! UDP heartbeats between the nodes. The test delivers, drops, duplicates or delays each datagram.
 
 use synod::simulation::SimDatagram;
 
 use super::Shards;
 
-/// A datagram on its way: from which node, to which one, and its bytes.
+/// A datagram in flight: sender, receiver and bytes.
 pub type Post = (usize, usize, Vec<u8>);
 
 impl Shards {
-    /// The first `nodes` nodes take heartbeats as datagrams, once they are started.
+    /// Enables UDP heartbeats on the first `nodes` nodes. Call before starting them.
     pub fn with_lanes(mut self, nodes: usize) -> Self {
         self.lanes = nodes;
         self
@@ -22,7 +22,7 @@ impl Shards {
         }
     }
 
-    /// Takes what a node has sent; from now on it is under way.
+    /// Puts the datagrams that a node has sent in flight.
     pub(super) fn post_datagrams(&mut self, at: usize) {
         for SimDatagram { connection, bytes, .. } in self.shard(at).take_datagrams() {
             let to = (0..self.setup.nodes).find(|other| *other != at && Self::conn(at, *other) == connection);
@@ -43,7 +43,7 @@ impl Shards {
         true
     }
 
-    /// A node gets a datagram, if it runs; it has not had its turn yet. Returns whether the datagram was of use.
+    /// Passes a datagram to a running node, without running a turn. Returns whether the node accepted it.
     pub fn receive_datagram(&mut self, at: usize, bytes: &[u8]) -> bool {
         self.nodes[at].shard.is_some() && self.shard(at).receive_datagram(bytes)
     }

@@ -1,4 +1,4 @@
-//! TLS on the wires between simulated shards, by the sessions that real connections use.
+//! TLS between simulated shards, using the same sessions as real connections.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, Read};
@@ -12,7 +12,7 @@ use super::Shards;
 #[derive(Default)]
 pub(super) struct Encryption {
     credentials: Vec<Tls>,
-    /// By the node that has it and its peer: a session, and what it has not taken yet.
+    /// By (node, peer): the session, and the plaintext that it has not accepted yet.
     ends: BTreeMap<(usize, usize), (Session, Vec<u8>)>,
 }
 
@@ -20,7 +20,7 @@ impl Shards {
     /// Gives all nodes certificates, before they are started.
     ///
     /// # Panics
-    /// When there is no room for their files.
+    /// If the certificate files cannot be written.
     pub fn encrypted(mut self) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = DevAuthority::open(dir.path()).unwrap();

@@ -1,4 +1,4 @@
-//! A state machine's answer to an entry goes to whoever proposed the entry, and to nobody else.
+//! A state machine's response to an entry reaches the entry's proposer, and nobody else.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Calls between the programs on real nodes.
+//! Calls between the embedding programs of real nodes.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

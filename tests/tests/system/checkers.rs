@@ -1,4 +1,4 @@
-//! The checkers pass what is right and catch what is wrong: by hand, one violation at a time, and at random.
+//! The checkers accept valid histories and reject invalid ones, both hand-written (one violation each) and random.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

@@ -1,4 +1,5 @@
-//! Real nodes record a state machine's new format in their directories before they store anything in it, and not sooner.
+//! Real nodes record a state machine's new format in their data directories before they first store data in it, and not
+//! sooner.
 
 use std::io::Read;
 use std::sync::{Arc, mpsc};

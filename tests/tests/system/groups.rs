@@ -1,4 +1,4 @@
-//! Groups that are created and dropped while the cluster runs, on real nodes.
+//! Dynamic groups on real nodes.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! Input from strangers: random bytes, frames that are too long, foreign clusters. The node refuses them and goes on.
+//! Hostile input: random bytes, oversized frames, foreign clusters. The node rejects them and keeps running.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Real nodes whose heartbeats go by UDP.
+//! UDP heartbeats on real nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

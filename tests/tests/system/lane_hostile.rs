@@ -1,4 +1,4 @@
-//! What arrives at a node's UDP port: garbage, foreign and old tokens, and repeated datagrams. They change nothing.
+//! Hostile input at a node's UDP port: garbage, foreign and stale tokens, and replayed datagrams. All are ignored.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! Entries that are too large for a slot: cut into parts on their way, and whole wherever they are delivered.
+//! Entries that are too large for a slot: split into parts for replication, and reassembled for delivery.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdin, Command, Stdio};

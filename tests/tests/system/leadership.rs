@@ -1,4 +1,5 @@
-//! Real nodes: reads of every consistency, transfers of leadership, resignations and returns, and what listeners hear.
+//! Real nodes: reads at every consistency level, leadership transfer, resignation, the preferred leader, and leader
+//! events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Real nodes whose groups move between shards under load, through kills and restarts.
+//! Migration between the shards of real nodes, under load and across kills and restarts.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

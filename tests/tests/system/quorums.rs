@@ -1,4 +1,4 @@
-//! Real nodes with quorums of different sizes for electing and choosing.
+//! Flexible quorums on real nodes: different sizes for phase 1 and phase 2.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A quorum is lost for good, and the cluster goes on from what is left.
+//! Repair after the permanent loss of a quorum.
 
 use std::time::{Duration, Instant};
 

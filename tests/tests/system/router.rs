@@ -1,4 +1,4 @@
-//! Real nodes on which several state machines share a group: an entry for none of them stops nobody.
+//! Real nodes on which several state machines share a group. An entry addressed to none of them is harmless.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};

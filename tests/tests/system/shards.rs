@@ -1,4 +1,4 @@
-//! Another number of shards: nodes and whole clusters are restarted with it, on real nodes.
+//! Resharding: real nodes and whole clusters restart with a different shard count.
 
 use std::collections::HashMap;
 use std::sync::Arc;

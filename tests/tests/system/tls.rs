@@ -1,4 +1,4 @@
-//! Real nodes with TLS: who gets in, what each may do, and certificates that change.
+//! TLS on real nodes: authentication, authorisation and certificate rotation.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
-//! The power goes, or the process dies, between any two steps of the log's I/O: what was acknowledged comes back, nothing
-//! comes back that was not issued, a mere crash is never taken for damage, and the log goes on.
+//! Power failures and kills between any two steps of the WAL's I/O. Recovery returns every acknowledged frame and no
+//! frame that was never issued, never mistakes a crash for corruption, and leaves a writable WAL.
 //!
 //! A normal run cuts at every step, tries every subset of up to 8 sectors, and takes a sample of larger ones and of byte
 //! prefixes. `SYNOD_DEEP=1` takes every byte prefix and 256 subsets of more sectors, and denser samples of crashes within a
