@@ -1,4 +1,4 @@
-//! Tools that connect to a running store: [`backup`], [`restore`] and [`copy`].
+//! Tools that connect to a running store: [`backup`], [`restore`] and [`copy()`].
 //!
 //! They need the `admin` role and the address of any one node, with or without forwarding.
 
