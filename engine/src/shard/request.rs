@@ -21,7 +21,7 @@ use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
-use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::log_requests::{AdminReply, LogReply, LogRequest};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::ReplyV1;
 use crate::config::Member;
@@ -32,6 +32,13 @@ use crate::state::large::LargePermit;
 
 /// Receives a response on the shard's thread, so it must not block.
 pub(crate) type Callback<T> = Box<dyn FnOnce(T) + Send>;
+
+/// The response to an admin command, or an error message.
+pub(crate) type AdminResult = Result<AdminReply, String>;
+
+pub(crate) fn retry(reason: impl ToString) -> AdminReply {
+    AdminReply::Retry { reason: reason.to_string() }
+}
 
 /// The return address of a request.
 pub(crate) enum ReplyTo<T> {

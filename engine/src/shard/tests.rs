@@ -11,7 +11,8 @@ use synod_wal::recover::SegmentSource;
 
 use super::Shard;
 use super::context::events::Event;
-use super::leadership::elections::{QUORUM_LOST_NS, QUORUM_RECHECK_NS};
+use super::context::timeouts::QUORUM_LOST_NS;
+use super::leadership::elections::QUORUM_RECHECK_NS;
 use super::leadership::heartbeats::HEARTBEAT_NS;
 use super::leadership::heartbeats::MAINTENANCE_TICK_NS;
 use super::leadership::membership::membership;

@@ -8,8 +8,9 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
+use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::reads::read_index::{AtReadIndex, IndexReadReply};
+use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {

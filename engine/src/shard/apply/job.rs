@@ -9,8 +9,8 @@ use crate::api::batch::Batch;
 use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
+use crate::api::reads::ReadError;
 use crate::api::reads::ReadPoint;
-use crate::shard::reads::read_index::AtReadIndex;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -51,6 +51,9 @@ impl<B: AsRef<[u8]>> Delivery<B> {
 pub(super) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> String {
     format!("the state machine of group {group} failed at slot {slot}: {error}")
 }
+
+/// The argument of a query: the read index, and the state machine as of that index.
+pub(crate) type AtReadIndex<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
 /// A read of the state machine, and the read index at which it runs.
 pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtReadIndex<'_>) + Send>);

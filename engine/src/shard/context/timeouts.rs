@@ -4,6 +4,9 @@
 
 use crate::config::LEADER_TIMEOUT_MS_MIN;
 
+/// A leader steps down after this long without a response from a phase-2 quorum.
+pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;
+
 /// Scales timeouts that are specified for the minimum `leader_timeout_ms`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {

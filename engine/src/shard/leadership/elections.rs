@@ -46,8 +46,6 @@ const LEARN_RARELY_NS: u64 = 10_000_000_000;
 /// The timeout of a learn request to an unreachable peer, if another peer is reachable.
 const LEARN_UNREACHABLE_NS: u64 = 5_000_000;
 
-/// A leader steps down after this long without a response from a phase-2 quorum.
-pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;
 /// How often leaders recheck their quorums while the same peers stay unresponsive.
 pub(crate) const QUORUM_RECHECK_NS: u64 = 200_000_000;
 /// The state of a group's election on this node.

@@ -4,7 +4,7 @@ use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{MemberId, Timer};
 
 use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
-use super::elections::{ElectionState, QUORUM_LOST_NS, QUORUM_RECHECK_NS};
+use super::elections::{ElectionState, QUORUM_RECHECK_NS};
 use super::heartbeats::HEARTBEAT_NS;
 use super::leases::give_up_lease;
 use super::membership::{DepartureStage, POLL_NS, PendingChange, check_change, outcome_of_change};
@@ -21,6 +21,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catch_up::divergence::broadcast_final_checksum;
 use crate::shard::catch_up::learners::notify_learners;
+use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::OpenBatch;
 use crate::shard::peers::peer::Peer;
 use crate::shard::peers::udp_heartbeats::HeartbeatPath;

@@ -12,8 +12,8 @@ use super::peer::Peer;
 use crate::codec::wire;
 
 use crate::shard::context::Context;
+use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::{Group, GroupIds};
-use crate::shard::leadership::elections::QUORUM_LOST_NS;
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 

@@ -18,7 +18,7 @@ use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::leadership::elections::early_tries;
 use crate::shard::request::Notice;
-use crate::shard::requests::admin::retry;
+use crate::shard::request::retry;
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {

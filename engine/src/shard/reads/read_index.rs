@@ -17,13 +17,13 @@ use synod_core::planted::{Bug, is};
 
 use super::Reads;
 use crate::api::limits::POINT_READS_MAX;
-use crate::api::machine::StateMachine;
 use crate::api::outcome::Epoch;
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::client::protocol::ReplyV1;
 use crate::codec::wire::points;
 use crate::codec::wire::points::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
+use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -38,9 +38,6 @@ use crate::state::group_idx::GroupIdx;
 const RESEND_NS: u64 = 50_000_000;
 /// How long a leader keeps a follower's request. The follower retries anyway.
 const FOLLOWER_TIMEOUT_NS: u64 = 1_000_000_000;
-
-/// The argument of a query: the read index, and the state machine as of that index.
-pub(crate) type AtReadIndex<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
 /// The return address of a read.
 pub(crate) enum IndexReadReply {

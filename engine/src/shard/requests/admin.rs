@@ -13,15 +13,8 @@ use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::group::{ProposalReply, ProposalRun};
 use crate::shard::groups::Groups;
-use crate::shard::request::{Callback, ReplyTo};
+use crate::shard::request::{AdminResult, Callback, ReplyTo, retry};
 use crate::shard::writes::sessions::SessionRequest;
-
-/// A response, or an error message.
-pub(crate) type AdminResult = Result<AdminReply, String>;
-
-pub(crate) fn retry(reason: impl ToString) -> AdminReply {
-    AdminReply::Retry { reason: reason.to_string() }
-}
 
 impl Shard {
     /// `target` is the group, catalog or shard that the request was sent to.

@@ -8,8 +8,7 @@ use crate::client::log_requests::AdminReply;
 use crate::config::introductions::{IntroduceError, Introduction};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
-use crate::shard::request::Notice;
-use crate::shard::requests::admin::{AdminResult, retry};
+use crate::shard::request::{AdminResult, Notice, retry};
 
 impl Peers {
     /// The ids of the forgotten nodes.
