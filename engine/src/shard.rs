@@ -27,7 +27,7 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Action, Message, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
@@ -498,7 +498,7 @@ impl Shard {
     /// awaited: under load shutdown would never finish.
     pub(crate) fn is_drained(&mut self) -> bool {
         self.writes.is_idle(&self.groups)
-            && (self.storage.is_durable(self.shutdown.last_frame) || is_any(AnyBug::StopsWriteNothing))
+            && (self.storage.is_durable(self.shutdown.last_frame) || is(Bug::StopsWriteNothing))
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.

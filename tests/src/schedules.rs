@@ -3,7 +3,7 @@
 //! They control a few [`Shards`](crate::shards::Shards) step by step. Behaviour that random runs reach is left to the
 //! simulator.
 
-use synod_core::planted::AnyBug;
+use synod_core::planted::Bug;
 
 mod ballots;
 mod checkpoints;
@@ -29,7 +29,7 @@ pub struct Schedule {
     /// Runs the scenario, and panics if the property is violated.
     pub run: fn(),
     /// The planted bugs that it catches.
-    pub shows: &'static [AnyBug],
+    pub shows: &'static [Bug],
 }
 
 /// Schedules, each with the bugs that it catches.
@@ -38,7 +38,7 @@ macro_rules! schedules {
         &[$($crate::schedules::Schedule {
             name: stringify!($run),
             run: $run,
-            shows: &[$($(synod_core::planted::AnyBug::$bug,)+)?],
+            shows: &[$($(synod_core::planted::Bug::$bug,)+)?],
         },)+]
     };
 }

@@ -246,7 +246,7 @@ static PLANTED: core::sync::atomic::AtomicU32 = core::sync::atomic::AtomicU32::n
 
 /// Plants a bug in the whole process, or removes it.
 #[cfg(feature = "planted")]
-pub fn plant_any(bug: Option<Bug>) {
+pub fn plant(bug: Option<Bug>) {
     PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
 }
 
@@ -262,5 +262,3 @@ pub fn is(bug: Bug) -> bool {
 pub const fn is(_: Bug) -> bool {
     false
 }
-
-pub use {Bug as AnyBug, is as is_any};

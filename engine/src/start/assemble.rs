@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot};
 use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover};
 use synod_wal::writer::{Writer, WriterConfig};
@@ -159,7 +159,7 @@ pub(crate) fn assemble(
         let GroupIds { id, uid, home } = names;
 
         let stay = recoverer.incarnation(uid);
-        if absent.contains(&uid) && !is_any(AnyBug::MovedReplicasComeBack) {
+        if absent.contains(&uid) && !is(Bug::MovedReplicasComeBack) {
             // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
             // one.
             if recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1)

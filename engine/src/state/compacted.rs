@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_wal::index::{Index, SlotLocation};
 
 use crate::state::anchors::{Anchor, Anchors};
@@ -49,7 +49,7 @@ impl CompactedValues {
     /// Extends a group's log backwards through contiguous copies, to the earliest base that they reach. Returns the
     /// slot up to which all values in the log are copies.
     pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Slot {
-        if is_any(AnyBug::CopiesAreForgotten) {
+        if is(Bug::CopiesAreForgotten) {
             return *log.gone;
         }
         let Self { values, bases } = self;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use synod_core::ReplicaId;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::replica::VOTERS_MAX;
 
 use crate::api::outcome::{GroupId, NodeId};
@@ -28,7 +28,7 @@ const ONLY: u8 = 0x40;
 
 /// The replica id of a WAL in the given replica incarnation. Incarnation 0 starts with the group.
 pub(crate) fn replica_in(log: ReplicaId, stay: u64) -> ReplicaId {
-    if is_any(AnyBug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
+    if is(Bug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
 }
 
 /// A placement command in a log. Add new variants at the end: the order is part of the encoding.

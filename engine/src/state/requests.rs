@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
 use crate::api::batch::Entries;
@@ -100,7 +100,7 @@ impl Requests {
     }
 
     pub(crate) fn status(&self, key: RequestKey) -> RequestStatus {
-        let Some(slot) = self.slots.get(&key.client).filter(|_| !is_any(AnyBug::RequestIdsAreIgnored)) else {
+        let Some(slot) = self.slots.get(&key.client).filter(|_| !is(Bug::RequestIdsAreIgnored)) else {
             return RequestStatus::First;
         };
         let last = self.by_slot[slot];

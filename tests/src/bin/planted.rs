@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
-use synod_core::planted::{ALL_BUGS, AnyBug, plant_any};
+use synod_core::planted::{ALL_BUGS, Bug, plant};
 use synod_sim::schedules::{self, Schedule};
 use synod_sim::sim::plan::Plan;
 use synod_sim::sim::run;
@@ -30,7 +30,7 @@ struct Args {
 }
 
 /// Runs a schedule with or without a bug, and returns why it failed, if it did.
-fn failure_of(schedule: &Schedule, bug: Option<AnyBug>) -> Option<String> {
+fn failure_of(schedule: &Schedule, bug: Option<Bug>) -> Option<String> {
     plant_everywhere(bug);
     let failed = std::panic::catch_unwind(schedule.run).err();
     plant_everywhere(None);
@@ -68,7 +68,7 @@ enum Caught {
 }
 
 /// Bugs that take exact timing must be caught by every schedule written for them, the others by seeds.
-fn catch(args: &Args, bug: AnyBug, remembered: Option<u64>) -> Caught {
+fn catch(args: &Args, bug: Bug, remembered: Option<u64>) -> Caught {
     let mut shown_by = Vec::new();
     for schedule in schedules::all().filter(|schedule| schedule.shows.contains(&bug)) {
         if failure_of(schedule, Some(bug)).is_none() {
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let began = Instant::now();
     let without_bugs = args.only == "none";
-    let bugs: Vec<AnyBug> = ALL_BUGS.iter().filter(|bug| format!("{bug:?}").contains(&args.only)).copied().collect();
+    let bugs: Vec<Bug> = ALL_BUGS.iter().filter(|bug| format!("{bug:?}").contains(&args.only)).copied().collect();
     let needed = |of: &&Schedule| without_bugs || of.shows.iter().any(|bug| bugs.contains(bug));
     let schedules: Vec<&Schedule> = schedules::all().filter(needed).collect();
     if unsound(&schedules) > 0 {
@@ -155,21 +155,21 @@ fn main() -> ExitCode {
 }
 
 /// Enables a bug in the core, the shard and the WAL.
-fn plant_everywhere(bug: Option<AnyBug>) {
+fn plant_everywhere(bug: Option<Bug>) {
     use synod_wal::planted::Bug as WalBug;
-    plant_any(bug);
-    synod_wal::planted::plant_fatal_unreadable_page(bug == Some(AnyBug::UnreadablePagesKeepShut));
+    plant(bug);
+    synod_wal::planted::plant_fatal_unreadable_page(bug == Some(Bug::UnreadablePagesKeepShut));
     synod_wal::planted::plant(match bug {
-        Some(AnyBug::StaleFramesCount) => Some(WalBug::StaleFramesCount),
-        Some(AnyBug::BodiesAreNotChecked) => Some(WalBug::BodiesAreNotChecked),
-        Some(AnyBug::SegmentsAreReadAlone) => Some(WalBug::SegmentsAreReadAlone),
-        Some(AnyBug::FramesCountAnywhere) => Some(WalBug::FramesCountAnywhere),
+        Some(Bug::StaleFramesCount) => Some(WalBug::StaleFramesCount),
+        Some(Bug::BodiesAreNotChecked) => Some(WalBug::BodiesAreNotChecked),
+        Some(Bug::SegmentsAreReadAlone) => Some(WalBug::SegmentsAreReadAlone),
+        Some(Bug::FramesCountAnywhere) => Some(WalBug::FramesCountAnywhere),
         _ => None,
     });
 }
 
 /// The first seed that catches a bug, and its failure.
-fn hunt(args: &Args, bug: Option<AnyBug>) -> Option<(u64, String)> {
+fn hunt(args: &Args, bug: Option<Bug>) -> Option<(u64, String)> {
     plant_everywhere(bug);
     let next = AtomicU64::new(args.from);
     let caught: Mutex<Option<(u64, String)>> = Mutex::new(None);

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::Applier;
 use super::job::{ApplyJob, Delivery, Query, apply_error};
@@ -322,7 +322,7 @@ impl Applier {
 
     /// Whether an outcome must wait for the state machine to apply `index`.
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
-        if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
+        if self.feeding.has_threads() && !is(Bug::AnswersOutrunApplyThreads) {
             group.applied_next() <= index && group.has_machine() && !group.checkpoints.needs_fetch
         } else {
             group.delivery.feeding && group.delivery.machine_next <= index

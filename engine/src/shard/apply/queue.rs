@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::job::{ApplyJob, Delivery, Query};
 use crate::api::answers::Answers;
@@ -107,8 +107,7 @@ impl ApplyQueue {
         let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
         self.bytes -= bytes;
         assert_eq!(self.batches.is_empty(), self.bytes == 0);
-        let durable_index =
-            if is_any(AnyBug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
+        let durable_index = if is(Bug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
         self.job =
             Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
         let (answers, queries) = (Arc::clone(answers), std::mem::take(&mut self.queries));

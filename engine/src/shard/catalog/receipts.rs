@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
 use crate::api::batch::Entries;
@@ -47,7 +47,7 @@ impl Receipts {
         let crc = token_entries(Some(token)).with_parts(body_crc);
         self.0
             .iter()
-            .rfind(|receipt| receipt.group == group && (receipt.crc == crc || is_any(AnyBug::RivalGroupsCountAsOwn)))
+            .rfind(|receipt| receipt.group == group && (receipt.crc == crc || is(Bug::RivalGroupsCountAsOwn)))
             .map(|receipt| receipt.slot)
     }
 

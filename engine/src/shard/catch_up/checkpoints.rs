@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{RecordSeq, Slot};
 
 use super::CatchUp;
@@ -289,7 +289,7 @@ impl CatchUp {
         tracing::error!(group = group.ids.id, %slot, %error, "a checkpoint cannot be read");
         // Several reads can fail, and a later failure must not delete the replacement that is being written.
         let place = group.checkpoints.retained.iter().position(|kept| kept.slot() == slot);
-        if let Some(place) = place.filter(|_| error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay)) {
+        if let Some(place) = place.filter(|_| error.is_damage() && !is(Bug::DamagedCheckpointsStay)) {
             group.checkpoints.retained.remove(place);
             self.checkpoints.ops.push(StoreOp::Remove { uid: group.ids.uid, slot: slot.0 });
         }
@@ -375,7 +375,7 @@ impl CatchUp {
         let ahead = storage.retain_bytes() / 4 * 3;
         if storage.writer().bytes_live() <= ahead
             || cx.now_ns < self.checkpoints.ahead_ns
-            || is_any(AnyBug::CheckpointsWaitInLine)
+            || is(Bug::CheckpointsWaitInLine)
         {
             return;
         }

@@ -5,7 +5,7 @@
 //! - A replica that has the group's state can take a checkpoint without a quorum.
 //! - A checkpoint is deleted only when a restart would not need it.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::CatchUp;
 use super::checkpoints::{SERVED_NS, retain_for_peer};
@@ -51,7 +51,7 @@ impl CatchUp {
         if !of.on_demand || of.retained.is_empty() || !is_unused {
             return;
         }
-        if group.durable_index() >= of.index() || is_any(AnyBug::CheckpointsGoBeforeTheMachineSyncs) {
+        if group.durable_index() >= of.index() || is(Bug::CheckpointsGoBeforeTheMachineSyncs) {
             let uid = group.ids.uid;
             let unused = group.checkpoints.retained.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
             self.checkpoints.ops.extend(unused);
@@ -73,6 +73,6 @@ pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: 
 pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
     group.checkpoints.on_demand
         && group.delivery.machine_next() > group.apply.next_index
-        && !is_any(AnyBug::CheckpointsWaitForTheLog)
+        && !is(Bug::CheckpointsWaitForTheLog)
         && peers.replica_peers(group).into_iter().all(|peer| peers.supports_forwarding(peer) != Some(false))
 }

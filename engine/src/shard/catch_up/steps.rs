@@ -1,6 +1,6 @@
 //! Steps that drive a replica or span many parts: fetching and installing what a replica lacks.
 
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
@@ -81,7 +81,7 @@ impl Shard {
         // the log.
         let durable = group.restored_index();
         let needs = group.delivery.machine_next() <= offer.index()
-            || durable < offer.index() && !is_any(AnyBug::AppliedCountsAsDurable);
+            || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
         if !group.checkpoints.supported || !needs {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Timer, Vote};
 
 use super::Leadership;
@@ -212,7 +212,7 @@ impl Leadership {
                 let from = cx.now_ns.max(self.promises_from(&groups[idx]));
                 // An election that restarts before the disks have synced would never finish.
                 let sync_ns =
-                    if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[idx], peers) };
+                    if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[idx], peers) };
                 Some(from + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
             }
             Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
@@ -242,7 +242,7 @@ impl Leadership {
     /// The extra delay of all timers during an election storm. A restarted election discards in-flight responses and
     /// sends new requests, so many restarts could keep responses late indefinitely.
     pub(super) fn grace_ns(&self, cx: &Context, peers: &Peers) -> u64 {
-        if self.elections.running < STORM_ELECTIONS || is_any(AnyBug::CrowdsAreImpatient) {
+        if self.elections.running < STORM_ELECTIONS || is(Bug::CrowdsAreImpatient) {
             return 0;
         }
         let delay = |peer: &Peer| {

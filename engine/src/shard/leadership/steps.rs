@@ -1,6 +1,6 @@
 //! Steps that drive a replica or span many parts: timers, announcements, heartbeats, transfers and membership changes.
 
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Timer};
 
 use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
@@ -36,7 +36,7 @@ impl Shard {
     pub(crate) fn announce_commits(&mut self) {
         let are_many =
             self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
-        let settle_beats = if are_many && !is_any(AnyBug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
+        let settle_beats = if are_many && !is(Bug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
         self.leadership.prefetch_active(&self.groups);
         let mut beating = std::mem::take(&mut self.leadership.active_groups);
@@ -68,7 +68,7 @@ impl Shard {
             }
             let again = beats.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
-            if again && are_many && is_drained && !is_any(AnyBug::GroupsNeverLinger) {
+            if again && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
                 group.announcing.idle_ticks = None;
                 self.leadership.linger(*idx, &self.cx, &mut self.groups);
                 return false;

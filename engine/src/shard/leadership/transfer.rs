@@ -16,7 +16,7 @@ pub(crate) mod evacuation;
 pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message, Slot};
 
 use super::Leadership;
@@ -361,7 +361,7 @@ fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
     peer.connection.is_some()
         && !peer.lost
         && !peer.fitness.is_leaving()
-        && (has_good_disk || is_any(AnyBug::GroupsReturnToSlowDisks))
+        && (has_good_disk || is(Bug::GroupsReturnToSlowDisks))
         && !peer.disk_full
         && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
         && cx.now_ns < peer.acked_ns + cx.timeouts.scaled(PEER_LOST_NS)

@@ -9,7 +9,7 @@
 //! - A node's active peers all have the same shard count; retired peers have no shard and no connection.
 
 use rustc_hash::FxHashMap;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::Peers;
 use super::grants::IssuedGrant;
@@ -74,7 +74,7 @@ impl Peers {
             let home = group.ids.home;
             shards == self.shards
                 || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard
-                || is_any(AnyBug::AnyShardStandsForItsNode)
+                || is(Bug::AnyShardStandsForItsNode)
         })
     }
 

@@ -4,7 +4,7 @@
 //! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
 //! votes do not count.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, MemberId, ReplicaId, Value};
 
 use super::Peers;
@@ -90,7 +90,7 @@ impl Peers {
     /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
     pub(crate) fn is_current_incarnation(&self, group: &Group, peer: usize) -> bool {
         let peer = &self.all[peer];
-        let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.catalog.followed() };
+        let followed = if is(Bug::OldPlacementsAreFollowed) { 0 } else { group.apply.catalog.followed() };
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let assignment = placed.assignment();
             followed <= assignment.version

@@ -1,6 +1,6 @@
 //! Steps that drive a replica or span many parts: starting reads and responding to them.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
 
 use super::entries::read_memory;
@@ -94,7 +94,7 @@ impl Shard {
         let applied = group.apply.next_index - 1;
         // An entry counts as applied only once the state machine has applied it.
         let machine_next =
-            if is_any(AnyBug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
+            if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A frozen group must not start an apply job.
         let holds_queries = group.is_machine_in_job() || group.frozen && self.applier.feeding().has_threads();

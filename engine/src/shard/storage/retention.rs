@@ -8,7 +8,7 @@
 //! - The start of a group's log only advances.
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::Storage;
 use super::pins::Pins;
@@ -426,8 +426,7 @@ impl Storage {
 
     /// Whether a group's retention policy covers any entry up to an anchor.
     fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
-        if up_to.next_index <= group.first_index().max(group.retention.trim_index)
-            || is_any(AnyBug::PromisesToKeepAreIgnored)
+        if up_to.next_index <= group.first_index().max(group.retention.trim_index) || is(Bug::PromisesToKeepAreIgnored)
         {
             return false;
         }
@@ -435,9 +434,7 @@ impl Storage {
         match retention_of(group, cx) {
             None => false,
             Some(Keep::UntilTrimmed) => true,
-            Some(Keep::Window) if is_any(AnyBug::WindowsCountNeighbours) => {
-                self.writer.bytes_live() <= self.retention.bytes
-            }
+            Some(Keep::Window) if is(Bug::WindowsCountNeighbours) => self.writer.bytes_live() <= self.retention.bytes,
             Some(Keep::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
         }
     }

@@ -4,7 +4,7 @@
 //! - No more spare segments are requested than configured.
 //! - On a nearly full disk, user values never consume the space reserved for reclaiming space.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Body, Message};
 
 use super::Storage;
@@ -60,7 +60,7 @@ impl Storage {
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let of_all_shards = segments * self.writer.segment_bytes() * cx.shards as u64;
-        self.spares.is_low_on_space = bytes < of_all_shards && !is_any(AnyBug::FreeSpaceIsIgnored);
+        self.spares.is_low_on_space = bytes < of_all_shards && !is(Bug::FreeSpaceIsIgnored);
     }
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
@@ -99,7 +99,7 @@ impl Storage {
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
         // With ample space, queueing values for the next segment is cheaper than retransmission.
         let is_wary = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
-        if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
+        if !is_wary || is(Bug::FollowersTakeTheReserve) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::Storage;
 use super::retention::TrimBlocker;
@@ -46,7 +46,7 @@ impl Storage {
         if !self.summaries.groups.is_empty() {
             return;
         }
-        let spacing = if is_any(AnyBug::SummariesFillTheLog) { 0 } else { SUMMARY_SPACING * summaries_bytes(groups) };
+        let spacing = if is(Bug::SummariesFillTheLog) { 0 } else { SUMMARY_SPACING * summaries_bytes(groups) };
         let mut written = 0;
         let far_enough = self.writer.segments().rev().skip(1).find(|segment| {
             written += segment.bytes_used;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use synod_core::Message;
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::Storage;
 use crate::shard::context::Context;
@@ -60,7 +60,7 @@ impl Storage {
         cx: &Context,
         peers: &Peers,
     ) {
-        let is_needed = cx.is_witness() && !is_any(AnyBug::WitnessesMissTheirLeader);
+        let is_needed = cx.is_witness() && !is(Bug::WitnessesMissTheirLeader);
         if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, peers[peer].connection) {
             self.own_log.deferred.insert(uid, (connection, message));
         }

@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, io, rc::Rc};
 
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 use synod_wal::{DiskDone, DiskError, DiskOp, RecordPlace, segment_name};
 
 use super::{
@@ -96,7 +96,7 @@ impl Job {
             Op::Write { generation, .. } => {
                 let name = Name::Segment(*generation);
                 let order = [(Step::Land, name), (Step::SyncFile, name)];
-                order.into_iter().take(if is_any(AnyBug::SyncsCountAlone) { 1 } else { 2 }).collect()
+                order.into_iter().take(if is(Bug::SyncsCountAlone) { 1 } else { 2 }).collect()
             }
             Op::Read { .. } => [(Step::Read, Name::Segment(0))].into(),
             Op::Discard { .. } if disk.old_stay => VecDeque::new(),

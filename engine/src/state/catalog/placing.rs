@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_wal::frame::FRAME_BYTES_MAX;
 
 use super::{CatalogState, DynamicGroup, InitialConfig};
@@ -76,7 +76,7 @@ impl CatalogState {
                 }
             }
             Command::Settle { id, version } => {
-                let is_newest = |of: &&mut Assignment| of.version == version || is_any(AnyBug::OldReportsSettle);
+                let is_newest = |of: &&mut Assignment| of.version == version || is(Bug::OldReportsSettle);
                 let Some(of) = self.all().groups.get_mut(&id).filter(is_newest) else { return };
                 (of.stage, of.leaving) = (Stage::Settled, Vec::new());
                 if of.wanted.is_empty()

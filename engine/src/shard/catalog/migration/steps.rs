@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use synod_core::planted::{AnyBug, Bug, is, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Replica, Slot};
 
 use super::arrive::{ArrivalStage, Arriving};
@@ -72,7 +72,7 @@ impl Shard {
     /// Nodes with different shard counts can reach a group only on its home shard. A catalog leader that sees such a
     /// node recalls all migrated groups, through the catalog's log so that nodes that do not see it comply too.
     fn recall_migrated_groups(&mut self) {
-        if self.peers.other_shard_counts().next().is_none() || is_any(AnyBug::GuestsStayApart) {
+        if self.peers.other_shard_counts().next().is_none() || is(Bug::GuestsStayApart) {
             return;
         }
         let shard_map = self.cx.shard_map;

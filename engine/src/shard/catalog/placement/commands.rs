@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use synod_core::Slot;
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::profile;
 use crate::api::groups::{CATALOG_IDS_START, GroupError};
@@ -159,7 +159,7 @@ impl Catalog {
         expected: &[NodeId],
     ) -> Result<Command, String> {
         let applied = nodes.iter().filter(|of| of.drained).map(|of| of.node);
-        let in_flight = self.placing.commands.draining(place).filter(|_| !is_any(AnyBug::DrainsInFlightAreIgnored));
+        let in_flight = self.placing.commands.draining(place).filter(|_| !is(Bug::DrainsInFlightAreIgnored));
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
             // A retry finds the node already drained; the first attempt passed this check.

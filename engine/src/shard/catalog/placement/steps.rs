@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot, Voter};
 
 use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
@@ -368,7 +368,7 @@ impl Shard {
             if group.kind != GroupKind::from_creation_slot(made) {
                 return false;
             }
-            if stay == Some(group.incarnation) || is_any(AnyBug::MovedReplicasComeBack) && group.placed.is_none() {
+            if stay == Some(group.incarnation) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
                 self.assign(idx, assignment);
                 return true;
             }
@@ -488,7 +488,7 @@ impl Shard {
         } else if followed < version {
             self.propose_command(idx, &Command::Follow { version }, drop).ok();
             self.groups[idx].placed().due_ns = self.cx.now_ns + RETRY_NS;
-        } else if followed == version || is_any(AnyBug::OldPlacementsAreFollowed) {
+        } else if followed == version || is(Bug::OldPlacementsAreFollowed) {
             self.step_towards_target(idx);
         }
     }
@@ -517,9 +517,7 @@ impl Shard {
         let mut going: Vec<&Voter> = now.voters.iter().filter(|of| !assignment.wants(of.node)).collect();
         if coming.is_empty() && going.is_empty() {
             let is_durable = replica.low() > replica.configured_at();
-            if is_durable && assignment.wanted.iter().all(|of| ready.contains(&of.node))
-                || is_any(AnyBug::MovesSettleEarly)
-            {
+            if is_durable && assignment.wanted.iter().all(|of| ready.contains(&of.node)) || is(Bug::MovesSettleEarly) {
                 self.report_move_done(idx);
             }
             return;

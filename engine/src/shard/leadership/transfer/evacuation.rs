@@ -3,7 +3,7 @@
 //! A sweep queues the groups that have a successor, and a bounded number are transferred at a time. The next sweep
 //! retries failed transfers, ranking the failed target lower.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::FAILBACK_LAG_MAX;
 use crate::codec::wire::condition::DiskSpeed;
@@ -52,8 +52,8 @@ impl Evacuation {
 impl Leadership {
     /// Whether this shard wants other nodes to lead its groups.
     pub(crate) fn avoids_leadership(&self) -> bool {
-        self.is_leaving() && !is_any(AnyBug::StopsKeepTheLead)
-            || self.transfers.disk.speed() == DiskSpeed::Slow && !is_any(AnyBug::SlowDisksKeepTheLead)
+        self.is_leaving() && !is(Bug::StopsKeepTheLead)
+            || self.transfers.disk.speed() == DiskSpeed::Slow && !is(Bug::SlowDisksKeepTheLead)
     }
 
     /// Called once a turn. Returns true if a sweep has just found nothing to transfer, now or soon.
@@ -112,7 +112,7 @@ impl Leadership {
         let is_able = |index: &usize| {
             let peer = &peers[*index];
             let is_faster = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
-                && (peer.fitness.disk() == DiskSpeed::Normal || is_any(AnyBug::DisksAreJudgedAlone));
+                && (peer.fitness.disk() == DiskSpeed::Normal || is(Bug::DisksAreJudgedAlone));
             !peers.replica_of(group, *index).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
         };
         let rank = |index: &usize| {

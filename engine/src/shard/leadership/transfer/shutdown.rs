@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::evacuation::TRANSFER_TIMEOUT_NS;
 use crate::codec::wire::condition::Condition;
@@ -54,9 +54,9 @@ impl Leadership {
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
         let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_release_pending());
-        let is_done = is_evacuated && (!is_needed || is_any(AnyBug::VotersLeaveUnasked));
+        let is_done = is_evacuated && (!is_needed || is(Bug::VotersLeaveUnasked));
         let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);
-        if !is_done && (!is_late || is_any(AnyBug::StopsWaitForEver)) {
+        if !is_done && (!is_late || is(Bug::StopsWaitForEver)) {
             return;
         }
         let (shard, groups) = (cx.shard, leaving.transferred);

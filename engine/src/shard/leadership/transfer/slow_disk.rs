@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use crate::clock::time_text;
 use crate::codec::wire::condition::DiskSpeed;
@@ -79,7 +79,7 @@ impl SlowDiskDetector {
         self.typical_us = own_us as u32;
         self.peers_us = peers_us.unwrap_or(self.peers_us);
         let limit_us = FLOOR_US.max(FACTOR * u64::from(self.peers_us));
-        let limit_us = if is_any(AnyBug::DisksAreJudgedAlone) { FLOOR_US } else { limit_us };
+        let limit_us = if is(Bug::DisksAreJudgedAlone) { FLOOR_US } else { limit_us };
         let speed = match self.speed {
             DiskSpeed::Slow if 2 * own_us > limit_us => DiskSpeed::Slow,
             _ if own_us <= limit_us || peers_us.is_none() => DiskSpeed::Normal,
@@ -104,7 +104,7 @@ impl SlowDiskDetector {
     /// Whether a disk with this sync time is clearly faster than this one.
     pub(super) fn is_outpaced_by(&self, sync_us: u32) -> bool {
         let is_faster = FACTOR / 2 * u64::from(sync_us) < u64::from(self.typical_us);
-        sync_us > 0 && (is_faster || is_any(AnyBug::DisksAreJudgedAlone))
+        sync_us > 0 && (is_faster || is(Bug::DisksAreJudgedAlone))
     }
 }
 

@@ -1,6 +1,6 @@
 //! A shard's part in forgetting (permanently removing) a node: see `docs/internals/network.md`.
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
@@ -18,7 +18,7 @@ impl Peers {
 
     /// Whether a node must get no vote and no replica.
     pub(crate) fn is_fenced(&self, node: NodeId, cx: &Context) -> bool {
-        self.registry.fences.tokens(node, cx.now_ns).next().is_some() && !is_any(AnyBug::FencedNodesGetVotes)
+        self.registry.fences.tokens(node, cx.now_ns).next().is_some() && !is(Bug::FencedNodesGetVotes)
     }
 
     /// Asks this node to persist a tombstone. Responds with a retry until the tombstone is durable and has reached this

@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{AnyBug, is_any};
+use synod_core::planted::{Bug, is};
 
 use super::identified::IdempotentRequests;
 use super::submission::Submission;
@@ -192,7 +192,7 @@ impl Submitter {
         if self.route.replace(route) != Some(route) {
             (self.paused_until_ns, self.timeout_error) = (0, None);
             self.in_flight.iter_mut().for_each(|batch| batch.due_ns = 0);
-            if is_any(AnyBug::ForwardedEntriesRepeat) {
+            if is(Bug::ForwardedEntriesRepeat) {
                 self.requeue(self.in_flight.iter().take_while(|batch| batch.progress != BatchState::Open).count());
                 self.session.take_if(|_| self.in_flight.is_empty());
             }
