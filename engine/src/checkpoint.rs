@@ -1,10 +1,9 @@
-//! Checkpoints on disk: the effects of the entries up to an index, with everything that a replica needs to continue from
-//! there.
+//! Checkpoints (Raft's snapshots) on disk: a group's state machine and apply state as of an index.
 //!
-//! `format` defines a checkpoint's bytes, and `packs` puts small ones into one file. `files` is the directory, and `contents`
-//! says what is where in it; `sets` stores those that are a set of files. `writing` and `reading` connect them to state
-//! machines, and `store` carries out what shards ask for. The store blocks: in production it runs on helper threads, and in a
-//! simulation when the simulator says so.
+//! `format` defines the file format, and `packs` combines small checkpoints into one file. `files` abstracts the
+//! directory, `contents` indexes it, and `sets` stores checkpoints that are sets of files. `writing` and `reading`
+//! connect checkpoints to state machines, and `store` executes the shards' requests. The store blocks, so it runs on
+//! helper threads, or when the simulator schedules it.
 
 pub(crate) mod contents;
 pub(crate) mod files;
@@ -27,21 +26,21 @@ use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
-/// How many small checkpoints a shard has written at a time: the store makes them durable together.
+/// The maximum number of checkpoint writes in flight per shard. The store syncs small ones together.
 pub(crate) const WRITES_MAX: usize = 64;
-/// A checkpoint of at most this many bytes is small.
+/// The size limit of a small checkpoint, which is stored in a pack.
 pub(crate) const SMALL_BYTES: u64 = 256 << 10;
 
-/// A checkpoint that is complete and durable.
+/// Describes a complete, durable checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Kept {
     /// The apply state at its slot.
     pub(crate) state: ApplyState,
-    /// Bytes of the file.
+    /// The file size.
     pub(crate) bytes: u64,
     /// Identifies the file's content: two files with the same id, length and slot are equal.
     pub(crate) id: u64,
-    /// Earlier releases cannot read the file. An offer does not tell.
+    /// The file has an extension, which earlier releases cannot read. Always false in a peer's offer.
     pub(crate) is_extended: bool,
 }
 
@@ -57,7 +56,7 @@ impl Kept {
     }
 }
 
-/// Identifies a checkpoint that is being received: its group, slot and content.
+/// Identifies a checkpoint being fetched: its group, slot and content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Part {
     pub(crate) uid: u128,
@@ -65,35 +64,35 @@ pub(crate) struct Part {
     pub(crate) id: u64,
 }
 
-/// What a shard asks of its store. Every operation except `Remove` is answered.
+/// A shard's request to its store. Every operation except `Remove` gets a [`StoreDone`].
 pub(crate) enum StoreOp {
     /// Write a checkpoint and make it durable.
     Write(WriteRequest),
-    /// The second half of a write whose first was [detached](store::Store::detach).
+    /// Give a [detached](store::Store::detach) write its final name.
     Name(Written),
     /// Pass on the result of a detached operation.
     Answer(StoreDone),
     /// Read bytes of a checkpoint's file for a peer.
     Read { request: u64, uid: u128, slot: u64, offset: u64, bytes: u32 },
-    /// Start receiving a checkpoint, or continue.
+    /// Start or resume a fetch.
     Begin { group: GroupIdx, part: Part },
-    /// Bytes that were received.
+    /// Append fetched bytes.
     Append { group: GroupIdx, part: Part, offset: u64, bytes: Vec<u8> },
-    /// All bytes were received: check the checkpoint and make it durable.
+    /// Verify a fully fetched checkpoint, and make it durable.
     Finish { group: GroupIdx, part: Part },
-    /// Restore a machine from a checkpoint.
+    /// Restore a state machine from a checkpoint.
     Restore { group: GroupIdx, uid: u128, slot: u64, machine: Box<dyn StateMachine> },
-    /// Open a checkpoint for the store of another shard.
+    /// Open a checkpoint for another shard's store.
     Export { group: GroupIdx, uid: u128, slot: u64 },
-    /// Take over a checkpoint from the store of another shard.
+    /// Copy a checkpoint from another shard's store.
     Import { group: GroupIdx, uid: u128, from: Exported },
-    /// Durably record where a group is. It is done here because it blocks.
+    /// Persist a group's migration in the data directory. This runs on the store because it blocks.
     Note { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
     /// Delete a checkpoint.
     Remove { uid: u128, slot: u64 },
 }
 
-/// A store's answers. Failures are described in words.
+/// The result of a [`StoreOp`].
 pub(crate) enum StoreDone {
     Written {
         group: GroupIdx,
@@ -103,13 +102,13 @@ pub(crate) enum StoreDone {
         request: u64,
         result: Result<Vec<u8>, FormatError>,
     },
-    /// How many bytes are there already and are intact.
+    /// The number of intact bytes from an earlier attempt.
     Begun {
         group: GroupIdx,
         part: Part,
         result: Result<u64, String>,
     },
-    /// How many bytes are there now.
+    /// The number of bytes stored so far.
     Appended {
         group: GroupIdx,
         part: Part,
@@ -132,7 +131,7 @@ pub(crate) enum StoreDone {
         group: GroupIdx,
         result: Result<(), String>,
     },
-    /// Returns the machine, with the index that it was restored to.
+    /// Returns the state machine, with the index that it was restored to.
     Restored {
         group: GroupIdx,
         machine: Box<dyn StateMachine>,
@@ -141,7 +140,6 @@ pub(crate) enum StoreDone {
 }
 
 impl StoreDone {
-    /// The group that the answer concerns.
     pub(crate) fn group(&self) -> Option<GroupIdx> {
         match self {
             Self::Written { group, .. } | Self::Begun { group, .. } | Self::Appended { group, .. } => Some(*group),

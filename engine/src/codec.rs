@@ -1,4 +1,4 @@
-//! The encoding of messages between shards, of records in the log, and of what both contain.
+//! The encoding of messages between peers and of WAL records.
 
 pub(crate) mod checkpoints;
 pub(crate) mod persist;

@@ -1,8 +1,8 @@
-//! The entry point for fuzzers: everything that decodes bytes from disk and wire, without a shard around it, and valid bytes
-//! to start from.
+//! Entry points for fuzzers: every decoder of disk and wire bytes, without a shard, and valid seed inputs
+//! (*specimens*).
 //!
-//! Each `recode_*` function decodes as production does, and encodes the result; `None` if the bytes were refused. So a fuzzer
-//! notices panics, excessive memory, and values that do not survive another round.
+//! Each `recode_*` function decodes as production does and encodes the result, or returns `None` for invalid input. A
+//! fuzzer can thus detect panics, excessive allocation, and values that do not round-trip.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -40,7 +40,7 @@ pub const UID: u128 = 77;
 /// The cluster of all specimens.
 const CLUSTER: u128 = 7;
 
-/// The body of a peer's frame of records: prepares, promises, reports, accepts, and all other group messages.
+/// The body of a wire frame of records: prepares, promises, reports, accepts, and all other group messages.
 pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     for record in Records::new(body) {
@@ -59,7 +59,7 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The body of a peer's frame of acknowledgements.
+/// The body of a wire frame of acknowledgements.
 pub fn recode_acks(body: &[u8]) -> Option<Vec<u8>> {
     let (log_end, acks) = Ack::decode_all(body).ok()?;
     let mut out = log_end.to_le_bytes().to_vec();
@@ -67,12 +67,12 @@ pub fn recode_acks(body: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The body of a heartbeat or its answer.
+/// The body of a heartbeat or its response.
 pub fn recode_heartbeat(body: &[u8]) -> Option<Vec<u8>> {
     Heartbeat::decode(body).ok().map(|heartbeat| heartbeat.encode().to_vec())
 }
 
-/// The body of a peer's frame about submitted entries.
+/// The body of a forwarding frame.
 pub fn recode_forwarding(body: &[u8]) -> Option<Vec<u8>> {
     let (mut out, (group, message, tail)) = (Vec::new(), ForwardMessage::decode(body).ok()?);
     message.append(group, &tail, &mut out);
@@ -100,7 +100,7 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
     requests.iter().map(SubmitRequest::encode).chain(responses.iter().map(SubmitResponse::encode)).collect()
 }
 
-/// Valid messages about submitted entries.
+/// Valid forwarding messages.
 pub fn forwarding_specimens() -> Vec<Vec<u8>> {
     let body = |(message, tail): (ForwardMessage, Entries)| {
         let mut out = Vec::new();
@@ -119,12 +119,12 @@ pub fn forwarding_specimens() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// The body of a peer's frame of introductions.
+/// The body of a wire frame of node registrations.
 pub fn recode_introductions(body: &[u8]) -> Option<Vec<u8>> {
     introductions::decode(body).ok().map(|list| introductions::encode(&list))
 }
 
-/// A group's summary in the log: header and body of its record.
+/// The header and body of a group's summary record in the WAL.
 pub fn recode_summary(header: &RecordHeader, body: &[u8]) -> Option<(RecordHeader, Vec<u8>)> {
     Summary::decode(header, body).map(|summary| summary.encode(header.uid))
 }
@@ -134,12 +134,12 @@ pub fn recode_pins(bytes: &[u8]) -> Option<Vec<u8>> {
     pins::decode(bytes).ok().map(pins::encode)
 }
 
-/// The meta file of a node's directory.
+/// A data directory's meta file.
 pub fn recode_meta(bytes: &[u8]) -> Option<Vec<u8>> {
     decode_meta(bytes).ok().map(|meta| encode_meta(&meta))
 }
 
-/// The file of a checkpoint: head, chunks and end.
+/// A checkpoint file.
 pub fn recode_checkpoint(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut decoder = Decoder::open(bytes, CLUSTER, UID).ok()?;
     let mut data = Vec::new();
@@ -158,7 +158,7 @@ fn encode_checkpoint(head: &Head, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Where the members of a pack of checkpoints lie: offset and length.
+/// The offset and length of each member of a checkpoint pack.
 pub fn find_packed(bytes: &[u8]) -> Vec<(u64, u64)> {
     let read = |offset: u64, most: usize| {
         let start = (offset as usize).min(bytes.len());
@@ -168,7 +168,7 @@ pub fn find_packed(bytes: &[u8]) -> Vec<(u64, u64)> {
     members.iter().map(|member| (member.offset, member.bytes)).collect()
 }
 
-/// A node's config: read, checked, and queried for everything that a start needs.
+/// A node's config: parses and validates it, and calls the accessors that startup uses.
 pub fn recode_config(text: &str) -> Option<String> {
     let config: Config = toml::from_str(text).ok()?;
     config.validate().ok()?;
@@ -181,7 +181,7 @@ pub fn recode_config(text: &str) -> Option<String> {
     Some(toml::to_string(&config).expect("a configuration that was read can be written"))
 }
 
-/// The state of one group that the records of a log lead to.
+/// A group's state after its WAL records are replayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Replayed {
     /// The promise, packed.
@@ -234,7 +234,7 @@ pub fn replay<'a>(uid: u128, records: impl Iterator<Item = (RecordPlace, RecordH
     })
 }
 
-/// A message whose batch has its own memory, so that it can be encoded again.
+/// Copies a message's batch out of the receive buffer, so that the message can be encoded again.
 fn placed(message: Message<Payload>, buffer: &[u8]) -> Message<Payload> {
     let own = |value: Value<Payload>| {
         let body = match value.body {
@@ -286,7 +286,7 @@ fn part(round: u64, number: u16, sequence: u64) -> Value<Payload> {
     Value { origin: ballot(round), body: Body::Batch(Payload::new(header, PayloadLocation::Owned((*b"hello").into()))) }
 }
 
-/// One valid body of a frame of records for each message and vote.
+/// One valid wire frame body for each kind of message and vote.
 pub fn message_specimens() -> Vec<Vec<u8>> {
     let (b, p) = (ballot(7), ballot(8));
     let messages = [
@@ -332,7 +332,7 @@ pub fn ack_specimens() -> Vec<Vec<u8>> {
     vec![two, Heartbeat { sent_ns: 5, condition: Some(Default::default()), full: true, support: 7 }.encode().to_vec()]
 }
 
-/// Valid lists of introductions.
+/// Valid lists of node registrations.
 pub fn introduction_specimens() -> Vec<Vec<u8>> {
     let of = |node, address: SocketAddr, witness| Introduction { node, address, witness, version: 1 };
     let local = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
@@ -342,7 +342,7 @@ pub fn introduction_specimens() -> Vec<Vec<u8>> {
         .into()
 }
 
-/// The records of a log, as (header, body): first the summary of an older part, then the votes after it.
+/// WAL records, as (header, body): a summary, then the votes after it.
 pub fn record_specimens() -> Vec<(RecordHeader, Vec<u8>)> {
     let mut apply = ApplyState::default();
     apply.apply(Slot(1), &epoch_start(1));

@@ -187,7 +187,7 @@ synod_core::marks!(
         SubmissionRepeated,
         /// A submitted batch is rejected, and releases its sequence numbers.
         SubmissionRejected,
-        /// A replica collects its state machine's answers for a remote submitter.
+        /// A replica collects its state machine's responses for a remote submitter.
         SubmissionWatched,
         /// A leader detects a duplicate request id.
         RequestRepeated,

@@ -1,10 +1,10 @@
-//! The entry point for a simulator: one shard's event machine, exactly as in production, but without a driver.
+//! The entry point for simulators: a shard's production event loop logic, without its I/O driver.
 //!
-//! The simulator plays the driver's part (see the runtime): it feeds in events, each with the shard's clock, lets a turn run
-//! after them, and carries out what the turn asks for, using its own disk, network and clock. [`disk`] and [`SimFiles`] are such
-//! storage; [`memory_logs`] and [`pipes`] serve real nodes.
+//! The simulator replaces the driver (`node/runtime`): it sets the shard's clock, delivers events, runs a turn, and
+//! performs the resulting I/O on its own disk and network. [`disk`] and [`SimFiles`] are simulated storage;
+//! [`memory_logs`] and [`pipes`] are for real nodes.
 //!
-//! This module is for Synod's own tests, and changes with any release. Users have `synod::testing`.
+//! This module is for Synod's own tests, and may change in any release. Users should use `synod::testing`.
 
 pub mod disk;
 mod embedding;
@@ -69,7 +69,7 @@ mod datagrams;
 
 pub use datagrams::SimDatagram;
 
-/// Numbers from here on stand for a shard's directory; no group can be created with them.
+/// Group ids from this one up denote a shard's catalog. No group can be created with them.
 pub const DIRECTORIES: GroupId = 1 << 63;
 
 /// The votes in a replica's log.
@@ -79,31 +79,29 @@ pub struct HeldVotes {
     pub promised: u64,
     /// The chosen prefix.
     pub chosen: u64,
-    /// Above it: (slot, ballot of the vote, origin, checksum of the batch); ballot 0: learned to be chosen.
+    /// The values above it: (slot, accepted ballot, origin, batch checksum). Ballot 0 marks a learned value.
     pub values: Vec<(u64, u64, u64, u32)>,
 }
 
-/// A node, and an address for it that is never bound.
+/// A member with a placeholder address that is never bound.
 pub fn member(node: NodeId) -> Member {
     Member { node, address: ([127, 0, 0, 1], 1000 + node as u16).into() }
 }
 
-/// The uid of the directory of a shard.
+/// The uid of a shard's catalog.
 ///
 /// # Panics
-/// When a node could not start with the config.
+/// If the config is invalid.
 pub fn directory_uid(config: &Config, shard: usize) -> u128 {
     config.catalog_uid(shard as u64)
 }
 
-/// The directory with this uid, or the one whose order created the group with this uid; there is one directory per shard.
+/// The number of the catalog that has this uid, or that created the group with this uid. Each shard has one catalog.
 pub fn directory_of(config: &Config, uid: u128) -> usize {
     config.catalog_of(uid) as usize
 }
 
-/// What the records of a log frame say about votes: (group uid, vote), in order.
-///
-/// `records` are the bytes after the frame's header.
+/// The votes in a WAL frame, in order, as (group uid, vote). `records` are the bytes after the frame's header.
 pub fn votes(records: &[u8]) -> impl Iterator<Item = (u128, Voted)> + '_ {
     Records::new(records).map_while(Result::ok).filter_map(|(header, body, _)| vote_of(&header, body))
 }
@@ -121,11 +119,11 @@ pub struct ProposedConfiguration {
     pub crc: u32,
     /// The replicas that vote under it.
     pub replicas: Vec<u128>,
-    /// How many of them choose a value; 0 means a majority.
+    /// The phase-2 quorum size; 0 means a majority.
     pub phase_2: u16,
 }
 
-/// The configuration that a record of the log accepts, if any.
+/// The configuration that a WAL record accepts, if any.
 pub fn configuration_of(header: &RecordHeader, body: &[u8]) -> Option<ProposedConfiguration> {
     if header.kind != kind::ACCEPT || header.flags != CONFIGURATION {
         return None;
@@ -137,12 +135,12 @@ pub fn configuration_of(header: &RecordHeader, body: &[u8]) -> Option<ProposedCo
     Some(ProposedConfiguration { uid, slot, origin, crc, replicas, phase_2 })
 }
 
-/// The configurations that the records of a log frame accept; `records` are the bytes after the frame's header.
+/// The configurations accepted in a WAL frame. `records` are the bytes after the frame's header.
 pub fn configurations(records: &[u8]) -> impl Iterator<Item = ProposedConfiguration> + '_ {
     Records::new(records).map_while(Result::ok).filter_map(|(header, body, _)| configuration_of(&header, body))
 }
 
-/// All coverage marks of core, log and shard: by name, how often each was hit in this process.
+/// The name and hit count, in this process, of every coverage mark in the core, the WAL and the shard.
 pub fn marks() -> Vec<(String, u64)> {
     let core = synod_core::marks::hits().map(|(mark, hits)| (format!("core {mark:?}"), hits));
     let wal = synod_wal::marks::hits().map(|(mark, hits)| (format!("wal {mark:?}"), hits));
@@ -150,77 +148,76 @@ pub fn marks() -> Vec<(String, u64)> {
     core.chain(wal).chain(shard).collect()
 }
 
-/// Why a log cannot become a shard.
+/// Why a shard cannot be recovered from its WAL.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoShard {
-    /// Acknowledged entries may be lost: the log must be set aside, and a new replica take its place.
+    /// Acknowledged entries may be lost: the WAL must be set aside, and a new replica must take its place.
     #[error("{0}")]
     Damaged(String),
-    /// The log cannot be used as it is.
+    /// The WAL cannot be used as it is.
     #[error("{0}")]
     Refused(String),
 }
 
-/// What the handshake says about a peer's shard.
+/// The handshake's information about a peer's shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SimPeer {
-    /// Identifies the start of its process.
+    /// The boot count of the peer's process.
     pub boot: u64,
-    /// The replica whose log it has.
+    /// The replica id of the peer's WAL.
     pub replica: u128,
-    /// How far it has seen votes that rest on the log of the shard it talks to: see [`SimShard::seen`].
+    /// The peer's watermark for the receiving shard's WAL: see [`SimShard::seen`].
     pub seen: u64,
 }
 
-/// One shard.
+/// A simulated shard.
 pub struct SimShard {
     shard: Shard,
     seen: Arc<PeerWatermarks>,
-    /// Introduced nodes that peers have reported and nobody has fetched yet.
+    /// Node registrations that peers have reported, until `take_heard`.
     heard: Vec<Introduction>,
 }
 
-/// Identifies a [`SimShard`]: which shard of which directory.
+/// The identity and settings of a [`SimShard`].
 #[derive(Clone, Debug)]
 pub struct SimPlace {
-    /// Its number on the node.
+    /// The shard's number on its node.
     pub shard: usize,
-    /// The replica whose log it is.
+    /// The replica id of its WAL.
     pub replica: u128,
-    /// The shards whose founders are known: for each, the replicas that it began with, by node.
+    /// For each shard whose initial members are known, their node and replica ids.
     pub founders: Vec<(usize, Vec<(NodeId, u128)>)>,
-    /// Size of a segment, in bytes; it may be smaller than a config allows.
+    /// The segment size. It may be smaller than a config allows.
     pub segment_bytes: u64,
-    /// Whether its memory, apart from the cache, is at most an eighth of the normal size. It is then
-    /// [crowded](SimShard::crowd) too.
+    /// Cuts memory limits, except the cache's, to an eighth or less, and calls [`SimShard::crowd`].
     pub tight_memory: bool,
-    /// If not 0, entries of more than twice this many bytes are cut into parts of this size; 0: as usual.
+    /// If not 0, entries of more than twice this size are split into parts of this size.
     pub part_bytes: usize,
-    /// Seeds the choice of timeouts.
+    /// Seeds the randomized timeouts.
     pub seed: u64,
     /// Bytes of a checkpoint to request from a peer at a time.
     pub pull_bytes: u32,
-    /// Where the groups of the node are.
+    /// The node's migrations.
     pub moves: SimMoves,
 }
 
-/// Which groups of a node were moved between its shards: a real node keeps this in its directory, and in memory.
+/// A node's record of groups migrated between its shards. A real node keeps it in its data directory, and in memory.
 #[derive(Clone, Debug)]
 pub struct SimMoves {
     durable: Arc<Mutex<Vec<MigratedGroup>>>,
-    /// How often something was to be recorded.
+    /// The number of attempts to persist an update.
     notes: Arc<AtomicU64>,
     placement: Arc<Placement>,
 }
 
 impl SimMoves {
-    /// Nothing was moved.
+    /// A record without migrations.
     pub fn new(config: &Config) -> Self {
         let placement = Arc::new(Placement::new(config.shard_map(), []));
         Self { durable: Arc::default(), notes: Arc::default(), placement }
     }
 
-    /// The same for a new process, which knows only what is durable.
+    /// The record after a restart, rebuilt from its durable part.
     #[must_use]
     pub fn started(&self, config: &Config) -> Self {
         let places = places(&self.moved(), config);
@@ -228,7 +225,7 @@ impl SimMoves {
         Self { durable, notes, placement: Arc::new(Placement::new(config.shard_map(), places)) }
     }
 
-    /// The log of a shard was replaced by a new one with this replica: all groups on the shard are now that replica.
+    /// Records that a shard's WAL was replaced: all groups on the shard now have this replica id.
     pub fn renew(&self, shard: usize, replica: u128) {
         let mut moved = self.durable.lock().expect("no holder panics");
         renew_migrated_groups(&mut moved, shard, replica);
@@ -239,12 +236,12 @@ impl SimMoves {
         self.placement.shard(group)
     }
 
-    /// The shard whose leader orders where a group should be.
+    /// The shard of the catalog that decides a group's migrations.
     pub fn directory_shard(&self, group: GroupId) -> usize {
         self.placement.catalog_shard(group)
     }
 
-    /// Whether the group with this uid is on a shard. `configured` names it if it is a group of the config.
+    /// Whether the group with this uid is on `shard`. `configured` is its id if it is a static group.
     pub fn is_on(&self, config: &Config, uid: u128, configured: Option<GroupId>, shard: usize) -> bool {
         let home = || {
             let home = configured.unwrap_or_else(|| config.catalog_of(uid));
@@ -254,7 +251,7 @@ impl SimMoves {
         moved.iter().find(|moved| moved.uid(config) == uid).map_or_else(home, |moved| moved.shard as usize) == shard
     }
 
-    /// The groups created at run time that are guests on a shard.
+    /// The dynamic groups that have migrated to `shard`.
     pub fn guests(&self, shard: usize) -> Vec<GroupId> {
         let here = self.placement.migrated_dynamic_groups().into_iter().filter(|(_, away)| away.shard == shard);
         here.map(|(group, _)| group).collect()
@@ -264,7 +261,7 @@ impl SimMoves {
         self.durable.lock().expect("no holder panics").clone()
     }
 
-    /// Now and then this fails, because there is no room or because it is not known whether the record is durable.
+    /// Fails every fourth time: alternately with the update persisted anyway, and with the update lost.
     fn note(&self, noted: MigrationUpdate) -> Result<(), String> {
         let number = self.notes.fetch_add(1, Ordering::Relaxed);
         let fails = number % 4 == 1;
@@ -275,24 +272,24 @@ impl SimMoves {
     }
 }
 
-/// A message between two shards of a node about a group that is moving.
+/// A migration message between two shards of a node.
 #[derive(Debug)]
 pub struct SimPass(MigrationMessage);
 
-/// The simulator's checkpoints are at most a few kilobytes long; with this limit some are packed and some are not.
+/// The simulator's checkpoints have a few kilobytes at most, so with this limit only some are packed.
 const PACKED_BYTES_MAX: usize = 2500;
 
-/// The store of a shard's checkpoints, using the simulator's files.
+/// A shard's checkpoint store.
 pub struct SimStore(Store);
 
-/// What a shard asks of its store.
+/// A shard's request to its checkpoint store.
 pub struct SimStoreOp(StoreOp);
 
-/// A store's answer.
+/// The result of a [`SimStoreOp`].
 pub struct SimStoreDone(StoreDone);
 
 impl SimStoreOp {
-    /// The operation's name: `write`, `read`, `begin`, `append`, `finish`, `restore` or `remove`.
+    /// The operation's name, for traces.
     pub fn name(&self) -> &'static str {
         self.0.name()
     }
@@ -304,16 +301,16 @@ impl SimStoreOp {
 }
 
 impl SimStore {
-    /// The store of a shard, using these files.
+    /// Opens a shard's store on `files`.
     ///
     /// # Errors
-    /// When they cannot be read or written.
+    /// If the files cannot be read or written.
     pub fn open(config: &Config, files: Box<dyn Files>) -> std::io::Result<Self> {
         let store = Store::open(files, config.cluster_id().expect("a checked configuration"))?;
         Ok(Self(store.pack_up_to(PACKED_BYTES_MAX)))
     }
 
-    /// Carries out operations in order.
+    /// Executes operations in order.
     pub fn carry_out(&mut self, ops: impl IntoIterator<Item = SimStoreOp>) -> Vec<SimStoreDone> {
         let mut dones = Vec::new();
         self.0.carry_out(ops.into_iter().map(|op| op.0), |done| dones.push(SimStoreDone(done)));
@@ -322,10 +319,10 @@ impl SimStore {
 }
 
 impl SimShard {
-    /// Recovers a shard from its segments. The simulator must make the kept tail durable before it starts the shard.
+    /// Recovers a shard from its segments. The simulator must make the WAL's tail durable before it starts the shard.
     ///
     /// # Errors
-    /// Why the node cannot vote with this log.
+    /// If the node cannot vote with this WAL.
     pub fn recover(
         config: &Config,
         place: SimPlace,
@@ -374,7 +371,7 @@ impl SimShard {
         Ok((shard, recovery))
     }
 
-    /// Has it treat its groups as a shard with thousands does, however few they are.
+    /// Enables the code paths for shards with thousands of groups, however few this shard has.
     pub fn crowd(&mut self) {
         self.shard.leadership.crowd();
         self.shard.groups.prefetch_min = 0;
@@ -386,42 +383,42 @@ impl SimShard {
         self.shard.cx.now_ns = now_ns;
     }
 
-    /// Opens the log.
+    /// Opens the WAL.
     pub fn start(&mut self, spare_segments: usize) {
         self.shard.start(spare_segments);
     }
 
-    /// Time has passed.
+    /// Runs the shard's timers.
     pub fn tick(&mut self) {
         self.shard.producers.due = true;
         self.shard.tick();
     }
 
-    /// When the shard next needs its clock; 0: at every tick.
+    /// When the shard next needs a tick; 0 means every tick.
     pub fn next_tick_ns(&self) -> u64 {
         self.shard.next_tick_ns()
     }
 
-    /// The disk has answered.
+    /// Delivers a disk completion.
     ///
     /// # Errors
-    /// Why the shard must stop.
+    /// If the shard must stop.
     pub fn on_disk(&mut self, done: DiskDone) -> Result<(), String> {
         self.shard.on_disk(done).map_err(|error| error.to_string())
     }
 
-    /// The free space on the disk, in bytes.
+    /// Reports the disk's free space, in bytes.
     pub fn on_free_space(&mut self, bytes: u64) {
         self.shard.storage.on_free_space(bytes, &self.shard.cx);
     }
 
-    /// A connection to the same shard of a node with as many is up.
+    /// Reports a new connection to the same shard on a node with the same shard count.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
         let ShardOf { shard, shards } = self.shard.peers.own_shard();
         self.shard_connected((node, shard, shards), connection, peer);
     }
 
-    /// A connection is up to a node's shard, out of so many.
+    /// Reports a new connection to `shard` on a node with `shards` shards.
     pub fn shard_connected(&mut self, (node, shard, shards): (NodeId, usize, usize), connection: u64, peer: SimPeer) {
         let SimPeer { boot, replica, seen } = peer;
         let shard = ShardOf { shard, shards };
@@ -432,13 +429,13 @@ impl SimShard {
         );
     }
 
-    /// Up to which sequence votes of this replica were seen to rest on its log.
+    /// The highest frame of a peer's WAL on which a vote received from `replica` depended.
     pub fn seen(&self, node: NodeId, replica: u128) -> u64 {
         let ShardOf { shard, shards } = self.shard.peers.own_shard();
         self.seen_of((node, shard, shards), replica)
     }
 
-    /// Like [`seen`](Self::seen), for a node's shard out of so many.
+    /// Like [`seen`](Self::seen), for `shard` on a node with `shards` shards.
     pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
             .of(self.shard.cx.shard, (node, ShardOf { shard, shards }))
@@ -446,7 +443,7 @@ impl SimShard {
             .map_or(0, |(_, sequence)| sequence)
     }
 
-    /// Whether it has turned out that the log has lost votes.
+    /// Whether the shard has detected that its WAL has lost votes.
     pub fn is_suspect(&self) -> bool {
         self.shard.storage.is_suspect()
     }
@@ -457,17 +454,17 @@ impl SimShard {
         Some((replica.configuration().version, replica.votes()))
     }
 
-    /// A connection is gone.
+    /// Reports a closed connection.
     pub fn disconnected(&mut self, connection: u64) {
         self.shard.disconnected(connection);
     }
 
-    /// A whole frame has arrived from a peer.
+    /// Delivers a wire frame from a peer.
     pub fn receive(&mut self, connection: u64, frame: &Frame<'_>) {
         self.shard.on_peer_frame(connection, frame.header.kind, frame.body);
     }
 
-    /// Proposes entries, in a session (client, first sequence) or not.
+    /// Proposes entries, optionally in a session (client, first sequence).
     pub fn propose(
         &mut self,
         group: GroupId,
@@ -482,7 +479,7 @@ impl SimShard {
             .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
     }
 
-    /// Proposes an entry whose proposer gets the state machine's answer.
+    /// Proposes an entry. `reply` gets the state machine's response.
     pub fn execute(
         &mut self,
         group: GroupId,
@@ -496,7 +493,7 @@ impl SimShard {
         );
     }
 
-    /// Shows `look` the group's state machine at a consistency, or nothing if that fails.
+    /// Calls `look` with the group's state machine once `consistency` is met, or with `None` on failure.
     pub fn query(
         &mut self,
         group: GroupId,
@@ -507,14 +504,14 @@ impl SimShard {
         self.query_point(group, consistency, wait_ns, |answer| look(answer.ok().and_then(|(_, machine)| machine)));
     }
 
-    /// Opens a session; the slot in a successful answer is its id.
+    /// Opens a session. On success, the committed slot is the session id.
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply });
     }
 
-    /// Sets how long a group's log keeps its entries.
+    /// Sets a group's retention policy.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
         let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
         self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Keep(keep), submitted_ns, reply });
@@ -527,7 +524,7 @@ impl SimShard {
         self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Close(id), submitted_ns, reply });
     }
 
-    /// Asks up to which index the group is applied here, at a consistency.
+    /// Requests a group's read index at the given consistency.
     pub fn read_index(
         &mut self,
         group: GroupId,
@@ -542,7 +539,7 @@ impl SimShard {
         );
     }
 
-    /// Reads committed entries from an index on; a large one is returned whole.
+    /// Reads committed entries from `from_index` on. A large entry is returned whole.
     pub fn read(
         &mut self,
         group: GroupId,
@@ -554,7 +551,7 @@ impl SimShard {
         self.shard.on_request(group, request);
     }
 
-    /// Hands a group over to another node.
+    /// Transfers a group's leadership to another node.
     pub fn transfer(
         &mut self,
         group: GroupId,
@@ -570,12 +567,12 @@ impl SimShard {
         self.shard.resign(group)
     }
 
-    /// The node is about to stop: the shard hands its groups over, and calls `on_left` with their number.
+    /// Begins a graceful shutdown: transfers leadership, then calls `on_left` with the number of groups transferred.
     pub fn leave(&mut self, on_left: impl FnOnce(usize) + Send + 'static) {
         self.shard.begin_leaving(Box::new(on_left));
     }
 
-    /// The last step of a stop: gives up all leadership. One more turn delivers the responses.
+    /// The last step of a shutdown: resigns from all groups. One more turn delivers the responses.
     pub fn resign_all(&mut self) {
         self.shard.resign_all();
     }
@@ -585,7 +582,7 @@ impl SimShard {
         self.shard.leadership.slow_disk().is_some()
     }
 
-    /// The node is stopping.
+    /// Tells the shard that the node is stopping.
     pub fn stop(&mut self) {
         self.shard.stop();
     }
@@ -595,56 +592,56 @@ impl SimShard {
         self.shard.is_drained()
     }
 
-    /// The turn that runs after events, at the clock's time.
+    /// Runs one turn at the current time. Call it after delivering events.
     ///
     /// # Errors
-    /// Why the shard must stop.
+    /// If the shard must stop.
     pub fn turn(&mut self) -> Result<(), String> {
         self.shard.complete()?;
         self.shard.flush(self.shard.cx.now_ns);
         Ok(())
     }
 
-    /// Whether the shard wants another turn although nothing has happened.
+    /// Whether the shard needs another turn even without new events.
     pub fn wants_turn(&self) -> bool {
         self.shard.wants_turn()
     }
 
-    /// Operations for the disk, since the last call.
+    /// Takes the new disk operations.
     pub fn take_disk_ops(&mut self) -> Vec<DiskOp> {
         std::mem::take(self.shard.storage.disk_ops())
     }
 
-    /// Operations for the store of checkpoints, since the last call.
+    /// Takes the new checkpoint store operations.
     pub fn take_store_ops(&mut self) -> Vec<SimStoreOp> {
         self.shard.catch_up.store_ops().drain(..).map(SimStoreOp).collect()
     }
 
-    /// The store has answered.
+    /// Delivers a result from the checkpoint store.
     pub fn on_store(&mut self, done: SimStoreDone) {
         self.shard.on_store(done.0);
     }
 
-    /// Orders a group's log to be trimmed up to an index, within `wait_ns`.
+    /// Requests that a group's log be trimmed below index `before`, within `wait_ns`.
     pub fn trim(&mut self, group: GroupId, before: u64, wait_ns: u64) {
         let until_ns = self.shard.cx.now_ns.saturating_add(wait_ns);
         self.shard.trim(group, before, until_ns, ReplyTo::Callback(Box::new(drop)));
     }
 
-    /// Keeps the log of a group for a reader, given an index and a time; `None` ends that.
+    /// Pins a group's log for a reader, given (index, duration in ns). `None` releases the pin.
     ///
     /// # Errors
-    /// When the log begins after the index, or too many readers have pinned it.
+    /// If the index is already trimmed, or the log has too many pins.
     pub fn pin(&mut self, group: GroupId, name: &str, index: Option<(u64, u64)>) -> Result<(), String> {
         self.shard.pin(group, name.to_owned(), index)
     }
 
-    /// Bytes of the log's live segments.
+    /// The size of the WAL's live segments.
     pub fn log_bytes(&self) -> u64 {
         self.shard.storage.writer().bytes_live()
     }
 
-    /// The connections that the shard wants closed, since the last call.
+    /// Takes the connections that the shard wants closed.
     pub fn take_closed(&mut self) -> Vec<u64> {
         let mut closed = Vec::new();
         for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Migration(..))) {
@@ -658,8 +655,7 @@ impl SimShard {
         closed
     }
 
-    /// The messages to other shards of the node since the last call, with their destinations. All must be delivered, in
-    /// order.
+    /// Takes the messages for the node's other shards, with their destinations. All must be delivered, in order.
     pub fn take_passes(&mut self) -> Vec<(usize, SimPass)> {
         let passes = self.shard.cx.notices.extract_if(.., |notice| matches!(notice, Notice::Migration(..)));
         let pass = |notice| match notice {
@@ -669,22 +665,22 @@ impl SimShard {
         passes.map(pass).collect()
     }
 
-    /// Another shard of the node sends this one a message about a group that is moving.
+    /// Delivers a migration message from another shard of the node.
     pub fn on_pass(&mut self, pass: SimPass) {
         self.shard.on_migration_message(pass.0);
     }
 
-    /// Introduced nodes that peers had reported by the last [`take_closed`](Self::take_closed), since the last call.
+    /// Takes the node registrations that peers had reported as of the last [`take_closed`](Self::take_closed).
     pub fn take_heard(&mut self) -> Vec<Introduction> {
         std::mem::take(&mut self.heard)
     }
 
-    /// The node knows these introductions durably.
+    /// Tells the shard which registrations the node has persisted.
     pub fn introduce(&mut self, known: &Introductions) {
         self.shard.set_registrations(known.list().to_vec());
     }
 
-    /// Bytes that wait for a connection to a peer; `bytes_max` limits how much the socket accepts.
+    /// Takes up to `bytes_max` bytes from a connection's send queue.
     pub fn take_output(&mut self, connection: u64, bytes_max: usize) -> Vec<u8> {
         let mut taken = Vec::new();
         if let Some(outbox) = self.shard.outbox(connection) {
@@ -701,12 +697,12 @@ impl SimShard {
         taken
     }
 
-    /// What this shard knows of a group.
+    /// This shard's view of a group.
     pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
         self.place(group).map(|at| self.shard.group_info(at))
     }
 
-    /// Acts as if the process had found that its machine stood still.
+    /// Discards lease grants, as when the process detects that its host was paused.
     pub fn doubt_leases(&mut self) {
         self.shard.peers.discard_lease_grants(&self.shard.cx);
     }
@@ -716,7 +712,7 @@ impl SimShard {
         self.place(group).map(|at| self.shard.groups[at].ids.uid)
     }
 
-    /// The epoch in which this shard takes proposals for a group.
+    /// The epoch in which this shard accepts proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
         self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch_of())
     }
@@ -738,18 +734,18 @@ impl SimShard {
         Some(HeldVotes { promised: replica.promised().pack(), chosen: log.chosen().0, values })
     }
 
-    /// Simulates a memory fault: from now on the chained checksum of what a group has applied is wrong.
+    /// Simulates a memory fault by corrupting a group's chained checksum.
     pub fn spoil_chain(&mut self, group: GroupId) {
         let at = self.place(group).expect("the group is here");
         self.shard.groups[at].apply.chain ^= 1;
     }
 
-    /// The slot up to which, as far as this shard knows, every voter's durable log has the group's chosen values.
+    /// The slot up to which this shard knows that every voter has persisted the group's chosen values.
     pub fn low(&self, group: GroupId) -> Option<u64> {
         Some(self.shard.groups[self.place(group)?].replica.low().0)
     }
 
-    /// Asks for a change of a group's voters, provided they are still those of `version`, as a node's handle does.
+    /// Requests a change of a group's voters, provided that the configuration still has this `version`.
     pub fn change_membership(
         &mut self,
         group: GroupId,
@@ -762,7 +758,7 @@ impl SimShard {
         self.shard.change_membership(group, version, change, until_ns, ReplyTo::Callback(reply));
     }
 
-    /// The position of a group, or of the shard's directory.
+    /// The index of a group, or of the shard's catalog.
     fn place(&self, group: GroupId) -> Option<GroupIdx> {
         if group >= DIRECTORIES {
             self.shard.groups.catalog(self.shard.cx.shard as u64)
@@ -771,7 +767,7 @@ impl SimShard {
         }
     }
 
-    /// Creates a group in which `create` voters choose a value, or drops one.
+    /// Creates a group with the phase-2 quorum size `create`, or drops the group if `create` is `None`.
     pub fn change_groups(
         &mut self,
         group: GroupId,
@@ -784,7 +780,7 @@ impl SimShard {
         self.shard.change_groups(change, until_ns, ReplyTo::Callback(reply));
     }
 
-    /// Orders a group to be moved to another shard of every node.
+    /// Migrates a group to another shard on every node.
     pub fn place_group(
         &mut self,
         group: GroupId,
@@ -796,12 +792,12 @@ impl SimShard {
         self.shard.change_groups(GroupChange::Migrate(group, shard), until_ns, ReplyTo::Callback(reply));
     }
 
-    /// Gives an order about which nodes hold a group.
+    /// Executes a placement command.
     pub fn order(&mut self, order: &Order, patience_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
         self.shard.execute_placement(order, self.shard.cx.now_ns + patience_ns, Box::new(reply));
     }
 
-    /// Where the groups are, on a node with one shard.
+    /// The placement of all groups. Only for a node with one shard.
     pub fn layout(&self) -> Layout {
         let Ok(layout) = Layout::gather(|key, from| Ok::<_, Infallible>(self.shard.layout(key, from, usize::MAX)));
         layout
@@ -812,12 +808,12 @@ impl SimShard {
         self.shard.peers.peers_on(node).any(|peer| peer.needed)
     }
 
-    /// Whether a record that a group's replica has made since the start is durable.
+    /// Whether any record that a group's replica has written since startup is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
         self.place(group).is_some_and(|at| self.shard.groups[at].records.durable().0 > 0)
     }
 
-    /// The voters of a group, as node and replica, and this node's stay in it.
+    /// A group's voters as (node, replica id), and this node's replica incarnation.
     pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
         let group = &self.shard.groups[self.place(group)?];
         Some((
@@ -826,17 +822,17 @@ impl SimShard {
         ))
     }
 
-    /// The groups created at run time.
+    /// The dynamic groups.
     pub fn made_groups(&self) -> Vec<MadeGroup> {
         self.shard.dynamic_groups()
     }
 
-    /// Why a log that refuses proposals cannot release its oldest segment.
+    /// Why a full WAL cannot reclaim its oldest segment.
     pub fn why_kept(&self) -> Option<String> {
         self.shard.storage.explain_full_wal(&self.shard.cx, &self.shard.groups)
     }
 
-    /// The state of a group's machine, for the description of a failure.
+    /// The progress of a group's state machine, for failure reports.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
         let group = &self.shard.groups[self.shard.groups.find(group)?];
         let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.feeding(), &group.checkpoints);
@@ -844,12 +840,12 @@ impl SimShard {
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
     }
 
-    /// How full its queues are, after a turn.
+    /// The size and limit of each of the shard's queues. Call it after a turn.
     pub fn census(&self) -> [Bound; 26] {
         self.shard.census()
     }
 
-    /// Every frame of the log up to this sequence is durable.
+    /// Every WAL frame up to this sequence is durable.
     pub fn durable_through(&self) -> u64 {
         self.shard.storage.writer().durable_through()
     }

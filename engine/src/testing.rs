@@ -1,9 +1,9 @@
-//! Tests for programs that embed Synod, with the feature `testing`. The manual is `docs/testing.md`.
+//! Test tools for programs that embed Synod, enabled by the feature `testing`. See `docs/testing.md`.
 //!
-//! - [`TestCluster`] tests a service: real nodes and [`Handle`](crate::Handle)s in this process, without ports. Its nodes can be
-//!   killed, restarted and cut off.
-//! - [`Simulator`] tests a [`StateMachine`](crate::StateMachine): the real shard code on one thread, with a simulated network,
-//!   [`Disk`] and clock, under faults that a seed chooses.
+//! - [`TestCluster`] tests a service: real nodes and [`Handle`](crate::Handle)s in this process, without ports. Its
+//!   nodes can be killed, restarted and partitioned.
+//! - [`Simulator`] tests a [`StateMachine`](crate::StateMachine): the real shard code on one thread, with a simulated
+//!   network, [`Disk`] and clock, and seeded fault injection.
 
 mod cluster;
 mod disk;
@@ -18,7 +18,7 @@ pub use simulator::outcome::{Check, Failure, Report};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A user's code may panic under these locks, and the failure must still be reported.
+/// Ignores poisoning: user code may panic under these locks, and the failure must still be reported.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
-//! Which complete checkpoints a directory has, and where they are: each in its own file, or in a pack.
+//! The index of a directory's complete checkpoints. Each is in its own file or in a pack.
 //!
-//! Invariants: of two copies of a checkpoint only one is known, so that no file stays which no one would delete; a pack is
-//! deleted with the last of its known members.
+//! Invariants: only one copy of a checkpoint is indexed (*live*), so no file leaks. A pack is deleted with its last
+//! live member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,22 +9,21 @@ use std::io;
 use super::files::Files;
 use super::packs::{self, Member, number_of, pack_name};
 
-/// Where a checkpoint is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     /// In its own file.
     Alone,
-    /// In the pack with this number, at an offset.
+    /// In the pack with this number.
     Packed { pack: u64, offset: u64, bytes: u64 },
 }
 
-/// The size of a pack, and of its known members.
+/// The size of a pack, and the size and count of its live members.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pack {
     bytes: u64,
     known_bytes: u64,
     known: u64,
-    /// It cannot be read, so nothing can be moved out of it.
+    /// The pack cannot be read, so it cannot be compacted.
     stays: bool,
 }
 
@@ -36,12 +35,12 @@ pub(crate) struct Contents {
     next_pack: u64,
 }
 
-/// The file name of a checkpoint that has its own file.
+/// The file name of a checkpoint that is not in a pack.
 pub(crate) fn whole_name(uid: u128, slot: u64) -> String {
     format!("{uid:032x}-{slot:016x}.checkpoint")
 }
 
-/// The group and slot in such a file name.
+/// Parses the group's uid and the slot from such a file name.
 fn whole_of(name: &str) -> Option<(u128, u64)> {
     let (uid, slot) = name.strip_suffix(".checkpoint")?.split_once('-')?;
     let whole = uid.len() == 32 && slot.len() == 16;
@@ -49,10 +48,7 @@ fn whole_of(name: &str) -> Option<(u128, u64)> {
 }
 
 impl Contents {
-    /// Lists what is there. Packs whose members are all known from elsewhere are left to [`Contents::clean`].
-    ///
-    /// # Errors
-    /// Those of the files, here and below.
+    /// Scans the directory. Packs without live members are left to [`Contents::remove_empty_packs`].
     pub(crate) fn find(files: &mut dyn Files) -> io::Result<Self> {
         let mut found = Self::default();
         let names = files.list()?;
@@ -70,12 +66,10 @@ impl Contents {
         Ok(found)
     }
 
-    /// The number of the next pack.
     pub(crate) fn next_pack(&self) -> u64 {
         self.next_pack
     }
 
-    /// Adds a pack.
     pub(crate) fn add_pack(&mut self, number: u64, bytes: u64, members: &[Member]) {
         self.next_pack = self.next_pack.max(number + 1);
         self.packs.insert(number, Pack { bytes, ..Pack::default() });
@@ -100,7 +94,7 @@ impl Contents {
         }
     }
 
-    /// Where a checkpoint is. An unknown one is assumed to have its own file.
+    /// Locates a checkpoint. An unknown one is assumed to have its own file.
     pub(crate) fn place(&self, uid: u128, slot: u64) -> Place {
         self.places.get(&(uid, slot)).copied().unwrap_or(Place::Alone)
     }
@@ -117,29 +111,28 @@ impl Contents {
         groups
     }
 
-    /// The groups and slots with their own files.
+    /// The uid and slot of each checkpoint that has its own file.
     pub(crate) fn alone(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
         self.places.iter().filter(|(_, place)| **place == Place::Alone).map(|(key, _)| *key)
     }
 
-    /// The groups and slots in a pack.
+    /// The uid and slot of each live member of a pack.
     pub(crate) fn members(&self, number: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
         let is_in = move |place: &Place| matches!(place, Place::Packed { pack, .. } if *pack == number);
         self.places.iter().filter(move |(_, place)| is_in(place)).map(|(key, _)| *key)
     }
 
-    /// All packs.
     pub(crate) fn packs(&self) -> impl Iterator<Item = u64> + '_ {
         self.packs.keys().copied()
     }
 
-    /// A readable pack of which hardly anything is still needed.
+    /// A readable pack to compact: less than a quarter of it is live.
     pub(crate) fn sparse_pack(&self) -> Option<u64> {
         let is_sparse = |pack: &Pack| !pack.stays && pack.known_bytes * 4 < pack.bytes;
         self.packs.iter().find(|(_, pack)| is_sparse(pack)).map(|(number, _)| *number)
     }
 
-    /// A pack cannot be read, so it no longer counts as sparse.
+    /// Excludes a pack from compaction.
     pub(crate) fn leave_pack(&mut self, number: u64) {
         if let Some(pack) = self.packs.get_mut(&number) {
             pack.stays = true;
@@ -166,7 +159,6 @@ impl Contents {
         Ok(())
     }
 
-    /// Deletes the packs of which nothing is needed any more.
     pub(crate) fn clean(&mut self, files: &mut dyn Files) -> io::Result<()> {
         self.packs().collect::<Vec<_>>().into_iter().try_for_each(|number| self.clean_pack(files, number))
     }

@@ -1,10 +1,10 @@
-//! The directory of a shard's checkpoints: a few files, each written from beginning to end.
+//! A shard's checkpoint directory: a few files, each written sequentially.
 //!
-//! On many disks, freeing the blocks of a long file and finding new ones for the next delays the log's writes (for tens of
-//! milliseconds where freed blocks are discarded). So one long deleted checkpoint is kept as a spare, and the next one to be
-//! written reuses its blocks.
+//! On many disks, freeing a large file's blocks and allocating new ones delays WAL writes (by tens of milliseconds if
+//! freed blocks are discarded). So one large deleted checkpoint is kept as a spare, and the next file reuses its
+//! blocks.
 //!
-//! Invariant: a file is overwritten only once its old name is durably gone.
+//! Invariant: a file is overwritten only after the removal of its old name is durable.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,15 +14,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use synod_wal::disk::{PIECE_BYTES, write_smoothly};
 
-/// A directory, as the store uses it.
+/// The file operations that the checkpoint store needs. All methods return the OS's errors.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator brings one of its own"))]
 pub trait Files: Send {
     /// The names of all files.
-    ///
-    /// # Errors
-    /// Those of the system, here and below.
     fn list(&mut self) -> io::Result<Vec<String>>;
-    /// How many bytes a file has.
+    /// A file's size in bytes.
     fn len(&mut self, name: &str) -> io::Result<u64>;
     /// Creates an empty file, replacing any other of that name.
     fn create(&mut self, name: &str) -> io::Result<()>;
@@ -30,7 +27,7 @@ pub trait Files: Send {
     fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()>;
     /// Appends to a file.
     fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()>;
-    /// Reads at most `bytes` bytes; fewer only at the end.
+    /// Reads `bytes` bytes, or fewer at the end of the file.
     fn read(&mut self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>>;
     /// Makes a file's bytes durable.
     fn sync(&mut self, name: &str) -> io::Result<()>;
@@ -38,44 +35,44 @@ pub trait Files: Send {
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
     /// Deletes a file.
     fn remove(&mut self, name: &str) -> io::Result<()>;
-    /// Makes the names durable.
+    /// Syncs the directory, which makes file names durable.
     fn sync_names(&mut self) -> io::Result<()>;
-    /// Another handle on the same directory.
+    /// Returns another handle to the same directory.
     fn again(&self) -> Box<dyn Files>;
-    /// Gives the file at `path` a new name here. Returns false if the two places cannot share a file.
+    /// Hard-links the external file `path` as `name`. Returns false if linking is not possible.
     fn link_in(&mut self, _path: &Path, _name: &str) -> io::Result<bool> {
         Ok(false)
     }
-    /// The same in the other direction.
+    /// Hard-links `name` as the external file `path`. Returns false if linking is not possible.
     fn link_out(&mut self, _name: &str, _path: &Path) -> io::Result<bool> {
         Ok(false)
     }
 }
 
-/// The suffix of files that are useless after a crash. Each is created and completed by the same process.
+/// The suffix of files that cannot be resumed after a crash, and are deleted at startup.
 pub(super) const TEMPORARY: &str = ".tmp";
-/// The name of the file whose blocks the next one reuses.
+/// The name of the spare file.
 const SPARE: &str = "spare.tmp";
-/// A shorter file is not kept as a spare.
+/// The minimum size of a spare file.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
 
-/// A directory of the system.
+/// A directory in the real file system.
 #[derive(Debug)]
 pub(crate) struct SystemFiles {
     path: PathBuf,
     /// The temporary files being written.
     writing: Vec<Writing>,
-    /// Whether there is a spare. All handles on the directory share it.
+    /// Whether a spare file exists. Shared by all handles to the directory.
     spare: Arc<Mutex<bool>>,
 }
 
-/// A temporary file. Until it is synced, it may have bytes of an older file after those that were written.
+/// An open temporary file. Until it is synced, a reused spare may have stale bytes past `written`.
 #[derive(Debug)]
 struct Writing {
     name: String,
     file: File,
     written: u64,
-    /// Bytes still to be written, less than a piece: only whole pages are written, so that none has to be read first.
+    /// Buffered bytes, fewer than `PIECE_BYTES`. Writing only whole pages avoids a read-modify-write.
     rest: Vec<u8>,
 }
 
@@ -101,10 +98,7 @@ impl Writing {
 }
 
 impl SystemFiles {
-    /// The directory at `path`, which is created if it does not exist.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Opens or creates the directory at `path`.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&path)?;
         if let Some(parent) = path.parent() {
@@ -113,7 +107,7 @@ impl SystemFiles {
         Ok(Self::look(path))
     }
 
-    /// The same, for reading only: nothing is created.
+    /// Opens the directory without creating it.
     pub(crate) fn look(path: PathBuf) -> Self {
         Self { path, writing: Vec::new(), spare: Arc::default() }
     }
@@ -190,7 +184,7 @@ impl Files for SystemFiles {
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.writing.retain(|writing| writing.name != name);
         let path = self.path.join(name);
-        // An unfinished file is deleted, because it takes up space, perhaps on a full disk.
+        // An unfinished file never becomes the spare: the disk may be full.
         let was_finished = name.ends_with(".checkpoint") || name.ends_with(".pack");
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
         if was_finished && !*spare && fs::metadata(&path)?.len() >= SPARE_BYTES_MIN {

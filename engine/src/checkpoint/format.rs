@@ -1,8 +1,8 @@
-//! The encoding of a checkpoint's file; `docs/internals/checkpoints.md` has the tables.
+//! The checkpoint file format; see the tables in `docs/internals/checkpoints.md`. A file is a *head* (header, apply
+//! state and optional extension), data chunks, and a trailer.
 //!
-//! Invariants: a file is accepted only if its header, every chunk and the end marker are intact, and nothing follows; a
-//! chunk's checksum is seeded with its number, so that no chunk can take another's place; lengths are checked before anything
-//! is allocated.
+//! Invariants: a file is accepted only if all its parts are intact and nothing follows the trailer. A chunk's checksum
+//! is seeded with its number, so chunks cannot be swapped. Lengths are checked before any allocation.
 
 use std::io::{self, Read, Write};
 
@@ -16,22 +16,21 @@ use crate::state::compact;
 use crate::state::sessions::NUMBER_MAX;
 
 const MAGIC: [u8; 8] = *b"SYNODCKP";
-/// The version of the layout.
+/// The version of a file without an extension.
 pub(crate) const VERSION: u32 = 5;
 /// The version of a file whose head has an [`Extension`].
 pub(crate) const EXTENDED_VERSION: u32 = 6;
 const HEADER_BYTES: usize = 96;
-/// The size of a chunk's header.
 pub(super) const CHUNK_HEADER_BYTES: usize = 8;
-/// The data in one chunk; the last one may have less.
+/// The data bytes per chunk. The last chunk may be shorter.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 const END_BYTES: usize = 32;
-/// The longest apply state: a thousand sessions and fifteen voters are far less.
+/// The maximum size of an apply state. A thousand sessions and fifteen voters need far less.
 const STATE_BYTES_MAX: usize = 1 << 20;
-/// The longest extension: the names of about a hundred thousand files.
+/// The maximum size of an extension: enough for about 100,000 file names.
 pub(super) const EXTENSION_BYTES_MAX: usize = 4 << 20;
 
-/// The head of a file.
+/// Everything in a file before the first chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
     pub(crate) cluster: u128,
@@ -40,17 +39,16 @@ pub(crate) struct Head {
     pub(crate) extension: Extension,
 }
 
-/// What only some checkpoints have. The others stay readable for earlier releases.
+/// Optional fields of a head. A checkpoint without them stays readable by earlier releases.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Extension {
-    /// The entries after the apply state whose effects the machine held too.
+    /// How many entries the state machine was ahead of the apply state.
     pub(crate) ahead: u64,
-    /// The data is these files, one after the other.
+    /// If set, the data is these files, concatenated.
     pub(crate) files: Option<Manifest>,
 }
 
-/// How many bytes a head with an extension has, by its first bytes. `Ok(None)`: the file has no extension. `Err`: too few
-/// bytes to tell.
+/// The size of the head that begins with `bytes`. `Ok(None)` if it has no extension; `Err` if the header is incomplete.
 pub(super) fn extended_head_bytes(bytes: &[u8]) -> Result<Option<usize>, ()> {
     let header = bytes.get(..HEADER_BYTES).ok_or(())?;
     let (state, extension) = (u32_at(header, 64) as usize, u32_at(header, 68) as usize);
@@ -58,7 +56,7 @@ pub(super) fn extended_head_bytes(bytes: &[u8]) -> Result<Option<usize>, ()> {
     Ok((is_extended && extension <= EXTENSION_BYTES_MAX).then_some(HEADER_BYTES + state + extension))
 }
 
-/// Why bytes are not a checkpoint that can be used here.
+/// Why a checkpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormatError {
     #[error("{0}")]
@@ -90,8 +88,8 @@ pub(crate) enum FormatError {
 }
 
 impl FormatError {
-    /// Whether the checkpoint is lost for good. A lack of rights, memory or file descriptors says nothing about it, nor does a
-    /// disk that is unavailable. And it may be the only copy of a machine's state.
+    /// Whether the checkpoint is permanently lost. Errors from permissions, memory, file descriptors or an unavailable
+    /// disk do not count: the file may be intact, and may be the only copy of the state.
     pub(crate) fn is_damage(&self) -> bool {
         let Self::Io(error) = self else { return true };
         matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
@@ -111,7 +109,6 @@ fn u128_at(bytes: &[u8], at: usize) -> u128 {
 }
 
 impl Head {
-    /// A head without an extension.
     pub(crate) fn new(cluster: u128, uid: u128, state: ApplyState) -> Self {
         Self { cluster, uid, state, extension: Extension::default() }
     }
@@ -120,12 +117,11 @@ impl Head {
         self.extension != Extension::default()
     }
 
-    /// The last index whose effects the machine's state has.
+    /// The index of the last entry that the state machine had applied.
     pub(crate) fn machine_index(&self) -> u64 {
         self.state.next_index - 1 + self.extension.ahead
     }
 
-    /// The bytes before the first chunk.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; HEADER_BYTES];
         self.state.encode(&mut out);
@@ -160,7 +156,7 @@ impl Head {
         if state_bytes > STATE_BYTES_MAX || !state_bytes.is_multiple_of(8) || extension_bytes > EXTENSION_BYTES_MAX {
             return Err(FormatError::Header);
         }
-        // Read only what is there, so that a large number alone does not allocate memory.
+        // Grow the buffer only as bytes arrive, so that a corrupt length cannot cause a large allocation.
         let rest = state_bytes + extension_bytes;
         if (&mut *input).take(rest as u64).read_to_end(&mut bytes)? < rest {
             return Err(FormatError::Header);
@@ -200,7 +196,7 @@ fn chunk_crc(number: u64, bytes: &[u8]) -> u32 {
     crc32c_append(crc32c(&number.to_le_bytes()), bytes)
 }
 
-/// The checksums of what was written or read so far.
+/// Running totals over the chunks so far, which make up the trailer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Totals {
     chunks: u64,
@@ -225,7 +221,7 @@ impl Totals {
         out
     }
 
-    /// Identifies the content of the file with this header.
+    /// The checkpoint's id.
     fn id(&self, header_crc: u32) -> u64 {
         u64::from(header_crc) << 32 | u64::from(crc32c_append(self.crc, &self.bytes.to_le_bytes()))
     }
@@ -242,9 +238,6 @@ pub(crate) struct Encoder<'a> {
 
 impl<'a> Encoder<'a> {
     /// Writes the head to `out`.
-    ///
-    /// # Errors
-    /// Those of `out`, here and below.
     pub(crate) fn new(head: &Head, out: &'a mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<Self> {
         let head = head.encode();
         out(&head)?;
@@ -267,7 +260,7 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Writes the end; returns the size of the whole file and the id of its content.
+    /// Writes the trailer. Returns the file size and the checkpoint's id.
     pub(crate) fn finish(mut self) -> io::Result<(u64, u64)> {
         self.flush_chunk()?;
         (self.out)(&self.totals.encode())?;
@@ -294,7 +287,7 @@ impl Write for Encoder<'_> {
     }
 }
 
-/// Reads a checkpoint's data, checked chunk by chunk.
+/// Reads a checkpoint's data, and verifies each chunk.
 pub(crate) struct Decoder<R> {
     input: R,
     pub(crate) head: Head,
@@ -303,15 +296,12 @@ pub(crate) struct Decoder<R> {
     taken: usize,
     totals: Totals,
     ended: bool,
-    /// The file offset where the last intact piece ends.
+    /// The length of the file's verified prefix.
     intact: u64,
 }
 
 impl<R: Read> Decoder<R> {
-    /// Reads the head.
-    ///
-    /// # Errors
-    /// Why it is not a checkpoint of this group in this cluster.
+    /// Reads the head, and checks that it belongs to this cluster and group.
     pub(crate) fn open(mut input: R, cluster: u128, uid: u128) -> Result<Self, FormatError> {
         let (head, header_crc) = Head::decode(&mut input)?;
         if head.cluster != cluster {
@@ -325,12 +315,12 @@ impl<R: Read> Decoder<R> {
         Ok(Self { input, head, header_crc, chunk, taken: 0, totals, ended: false, intact })
     }
 
-    /// The file offset where the last intact piece ends.
+    /// The length of the file's verified prefix.
     pub(crate) fn intact(&self) -> u64 {
         self.intact
     }
 
-    /// Reads the next chunk, or the end.
+    /// Reads the next chunk, or the trailer.
     fn next_chunk(&mut self) -> Result<(), FormatError> {
         let number = self.totals.chunks;
         let mut header = [0; CHUNK_HEADER_BYTES];
@@ -374,10 +364,7 @@ impl<R: Read> Decoder<R> {
         Ok(())
     }
 
-    /// Reads and checks everything that is left; returns the size of the whole file and the id of its content.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Reads and verifies the rest of the file. Returns the file size and the checkpoint's id.
     pub(crate) fn check_rest(&mut self) -> Result<(u64, u64), FormatError> {
         while !self.ended {
             match self.next_chunk() {

@@ -1,4 +1,4 @@
-//! Passes a checkpoint from one shard's store to another's, on the same node.
+//! Copies a checkpoint between the stores of two shards on the same node, for a migration.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -36,20 +36,14 @@ impl Read for Exported {
 }
 
 impl Store {
-    /// Opens a checkpoint for another store, after reading it and finding it intact.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Verifies a checkpoint, and opens it for another store.
     pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
         let kept = self.judge(|store| store.check(uid, slot))?;
         let (name, range) = self.place(uid, slot);
         Ok(Exported { kept, files: self.files().again(), name, range })
     }
 
-    /// Takes over another store's checkpoint: it is checked again, and is durable when this returns.
-    ///
-    /// # Errors
-    /// Why it could not be taken over.
+    /// Copies another store's checkpoint. The copy is verified, and durable on return.
     pub(super) fn import(&mut self, uid: u128, mut from: Exported) -> Result<Kept, String> {
         let part = Part { uid, slot: from.kept.slot().0, id: from.kept.id };
         let stopping = self.stopping();

@@ -1,7 +1,7 @@
-//! Where each byte of a checkpoint is stored, if the checkpoint is a set of files.
+//! Maps the offsets of a checkpoint that is a set of files to the files that store it.
 //!
-//! Its data stays in *members*, one for each file. Everything else is in the *skeleton*, in order: the head, the headers of the
-//! chunks, and the end.
+//! The data is in *members*, one per file of the set. The rest is in the *skeleton*, in order: the head, the chunk
+//! headers, and the trailer.
 
 use super::format::{CHUNK_BYTES, CHUNK_HEADER_BYTES};
 use super::manifest::Manifest;
@@ -12,7 +12,7 @@ const HEADER: u64 = CHUNK_HEADER_BYTES as u64;
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     head_bytes: u64,
-    /// Where each member ends in the data.
+    /// Each member's end offset in the data.
     ends: Vec<u64>,
 }
 
@@ -49,7 +49,7 @@ impl Layout {
         data.min(self.start(self.ends.len()))
     }
 
-    /// The bytes from `offset` on, as far as they are in one file.
+    /// The longest run that starts at `offset`.
     pub(super) fn run(&self, offset: u64) -> Run {
         let data = self.data_before(offset);
         let skeleton = |bytes| Run { member: None, offset: offset - data, bytes };
@@ -68,7 +68,7 @@ impl Layout {
         }
     }
 
-    /// The sizes of the skeleton and of the members, if the checkpoint has only so many bytes.
+    /// The sizes of the skeleton and of the members, if the checkpoint is truncated to `bytes`.
     pub(super) fn sizes(&self, bytes: u64) -> (u64, impl Iterator<Item = u64>) {
         let data = self.data_before(bytes);
         (

@@ -1,6 +1,6 @@
-//! The list of the files that a checkpoint consists of.
+//! The list of files in a checkpoint that is a set of files.
 //!
-//! Invariant: the path of a valid entry stays below the directory that it is joined to. Lists come from peers too.
+//! Invariant: a valid path cannot escape the directory that it is joined to. This matters because peers send manifests.
 
 use std::collections::HashSet;
 use std::fs;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::sessions::NUMBER_MAX;
 
-/// A directory comes before its contents.
+/// Sorted by path, so a directory comes before its contents.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(super) entries: Vec<Entry>,
@@ -19,19 +19,19 @@ pub(crate) struct Manifest {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Entry {
-    /// Names, separated by slashes.
+    /// A relative path, separated by slashes.
     pub(super) path: String,
     /// `None` for a directory.
     pub(super) bytes: Option<u64>,
 }
 
-/// Adds the path to an error about it.
+/// Prefixes an error with `path`.
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 impl Manifest {
-    /// Lists a directory and all below it, sorted.
+    /// Lists a directory recursively.
     pub(super) fn of(root: &Path) -> io::Result<Self> {
         let (mut entries, mut prefixes) = (Vec::new(), vec![String::new()]);
         while let Some(prefix) = prefixes.pop() {

@@ -1,7 +1,7 @@
 //! Packs: small checkpoints of several groups in one file, which all become durable with a single sync.
 //!
-//! Invariants: a pack is written once, as a whole, and never changed; each member has its own header, so that damage to one
-//! does not affect the others; a header says nothing about the content of its checkpoint, which is checked like any other.
+//! Invariants: a pack is written once and never changed. Each member has its own header, so corruption of one does not
+//! affect the others. The header does not cover the checkpoint's content, which has its own checksums.
 
 use std::io;
 
@@ -9,9 +9,9 @@ use crc32c::crc32c;
 
 const MAGIC: [u8; 8] = *b"SYNODPCK";
 pub(crate) const VERSION: u32 = 1;
-/// The size of a member's header; members begin at multiples of it.
+/// The size and alignment of a member's header.
 pub(crate) const HEADER_BYTES: usize = 64;
-/// How much is read at a time to find members.
+/// The read size when scanning for members.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// A checkpoint in a pack.
@@ -19,17 +19,16 @@ const PIECE_BYTES: usize = 64 << 10;
 pub(crate) struct Member {
     pub(crate) uid: u128,
     pub(crate) slot: u64,
-    /// Where in the file its bytes begin, and how many there are.
+    /// The offset of the checkpoint in the pack, after the member's header.
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
 
-/// The name of a pack.
 pub(crate) fn pack_name(number: u64) -> String {
     format!("{number:016x}.pack")
 }
 
-/// A pack's number, by its name.
+/// Parses a pack's number from its file name.
 pub(crate) fn number_of(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".pack").filter(|number| number.len() == 16)?;
     u64::from_str_radix(number, 16).ok()
@@ -52,7 +51,7 @@ pub(crate) fn append(pack: &mut Vec<u8>, uid: u128, slot: u64, checkpoint: &[u8]
     member
 }
 
-/// The member with this header, which ends at `offset`.
+/// Decodes a member's header, which ends at `offset`.
 fn member(header: &[u8], offset: u64) -> Option<Member> {
     let mut header: [u8; HEADER_BYTES] = header.try_into().ok()?;
     let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
@@ -63,11 +62,7 @@ fn member(header: &[u8], offset: u64) -> Option<Member> {
     (known && crc32c(&header) == crc).then_some(Member { uid, slot, offset, bytes })
 }
 
-/// The members of a file of `len` bytes; `read` reads it at an offset. If a header is damaged, the search continues with the
-/// next one.
-///
-/// # Errors
-/// Those of `read`.
+/// Scans a pack of `len` bytes for members, through `read(offset, bytes)`. Skips corrupt headers.
 pub(crate) fn members(len: u64, mut read: impl FnMut(u64, usize) -> io::Result<Vec<u8>>) -> io::Result<Vec<Member>> {
     let (mut found, mut at) = (Vec::new(), 0);
     let (mut piece, mut piece_at) = (Vec::new(), 0);

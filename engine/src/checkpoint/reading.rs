@@ -1,4 +1,4 @@
-//! A checkpoint's bytes as a stream, and a state machine's restore from them.
+//! Reads a checkpoint as a stream, and restores a state machine from it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,12 +12,12 @@ use super::sets::{Sets, member_name};
 use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::machine::StateMachine;
 
-/// Reads a checkpoint from beginning to end.
+/// A buffered, sequential reader of a checkpoint's bytes.
 pub(crate) struct Reading<'a> {
     files: &'a mut dyn Files,
     name: String,
     offset: u64,
-    /// Where it ends; a checkpoint in its own file ends with the file.
+    /// The end offset; `u64::MAX` for a checkpoint in its own file.
     end: u64,
     piece: Vec<u8>,
     taken: usize,
@@ -46,7 +46,7 @@ impl Read for Reading<'_> {
     }
 }
 
-/// Restores a machine from the checkpoint of a group in a cluster, and returns the machine's index.
+/// Restores a state machine from a checkpoint, and returns the state machine's index.
 pub(super) fn restore(
     files: &mut Sets,
     place: (String, Range<u64>),
@@ -72,7 +72,7 @@ pub(super) fn restore(
     restored.map(|()| index).map_err(|error| error.to_string())
 }
 
-/// Creates a directory with the files of a manifest, durably. `create` gets each file's number, size and path.
+/// Durably creates a directory with a manifest's files. `create` gets each file's number, size and path.
 fn install(
     manifest: &Manifest,
     root: &Path,
@@ -90,7 +90,7 @@ fn install(
 }
 
 fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) -> io::Result<()> {
-    // A file may have grown since the checkpoint was taken, which its checksums do not show.
+    // Link only if the size matches: the checksums do not detect that a file has grown since the checkpoint.
     if files.len(&name)? == bytes && files.link_out(&name, path)? {
         return Ok(());
     }

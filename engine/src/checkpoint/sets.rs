@@ -1,10 +1,11 @@
-//! A directory in which a checkpoint that is a set of files looks like one file. So it is checked, sent, received and resumed
-//! like any other, while its data stays in [members](super::layout) that share their blocks with the state machine's files.
+//! A wrapper around [`Files`] that presents a set of files as one checkpoint file. The set is thus verified, sent,
+//! fetched and resumed like any checkpoint, while its data stays in [members](super::layout): hard links to the state
+//! machine's files.
 //!
-//! The skeleton has the checkpoint's name, and member `n` has `.{n}.file` after that. Every set has a member 0, if only an empty
-//! one. A set that is stored whole, as `repair` leaves it, is an ordinary file here.
+//! The skeleton has the checkpoint's name, and member `n` has the suffix `.{n}.file`. Every set has a member 0,
+//! possibly empty. A set stored as a single file, as `repair` leaves it, is an ordinary file here.
 //!
-//! Invariant: only the members of an unfinished fetch are ever written. Any other may be a file that a state machine uses.
+//! Invariant: only the members of an unfinished fetch are ever written. A state machine may be using any other member.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -19,10 +20,10 @@ pub(super) fn member_name(name: &str, member: usize) -> String {
     format!("{name}.{member}.file")
 }
 
-/// The checkpoint that a member belongs to, and its number.
+/// Parses a member's file name into the checkpoint's name and the member's number.
 pub(crate) fn owner_of(name: &str) -> Option<(&str, usize)> {
     let (owner, member) = name.strip_suffix(".file")?.rsplit_once('.')?;
-    // A list of files is not longer than this.
+    // A manifest cannot list more files than it has bytes.
     Some((owner, member.parse().ok().filter(|member| *member < EXTENSION_BYTES_MAX)?))
 }
 
@@ -32,31 +33,31 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 
 #[derive(Clone, Default)]
 struct Set {
-    /// No member has this number or a higher one.
+    /// One more than the highest member number.
     members: usize,
-    /// Once the head was read.
+    /// Cached once the head is read.
     layout: Option<Layout>,
-    /// How much of it is stored, once that was found out.
+    /// The cached length of the stored prefix.
     bytes: Option<u64>,
 }
 
-/// The directory, a set's layout, and how much of the set is stored if that is known.
+/// The directory, a set's layout, and its cached length.
 type OpenSet<'a> = (&'a mut dyn Files, &'a Layout, &'a mut Option<u64>);
 
 pub(super) struct Sets {
     files: Box<dyn Files>,
     sets: BTreeMap<String, Set>,
-    /// The first bytes of files that are being received, until they show whether the file is a set.
+    /// The first bytes of each file being fetched, buffered until they show whether it is a set.
     heads: HashMap<String, Vec<u8>>,
 }
 
 impl Sets {
-    /// It knows the sets on disk once it has listed the directory.
+    /// Existing sets are discovered by the first [`Files::list`].
     pub(super) fn new(files: Box<dyn Files>) -> Self {
         Self { files, sets: BTreeMap::new(), heads: HashMap::new() }
     }
 
-    /// The directory as it is.
+    /// A handle to the underlying directory.
     pub(super) fn plain(&self) -> Box<dyn Files> {
         self.files.again()
     }
@@ -66,7 +67,7 @@ impl Sets {
         Self { sets: self.sets.clone(), ..Self::new(self.plain()) }
     }
 
-    /// Another handle has written a set with so many members.
+    /// Records a set that was written through another handle.
     pub(super) fn note(&mut self, name: &str, members: usize) {
         self.sets.insert(name.into(), Set { members, ..Set::default() });
     }
@@ -75,7 +76,7 @@ impl Sets {
         self.sets.contains_key(name)
     }
 
-    /// Deletes the members that a crash has left without a skeleton among these names.
+    /// Deletes members whose skeleton is not in `names`, as a crash may leave them.
     pub(super) fn remove_orphans(&mut self, names: &[String]) -> io::Result<()> {
         let orphans = Vec::from_iter(self.sets.keys().filter(|owner| !names.contains(owner)).cloned());
         orphans.iter().try_for_each(|owner| self.remove_members(owner))
@@ -88,7 +89,7 @@ impl Sets {
         Ok(())
     }
 
-    /// The layout of a set. `None` for another file, and for a set whose head is damaged: its reader finds that out.
+    /// The layout of a set. `None` for an ordinary file, or if the head is corrupt, which the reader then detects.
     fn layout(&mut self, name: &str) -> io::Result<Option<OpenSet<'_>>> {
         let Some(set) = self.sets.get_mut(name) else { return Ok(None) };
         if set.layout.is_none() {
@@ -101,7 +102,7 @@ impl Sets {
         Ok(set.layout.as_ref().map(|layout| (&mut *self.files as &mut dyn Files, layout, &mut set.bytes)))
     }
 
-    /// Takes the beginning of `bytes` while the head of a received file is incomplete, and returns the rest.
+    /// Consumes the start of `bytes` while a fetched file's head is incomplete, and returns the rest.
     fn append_to_head<'a>(&mut self, name: &str, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
         let Some(head) = self.heads.get_mut(name) else { return Ok(bytes) };
         let before = head.len();
@@ -130,7 +131,7 @@ fn file_of(name: &str, member: Option<usize>) -> String {
     member.map_or_else(|| name.into(), |member| member_name(name, member))
 }
 
-/// How many bytes of a set are stored without a gap.
+/// The length of a set's stored prefix, up to the first gap.
 fn stored_bytes(files: &mut dyn Files, name: &str, layout: &Layout) -> io::Result<u64> {
     let (skeleton, mut member, mut offset) = (files.len(name)?, (usize::MAX, 0), 0);
     loop {
@@ -196,7 +197,7 @@ impl Files for Sets {
         let mut offset = self.len(name)?;
         let Some((files, layout, stored)) = self.layout(name)? else { return self.files.append(name, bytes) };
         *stored = None;
-        // The skeleton gets a few bytes for each chunk: one write for all of them.
+        // The skeleton gets only a few bytes per chunk, so batch them into one write.
         let mut skeleton = Vec::new();
         while !bytes.is_empty() {
             let run = layout.run(offset);

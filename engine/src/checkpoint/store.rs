@@ -1,8 +1,8 @@
-//! Carries out what shards ask about their checkpoints, in a directory of files. It blocks.
+//! The checkpoint store: executes a shard's [`StoreOp`]s on a directory, with blocking I/O.
 //!
-//! Invariants: a file gets its final name only once it is completely written, checked and durable; names are made here, from
-//! group, slot and content, and never come from outside; an incomplete file is either continued or deleted. Small checkpoints
-//! that are written together share a pack, and so a sync.
+//! Invariants: a file gets its final name only once it is complete, verified and durable. Names are derived from group,
+//! slot and id, and never come from outside. An incomplete file is either resumed or deleted. Small checkpoints that
+//! are written together share a pack, and thus a sync.
 
 use std::collections::HashMap;
 use std::io::{self, Read};
@@ -29,14 +29,14 @@ pub(crate) struct Store {
     files: Sets,
     contents: Contents,
     writer: Writer,
-    /// Checkpoints that were checked for a peer which has not read them to the end yet, by group and slot, with their sizes.
+    /// The sizes of verified checkpoints that a peer is still reading, by uid and slot.
     checked: HashMap<(u128, u64), u64>,
 }
 
-/// The suffix of a checkpoint that is being received.
+/// The suffix of a checkpoint being fetched.
 pub(super) const PART: &str = ".part";
 
-/// Work that may take long, and needs no store. Its result goes back to the store.
+/// Slow work that does not need the store. It returns the operation that passes its result to the store.
 pub(crate) type LongWork = Box<dyn FnOnce() -> StoreOp + Send>;
 
 fn part_name(part: &Part) -> String {
@@ -50,17 +50,14 @@ struct NewPack {
     members: Vec<Member>,
 }
 
-/// Reads a checkpoint to its end.
+/// Reads and verifies a checkpoint to its end.
 fn kept_of<R: Read>(mut decoder: Decoder<R>) -> Result<Kept, FormatError> {
     let (bytes, id) = decoder.check_rest()?;
     Ok(Kept { is_extended: decoder.head.is_extended(), state: decoder.head.state, bytes, id })
 }
 
 impl Store {
-    /// The store of a shard in this cluster. Files that a crash left incomplete are deleted, the others made durable.
-    ///
-    /// # Errors
-    /// When the directory cannot be read or written.
+    /// Opens a shard's store. Deletes temporary files left by a crash, and makes the other files' names durable.
     pub(crate) fn open(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
         let mut files = Sets::new(files);
         let names = files.list()?;
@@ -70,16 +67,13 @@ impl Store {
                 files.remove(&name)?;
             }
         }
-        // A process that was killed may have named a checkpoint without syncing the name. The log will be trimmed up to it, and
-        // older checkpoints deleted.
+        // A killed process may have renamed a checkpoint without syncing the directory. Sync it before the log is
+        // trimmed up to that checkpoint and older ones are deleted.
         files.sync_names()?;
         Self::of(files, cluster)
     }
 
-    /// The same, for reading only.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
+    /// Opens a store without changing its directory.
     pub(crate) fn look(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
         Self::of(Sets::new(files), cluster)
     }
@@ -96,10 +90,7 @@ impl Store {
         self
     }
 
-    /// Deletes the checkpoints of groups that no longer exist here: they were dropped, or are on another shard.
-    ///
-    /// # Errors
-    /// When the directory cannot be read or written.
+    /// Deletes the checkpoints of groups that were dropped or are on another shard.
     pub(crate) fn remove_all_of(&mut self, is_over: impl Fn(u128) -> bool) -> io::Result<()> {
         for uid in self.contents.groups().into_iter().filter(|uid| is_over(*uid)) {
             for slot in self.contents.slots(uid) {
@@ -129,7 +120,7 @@ impl Store {
         &self.files
     }
 
-    /// The file that a checkpoint is in, and its range there.
+    /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
     pub(super) fn place(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
         match self.contents.place(uid, slot) {
             Place::Alone => (whole_name(uid, slot), 0..u64::MAX),
@@ -137,25 +128,19 @@ impl Store {
         }
     }
 
-    /// Opens a checkpoint after its head.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Opens a checkpoint, and reads its head.
     pub(crate) fn decoder(&mut self, uid: u128, slot: u64) -> Result<Decoder<Reading<'_>>, FormatError> {
         let place = self.place(uid, slot);
         Decoder::open(Reading::new(&mut self.files, place), self.writer.cluster, uid)
     }
 
-    /// Reads a whole checkpoint.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Reads and verifies a whole checkpoint.
     pub(crate) fn check(&mut self, uid: u128, slot: u64) -> Result<Kept, FormatError> {
         let kept = kept_of(self.decoder(uid, slot)?)?;
         if kept.slot() == Slot(slot) { Ok(kept) } else { Err(FormatError::Slot) }
     }
 
-    /// Reads from a checkpoint. An input/output error counts as damage only if it comes again after the disk was seen to work.
+    /// Runs `read`. An I/O error counts as damage only if it recurs after a probe has shown that the disk works.
     pub(super) fn judge<T>(&mut self, read: impl Fn(&mut Self) -> Result<T, FormatError>) -> Result<T, FormatError> {
         match read(self) {
             Err(FormatError::Io(error)) if is_lost(&error) && self.disk_works() => match read(self) {
@@ -166,7 +151,7 @@ impl Store {
         }
     }
 
-    /// Whether the disk takes a new file. A read would prove nothing: it may be answered from memory.
+    /// Whether the disk can sync a new file. A read would prove nothing, since the page cache may serve it.
     fn disk_works(&mut self) -> bool {
         let (files, name) = (&mut self.files, format!("probe{TEMPORARY}"));
         let synced = files.create(&name).and_then(|()| files.append(&name, &[1])).and_then(|()| files.sync(&name));
@@ -174,10 +159,8 @@ impl Store {
         synced.is_ok()
     }
 
-    /// The newest intact checkpoint of a group. Newer ones that are damaged are logged and deleted, and so are older ones.
-    ///
-    /// # Errors
-    /// When the directory cannot be read or written, or a checkpoint cannot be read although it may be intact.
+    /// Returns a group's newest intact checkpoint, and deletes its others. Fails if a checkpoint is unreadable but may
+    /// be intact.
     pub(crate) fn newest(&mut self, uid: u128) -> io::Result<Option<Kept>> {
         let mut newest = None;
         for slot in self.slots(uid) {
@@ -201,17 +184,14 @@ impl Store {
         Ok(newest)
     }
 
-    /// Restores a machine from a checkpoint; returns its index.
-    ///
-    /// # Errors
-    /// Why that is not possible.
+    /// Restores a state machine from a checkpoint, and returns its index.
     pub(crate) fn restore(&mut self, uid: u128, slot: u64, machine: &mut dyn StateMachine) -> Result<u64, String> {
         let place = self.place(uid, slot);
         reading::restore(&mut self.files, place, (self.writer.cluster, uid), machine)
     }
 
-    /// Separates the long part of an operation, for another thread; returns the operation if it has none. A state machine's code
-    /// may take any time, and a restore from a pack is short.
+    /// Splits off the slow part of an operation to run on another thread, or returns the operation if it has none. A
+    /// state machine's code may take arbitrarily long, but a restore from a pack is short.
     pub(crate) fn detach(&self, op: StoreOp) -> ControlFlow<LongWork, StoreOp> {
         match op {
             StoreOp::Write(request) => {
@@ -229,15 +209,15 @@ impl Store {
         }
     }
 
-    /// Carries out operations in order, and calls `done` with each answer. Consecutive checkpoints are made durable together,
-    /// because little else about small ones costs much.
+    /// Executes operations in order, and calls `done` with each result. Consecutive writes share their syncs, which
+    /// dominate the cost of small checkpoints.
     pub(crate) fn carry_out(&mut self, ops: impl IntoIterator<Item = StoreOp>, mut done: impl FnMut(StoreDone)) {
         let mut writes = Vec::new();
         for op in ops {
             match op {
                 StoreOp::Write(request) => writes.push(self.writer.write(&mut *self.files.plain(), request)),
                 StoreOp::Name(written) => writes.push(written),
-                // A checkpoint is removed only after it was durably replaced, so it is not one of those being written.
+                // A checkpoint is removed only after its replacement is durable, so it is not among `writes`.
                 StoreOp::Remove { uid, slot } => self.remove(uid, slot),
                 op => {
                     self.make_durable(std::mem::take(&mut writes), &mut done);
@@ -270,7 +250,7 @@ impl Store {
             StoreOp::Finish { group, part } => {
                 let result = self.finish(&part);
                 if result.is_err() {
-                    // The next try starts from the beginning.
+                    // The next attempt starts over.
                     let _ = self.files.remove(&part_name(&part));
                 }
                 StoreDone::Finished { group, part, result }
@@ -294,9 +274,9 @@ impl Store {
         }
     }
 
-    /// Reads bytes for a peer. The whole checkpoint is checked before the first bytes are sent, so that local damage does not
-    /// spread. A peer that asks again does not cause another check. One that has read to the end and starts over does: it
-    /// refused what it got.
+    /// Reads bytes for a peer. The whole checkpoint is verified before the first bytes are sent, so that corruption
+    /// does not spread. A retry does not verify it again, unless the peer had read to the end: then the peer rejected
+    /// the file.
     fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
         if offset == 0 && !self.checked.contains_key(&(uid, slot)) {
             let kept = self.check(uid, slot)?;
@@ -310,14 +290,14 @@ impl Store {
         if end.is_some_and(|end| offset.saturating_add(read.len() as u64) >= end) {
             self.checked.remove(&(uid, slot));
         } else if end.is_some() && read.len() < bytes {
-            // It has become shorter since it was checked.
+            // The file was truncated after it was verified.
             self.checked.remove(&(uid, slot));
             return Err(FormatError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
         Ok(read)
     }
 
-    /// Makes written checkpoints durable, those in memory as a pack.
+    /// Gives written checkpoints their final names, durably. The small ones go into one pack.
     fn make_durable(&mut self, writes: Vec<Written>, mut done: impl FnMut(StoreDone)) {
         if writes.is_empty() {
             return;
@@ -356,19 +336,19 @@ impl Store {
         }
         if let Ok(Some(NewPack { number, bytes, members })) = pack {
             self.contents.add_pack(number, bytes, &members);
-            // Members that were moved into this pack are durable here.
+            // Members that were compacted into the new pack are durable now, so their old pack can be deleted.
             if let Err(error) = self.contents.clean(&mut self.files) {
                 tracing::warn!(%error, "a pack of checkpoints that nobody needs cannot be deleted");
             }
         }
     }
 
-    /// Gives a durable file its name, which is not durable yet.
+    /// Renames a temporary file, or deletes it on failure. Does not sync the directory.
     fn rename(&mut self, temporary: &str, name: &str) -> io::Result<()> {
         self.files.rename(temporary, name).inspect_err(|_| drop(self.files.remove(temporary)))
     }
 
-    /// Writes checkpoints as a pack, and adds what is still needed of an older pack that has hardly anything else.
+    /// Writes a pack of checkpoints, and compacts the live members of one sparse pack into it.
     fn write_pack(&mut self, small: &[(u128, u64, Vec<u8>)]) -> io::Result<NewPack> {
         let (mut pack, mut members) = (Vec::new(), Vec::new());
         for (uid, slot, bytes) in small {
@@ -398,7 +378,7 @@ impl Store {
         Ok(NewPack { number, bytes: pack.len() as u64, members })
     }
 
-    /// Continues with what was received before, as far as it is intact. Other partial files of the group are deleted.
+    /// Starts or resumes a fetch, and returns the length of its intact prefix. Deletes the group's other partial files.
     pub(super) fn begin(&mut self, part: &Part) -> io::Result<u64> {
         let name = part_name(part);
         let mut found = false;
@@ -414,13 +394,13 @@ impl Store {
             return Ok(0);
         }
         let len = match self.files.len(&name) {
-            // A crash has taken one of the files of a set.
+            // A crash has lost one of the set's files.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.files.create(&name).map(|()| 0),
             len => len?,
         };
         let intact = match self.part_decoder(part) {
             Ok(mut decoder) => {
-                // The end is checked once everything is there.
+                // An error is expected here. `finish` verifies the complete file.
                 let _ = decoder.check_rest();
                 decoder.intact()
             }
@@ -445,8 +425,8 @@ impl Store {
             return Err(io::Error::other(format!("{name} has {len} bytes, and byte {offset} was to follow")));
         }
         if let Err(error) = self.files.append(&name, bytes) {
-            // Some of it may be lost on disk and yet be readable from memory, now and by the next process, so start from the
-            // beginning.
+            // The failed bytes may be readable from the page cache, even after a restart, without being on disk. So
+            // start over.
             self.files.remove(&name)?;
             return Err(error);
         }

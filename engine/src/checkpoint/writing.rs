@@ -1,5 +1,5 @@
-//! Writes a state machine's frozen view: to memory if it is small, else durably under a temporary name. It needs no
-//! [store](super::store), so several threads may write at a time.
+//! Writes a state machine's frozen view: to memory if it is small, otherwise durably to a temporary file. This does not
+//! need the [store](super::store), so several threads may write concurrently.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,25 +20,24 @@ use crate::state::apply::ApplyState;
 use crate::state::compact;
 use crate::state::group_idx::GroupIdx;
 
-/// A checkpoint that is to be written.
 pub(crate) struct WriteRequest {
     pub(crate) group: GroupIdx,
     pub(crate) uid: u128,
     pub(crate) state: ApplyState,
-    /// The entries after `state` that the machine has applied too.
+    /// How many entries the state machine is ahead of `state`.
     pub(crate) ahead: u64,
     pub(crate) view: Box<dyn Checkpoint>,
 }
 
-/// Where a checkpoint is that was written but has no name yet.
+/// A written checkpoint that does not have its final name yet.
 pub(super) enum Unnamed {
-    /// Durable, with so many members if it is a set of files.
+    /// A durable temporary file. `members` is 0 unless the checkpoint is a set of files.
     Alone { temporary: String, members: usize },
-    /// In memory.
+    /// In memory, to be packed.
     Small(Vec<u8>),
 }
 
-/// A group's checkpoint that was written, or why that failed.
+/// The result of a [`WriteRequest`].
 pub(crate) struct Written {
     pub(super) group: GroupIdx,
     pub(super) uid: u128,
@@ -48,11 +47,11 @@ pub(crate) struct Written {
 #[derive(Clone)]
 pub(super) struct Writer {
     pub(super) cluster: u128,
-    /// The longest checkpoint that is packed with others.
+    /// The maximum size of a checkpoint that goes into a pack.
     pub(super) packed_bytes_max: usize,
-    /// The node is stopping: long operations are abandoned.
+    /// Set when the node is stopping, to abort long operations.
     pub(super) stopping: Arc<AtomicBool>,
-    /// Held while a piece is written: several at a time would delay the log's syncs.
+    /// Serializes appends, because concurrent ones would delay WAL syncs.
     disk: Arc<Mutex<()>>,
 }
 
@@ -63,7 +62,7 @@ impl Writer {
 
     pub(super) fn write(&self, files: &mut dyn Files, request: WriteRequest) -> Written {
         let WriteRequest { group, uid, state, ahead, view } = request;
-        // A group that has left and come back has another number, and its earlier write may still be under way.
+        // The name includes the `GroupIdx`: if the group has left and returned, its earlier write may still be running.
         let temporary = format!("{}.{}{TEMPORARY}", whole_name(uid, state.slot.0), group.position());
         let mut head = Head::new(self.cluster, uid, state);
         head.extension.ahead = ahead;
@@ -94,7 +93,7 @@ impl Writer {
         files.append(name, bytes)
     }
 
-    /// Returns size and id, and the bytes if no file was `created`.
+    /// Returns the size and id, and the bytes if no file was `created`.
     fn write_stream(
         &self,
         files: &mut dyn Files,
@@ -122,7 +121,7 @@ impl Writer {
         Ok((encoder.finish()?, small))
     }
 
-    /// Takes the files of a directory as members, and reads them once for the checksums in the skeleton.
+    /// Links a directory's files as members, and reads them once to compute the skeleton's checksums.
     fn write_set(
         &self,
         files: &mut dyn Files,
@@ -138,7 +137,7 @@ impl Writer {
         }
         for (member, (path, _)) in manifest.files().enumerate() {
             let (name, path) = (member_name(temporary, member), directory.join(path));
-            // The remains of an earlier try may be a link to a file of the machine, which must not be overwritten.
+            // A leftover of an earlier attempt may be a link to a state machine's file, which must not be overwritten.
             let _ = files.remove(&name);
             created.push(name.clone());
             self.link_or_copy(files, &path, &name).map_err(at(&path))?;

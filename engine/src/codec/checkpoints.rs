@@ -1,4 +1,4 @@
-//! What replicas tell each other about checkpoints: records in a peer's frame, with kinds of their own.
+//! The messages of a checkpoint transfer. Each is a record in a wire frame.
 
 use synod_core::Slot;
 use synod_wal::record::{RecordHeader, body_crc};
@@ -7,20 +7,18 @@ use crate::checkpoint::{Kept, Part};
 use crate::codec::wire::{Malformed, append_record, plain_header};
 use crate::state::apply::ApplyState;
 
-/// Offers a checkpoint: slot, id, size of the file in bytes; the body is the apply state.
+/// Offers a checkpoint. Numbers: slot, id, file size. Body: the apply state.
 const OFFER: u8 = 50;
-/// Asks for an offer: the index that it must reach, or 0 from earlier releases.
+/// Requests an offer. Number: the lowest index that the checkpoint must cover; 0 from earlier releases.
 const WANT: u8 = 51;
-/// Asks for bytes of a file: slot, id, offset, how many.
+/// Requests file data. Numbers: slot, id, offset, length.
 const PULL: u8 = 52;
-/// Bytes of a file: slot, id, offset; the body.
+/// File data. Numbers: slot, id, offset. Body: the data.
 const CHUNK: u8 = 53;
-/// The kinds of these records.
 pub(crate) const KINDS: std::ops::RangeInclusive<u8> = OFFER..=CHUNK;
-/// The most bytes of a file in one message.
+/// The maximum file data per message.
 pub(crate) const PULL_BYTES_MAX: u32 = 256 << 10;
 
-/// A message of one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(clippy::large_enum_variant, reason = "one at a time, and never stored")]
 pub(crate) enum CheckpointMessage {
@@ -50,7 +48,7 @@ impl CheckpointMessage {
         append_record(out, &header, &[&body]);
     }
 
-    /// Decodes a record of these kinds whose checksums hold.
+    /// Decodes a record of one of the [`KINDS`]. The caller has verified its checksums.
     pub(crate) fn decode(header: &RecordHeader, body: &[u8]) -> Result<Self, Malformed> {
         let [slot, id, c, d, ..] = header.numbers;
         let part = Part { uid: header.uid, slot, id };

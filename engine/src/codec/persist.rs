@@ -1,4 +1,4 @@
-//! What the records of the log mean: the engine's part of the write-ahead log's format.
+//! The engine's WAL records. The WAL itself treats them as opaque numbers and bytes.
 
 use synod_core::{Ballot, Record, Slot};
 use synod_wal::record::{RecordHeader, body_crc};
@@ -8,7 +8,7 @@ use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
 
-/// The header of a core record; the body, if any, is the value's batch.
+/// The header for a record of the Paxos core. The body, if any, is the value's batch.
 pub(crate) fn record_header(uid: u128, chosen: Slot, record: &Record<Payload>) -> RecordHeader {
     match record {
         Record::Promise { ballot } => plain_header(kind::PROMISE, uid, [0, ballot.pack(), 0, 0, chosen.0, 0, 0]),
@@ -25,23 +25,23 @@ pub(crate) fn record_header(uid: u128, chosen: Slot, record: &Record<Payload>) -
     }
 }
 
-/// A group's votes in short form. It replaces all older records of the group, except the
-/// values above `apply.slot`.
+/// A snapshot of a group's acceptor and apply state. It supersedes all the group's older records, except the values
+/// above `apply.slot`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {
     pub(crate) promised: Ballot,
     pub(crate) chosen: Slot,
     pub(crate) apply: ApplyState,
-    /// The number of the move that brought the group into this log; 0: it has always been here.
+    /// The number of the migration that brought the group into this WAL; 0 if it has always been here.
     pub(crate) arrival: u64,
-    /// Which of the group's [stays](crate::state::placements) on this node it belongs to.
+    /// The [replica incarnation](crate::state::placements) that the summary belongs to.
     pub(crate) stay: u64,
     /// (slot, ballot, origin) of each value accepted above the chosen prefix.
     pub(crate) accepted: Vec<(Slot, Ballot, Ballot)>,
 }
 
 impl Summary {
-    /// The record: its header and its body.
+    /// Returns the record's header and body.
     pub(crate) fn encode(&self, uid: u128) -> (RecordHeader, Vec<u8>) {
         let mut body = Vec::new();
         self.apply.encode(&mut body);
@@ -61,7 +61,7 @@ impl Summary {
         (header, body)
     }
 
-    /// The summary in a record; `None` if the record is not one.
+    /// Returns `None` unless the record is a valid summary.
     pub(crate) fn decode(header: &RecordHeader, body: &[u8]) -> Option<Self> {
         if header.kind != kind::SUMMARY || header.version != RECORD_VERSION {
             return None;
@@ -85,9 +85,8 @@ impl Summary {
     }
 }
 
-/// The effects of a group's slots up to `apply.slot`, for a log that begins there: the values after it are
-/// [`kept`](kept_header) ones. `known` means that these are all the effects; otherwise only the slot and the next index are
-/// known.
+/// The apply state at the start of a compacted log. The values after it are [`KEPT`](kept_header) records. If `known`
+/// is false, only the state's slot and next index are valid.
 pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (RecordHeader, Vec<u8>) {
     let (chosen, apply) = (apply.slot, apply.clone());
     let summary =
@@ -96,38 +95,36 @@ pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (Record
     (RecordHeader { kind: kind::BASE, ..header }, body)
 }
 
-/// The state in a record of [`base_record`], or in a summary, and whether it has all the effects of the slots.
+/// Decodes a [`base_record`] or a summary: its apply state, and whether that state is complete.
 pub(crate) fn base_of(header: &RecordHeader, body: &[u8]) -> Option<(ApplyState, bool)> {
     let is_base = header.kind == kind::BASE;
     let summary = Summary::decode(&RecordHeader { kind: kind::SUMMARY, ..*header }, body)?;
     (is_base || header.kind == kind::SUMMARY).then_some((summary.apply, !is_base || summary.arrival == 0))
 }
 
-/// The header of a chosen value that is written again at the end of the log, because the segment with its first record will
-/// be trimmed. What took effect with it begins at `first_index`; 0: nothing did. The body is unchanged.
+/// The header of a chosen value that compaction copies to the WAL's tail; the body is unchanged. `first_index` is the
+/// index of the first entry that took effect with the value, or 0 if none did.
 pub(crate) fn kept_header(value: &RecordHeader, first_index: u64) -> RecordHeader {
     let [slot, ballot, origin, _, chosen, client, sequence] = value.numbers;
     RecordHeader { kind: kind::KEPT, numbers: [slot, ballot, origin, first_index, chosen, client, sequence], ..*value }
 }
 
-/// A group comes into this log by the move with this number: anything that the log says about it before this is from an
-/// earlier stay, and no longer valid.
+/// Marks a group's arrival in this WAL by migration `number`. It invalidates the group's earlier records.
 pub(crate) fn arrival_header(uid: u128, number: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [number, 0, 0, 0, 0, 0, 0])
 }
 
-/// A group comes to this node, empty: anything that the log says about it before this is no longer valid.
+/// Marks the start of a new, empty replica incarnation on this node. It invalidates the group's earlier records.
 pub(crate) fn stay_header(uid: u128, stay: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [0, 0, 0, 0, 0, stay, 0])
 }
 
-/// The most runs in one record of [`readable_record`], which must leave room for others in its frame.
+/// The maximum runs per [`readable_record`], which must leave room for other records in its WAL frame.
 pub(crate) const READABLE_RUNS_MAX: usize = 2000;
 
-/// How many numbers a run has in a record of [`readable_record`].
 const RUN_NUMBERS: usize = 3;
 
-/// What can still be read of a group that has arrived, after slot `gone`: some of its indexes, in order.
+/// Maps a migrated group's readable slots after `gone` to entry indexes, as runs in slot order.
 pub(crate) fn readable_record(uid: u128, gone: Slot, runs: &[(Slot, u64, u64)]) -> (RecordHeader, Vec<u8>) {
     let numbers = runs.iter().flat_map(|(first, slots, index)| [first.0, *slots, *index]);
     let body: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
@@ -135,8 +132,7 @@ pub(crate) fn readable_record(uid: u128, gone: Slot, runs: &[(Slot, u64, u64)]) 
     (RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..plain }, body)
 }
 
-/// The runs in a record of [`readable_record`]: first slot, how many slots, index of the first entry. `None` if the body is
-/// not valid.
+/// Decodes the runs of a [`readable_record`]: first slot, slot count, first index. `None` if the body is invalid.
 pub(crate) fn readable_runs(body: &[u8]) -> Option<impl Iterator<Item = (Slot, u64, u64)> + '_> {
     let (runs, rest) = body.as_chunks::<{ 8 * RUN_NUMBERS }>();
     let number = |run: &[u8; 8 * RUN_NUMBERS], at: usize| {

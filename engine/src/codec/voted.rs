@@ -1,13 +1,13 @@
-//! What records of the log say about votes, for an observer of durable state.
+//! Decodes the votes in WAL records, for checkers of durable state.
 
 use synod_wal::record::RecordHeader;
 
 use crate::codec::wire::{batch_crc, kind};
 
-/// What a record of the log says about a vote, for an observer of durable state.
+/// The vote in a WAL record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Voted {
-    /// Nothing below this ballot is accepted or promised any more.
+    /// The acceptor rejects all lower ballots from now on.
     Promise {
         /// The ballot, packed.
         ballot: u64,
@@ -18,7 +18,7 @@ pub enum Voted {
         slot: u64,
         /// The ballot, packed.
         ballot: u64,
-        /// The ballot that first proposed the value, packed: with the slot it names the value.
+        /// The ballot that first proposed the value, packed. With the slot, it identifies the value.
         origin: u64,
         /// The checksum of the value's batch.
         crc: u32,
@@ -34,7 +34,7 @@ pub enum Voted {
     },
 }
 
-/// What a record says about a vote, for an observer of durable state.
+/// The group's uid and the vote in a WAL record, if it has one.
 pub fn vote_of(header: &RecordHeader, body: &[u8]) -> Option<(u128, Voted)> {
     let [slot, ballot, origin, ..] = header.numbers;
     let crc = batch_crc(header, body);

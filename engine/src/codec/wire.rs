@@ -1,8 +1,8 @@
-//! The group messages on the wire.
+//! The encoding of messages between peers; see `docs/internals/wire_format.md`.
 //!
-//! A wire frame of kind [`RECORDS`] is a run of records, each with the header of `synod_wal::record`: an Accept is exactly
-//! the record in the leader's log. [`ACKS`] is a list of fixed-size acknowledgements. [`HEARTBEAT`], [`HEARTBEAT_ACK`] and
-//! [`LANE`] concern the pair of shards, not a group. Everything that comes in is checked here: whatever is decoded is valid.
+//! A wire frame of kind [`RECORDS`] is a sequence of records in the format of `synod_wal::record`, so an Accept is byte
+//! for byte the record in the leader's WAL. [`ACKS`] is a list of fixed-size acknowledgements. [`HEARTBEAT`],
+//! [`HEARTBEAT_ACK`] and [`UDP_OFFER`] are per pair of shards, not per group. The decoders validate all input.
 
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RecordHeader, body_crc};
@@ -25,29 +25,29 @@ pub(crate) mod points;
 
 use condition::Condition;
 
-/// Wire frame kind: a run of records with their own checksums.
+/// Wire frame kind: records, each with its own checksums.
 pub(crate) const RECORDS: u8 = 3;
 /// Wire frame kind: acknowledgements.
 pub(crate) const ACKS: u8 = 4;
 /// Wire frame kind: a heartbeat of the sender's shard.
 pub(crate) const HEARTBEAT: u8 = 5;
-/// Wire frame kind: the answer to a heartbeat.
+/// Wire frame kind: the response to a heartbeat.
 pub(crate) const HEARTBEAT_ACK: u8 = 6;
 /// Wire frame kind: a client's request.
 pub(crate) const CLIENT_REQUEST: u8 = 7;
 /// Wire frame kind: the reply to a client.
 pub(crate) const CLIENT_REPLY: u8 = 8;
 
-/// Wire frame kind: where the sender's shard receives datagrams, and what these must contain.
+/// Wire frame kind: the UDP port at which the sender's shard receives heartbeats, and the token that they must carry.
 pub(crate) const LANE: u8 = 9;
 
-/// The value of `support` in a heartbeat over a connection that says: the sender receives datagrams.
+/// The value of [`Heartbeat::support`] in a heartbeat over TCP whose sender accepts datagrams.
 pub(crate) const TAKES_DATAGRAMS: u64 = 1;
 
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;
 
-/// Record kinds. The first five also occur in the log, and the next four only there.
+/// Record kinds. Kinds 1 to 9 are WAL records, of which `ACCEPT` and `LEARNED` are also sent on the wire.
 pub(crate) mod kind {
     pub(crate) const ACCEPT: u8 = 1;
     pub(crate) const PROMISE: u8 = 2;
@@ -80,7 +80,7 @@ pub(crate) mod kind {
 #[error("malformed message: {0}")]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
-/// The fields that every record with a value has, whatever its kind.
+/// The fields shared by all records that hold a value.
 #[derive(Debug)]
 pub(crate) struct ValueFields {
     pub(crate) slot: Slot,
@@ -133,13 +133,12 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
     }
 }
 
-/// The slot up to which the sender of a chosen value knows everything to be chosen; 0: it does not say.
+/// The sender's commit index in a `LEARNED` record; 0 if absent.
 pub(crate) fn value_chosen(header: &RecordHeader) -> Slot {
     Slot(header.numbers[4])
 }
 
-/// Appends a chosen value for a replica that asked for it, in an answer that goes up to `through`. Its sender knows
-/// everything up to `chosen` to be chosen.
+/// Appends a chosen value to a catch-up response that ends at slot `through`. `chosen` is the sender's commit index.
 pub(crate) fn append_learned(
     out: &mut Vec<u8>,
     uid: u128,
@@ -152,14 +151,14 @@ pub(crate) fn append_learned(
     append_value(out, &value_header(kind::LEARNED, uid, &fields, value), value);
 }
 
-/// The body of a stub's record, if the value is one.
+/// The record body of a stub, which a witness stores instead of a batch: the batch's length and checksum.
 pub(crate) fn stub_body(value: &Value<Payload>) -> Option<[u8; 8]> {
     let Body::Batch(payload) = &value.body else { return None };
     let BatchHeader { bytes, crc, .. } = payload.header();
     value.is_stub().then(|| (u64::from(crc) << 32 | u64::from(bytes)).to_le_bytes())
 }
 
-/// Length and checksum of the batch whose stub has this body.
+/// Decodes a stub's body into the batch's length and checksum.
 fn stubbed(body: &[u8]) -> Result<(u32, u32), Malformed> {
     let number = u64::from_le_bytes(body.try_into().map_err(|_| Malformed("the length of a stub"))?);
     Ok((number as u32, (number >> 32) as u32))
@@ -179,7 +178,7 @@ pub(crate) fn plain_header(kind: u8, uid: u128, numbers: [u64; 7]) -> RecordHead
     RecordHeader { kind, flags: 0, version: RECORD_VERSION, body_len: 0, uid, numbers, entries: 0, body_crc: 0 }
 }
 
-/// The value of a record whose body is `body` and stays at `place`.
+/// Decodes a record's value. `location` says where its batch is stored.
 pub(crate) fn value_with(
     header: &RecordHeader,
     body: &[u8],
@@ -240,7 +239,7 @@ pub(crate) fn append_value(out: &mut Vec<u8>, header: &RecordHeader, value: &Val
     }
 }
 
-/// Appends a message. An Accept that is already in the log is sent as a reference to the log's frame instead.
+/// Appends a message. An Accept that is already in the WAL is instead sent by reference to its WAL frame.
 pub(crate) fn append_message(out: &mut Vec<u8>, uid: u128, message: &Message<Payload>) {
     let (kind, numbers) = match message {
         Message::Accept { ballot, first, slot, chosen, value } => {
@@ -268,8 +267,8 @@ pub(crate) fn append_message(out: &mut Vec<u8>, uid: u128, message: &Message<Pay
     append_record(out, &plain_header(kind, uid, numbers), &[]);
 }
 
-/// Appends a vote other than an acknowledgement, with the end of the durable log that it rests on. A report has no such end,
-/// since its promise has it.
+/// Appends a vote other than an acknowledgement. `log_end` is the durable end of the WAL that the vote depends on. A
+/// report omits it, since its promise carries it.
 pub(crate) fn append_vote(out: &mut Vec<u8>, uid: u128, vote: &Vote<Payload>, log_end: u64) {
     let (kind, numbers) = match vote {
         Vote::Prepare { ballot, attempt, version, order } => {
@@ -279,7 +278,7 @@ pub(crate) fn append_vote(out: &mut Vec<u8>, uid: u128, vote: &Vote<Payload>, lo
             (kind::PROMISED, [0, ballot.pack(), 0, log_end, chosen.0, u64::from(*attempt), u64::from(*reports)])
         }
         Vote::Report { ballot, attempt, slot, accepted, value } => {
-            // The session stays in its place; the two ballots and the attempt use the other fields.
+            // The session keeps its usual fields, so `first` and `chosen` carry the accepted ballot and the attempt.
             let fields = ValueFields {
                 slot: *slot,
                 ballot: *ballot,
@@ -299,13 +298,12 @@ pub(crate) fn append_vote(out: &mut Vec<u8>, uid: u128, vote: &Vote<Payload>, lo
 pub(crate) enum Incoming {
     Message(Message<Payload>),
     Hint(Hint),
-    /// A vote, and the end of the durable log that it rests on; 0 if it does not say.
+    /// A vote, and the durable end of the sender's WAL that it depends on; 0 if absent.
     Vote(Vote<Payload>, u64),
-    /// The effects of a group's chosen slots, for a replica that lacks them.
+    /// A group's apply state, for a lagging replica.
     State(ApplyState),
-    /// About checkpoints.
     Checkpoint(CheckpointMessage),
-    /// The sender's replica in this group, which takes precedence over what was said about its shard.
+    /// The sender's replica id in this group. It overrides the replica rules of the sender's hello.
     Named(u128),
     /// The chained checksum of the sender's apply state after a slot.
     Applied {
@@ -314,7 +312,7 @@ pub(crate) enum Incoming {
     },
 }
 
-/// Appends a hint. A release that knows none takes it for a Commit.
+/// Appends a hint. Releases without hints treat it as a Commit.
 pub(crate) fn append_hint(out: &mut Vec<u8>, uid: u128, hint: Hint) {
     let Hint { ballot, first, chosen } = hint;
     append_record(out, &plain_header(kind::COMMIT, uid, [0, ballot.pack(), 0, first.0, chosen.0, 0, 1]), &[]);
@@ -325,12 +323,12 @@ pub(crate) fn append_applied(out: &mut Vec<u8>, uid: u128, slot: Slot, chain: u3
     append_record(out, &plain_header(kind::APPLIED, uid, [slot.0, 0, u64::from(chain), 0, 0, 0, 0]), &[]);
 }
 
-/// Appends which replica the sender is in a group.
+/// Appends the sender's replica id in a group.
 pub(crate) fn append_named(out: &mut Vec<u8>, uid: u128, replica: u128) {
     append_record(out, &plain_header(kind::NAMED, uid, [replica as u64, 0, (replica >> 64) as u64, 0, 0, 0, 0]), &[]);
 }
 
-/// Appends the effects of a group's chosen slots up to `state.slot`.
+/// Appends a group's apply state.
 pub(crate) fn append_state(out: &mut Vec<u8>, uid: u128, state: &ApplyState) {
     let mut body = Vec::new();
     state.encode(&mut body);
@@ -347,8 +345,8 @@ fn decode_state(slot: u64, body: &[u8]) -> Option<ApplyState> {
     (rest.is_empty() && numbers.next().is_none() && state.slot == Slot(slot)).then_some(state)
 }
 
-/// Decodes a record whose header and body checksums have been verified. `body` is the range of its body in the receive buffer
-/// `buffer`; an Accept's batch stays there until it is stored.
+/// Decodes a record whose checksums have been verified. `body` is its body's range in the receive buffer `buffer`,
+/// where an Accept's batch stays until it is stored.
 pub(crate) fn decode_record(
     header: &RecordHeader,
     buffer: &[u8],
@@ -430,18 +428,18 @@ pub(crate) fn decode_record(
     Ok(Incoming::Message(message))
 }
 
-/// One acknowledgement: 48 bytes.
+/// A follower's cumulative acknowledgement for one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ack {
     pub(crate) uid: u128,
     pub(crate) ballot: Ballot,
     pub(crate) up_to: Slot,
     pub(crate) stable: Slot,
-    /// How long the follower's log took to make the votes durable, in microseconds.
+    /// How long the follower's WAL took to make the votes durable, in microseconds.
     pub(crate) wal_us: u32,
 }
 
-/// The bytes of one [`Ack`].
+/// The encoded size of an [`Ack`].
 pub(crate) const ACK_BYTES: usize = 48;
 
 impl Ack {
@@ -452,7 +450,7 @@ impl Ack {
         }
     }
 
-    /// The content of a frame's body: the end of the durable log that the votes rest on, and the acknowledgements.
+    /// Decodes an [`ACKS`] frame: the durable end of the WAL that the votes depend on, and the acknowledgements.
     pub(crate) fn decode_all(body: &[u8]) -> Result<(u64, impl Iterator<Item = Self> + Clone + '_), Malformed> {
         let (log_end, acks) = body.split_first_chunk::<8>().ok_or(Malformed("the end of the log"))?;
         let (acks, rest) = acks.as_chunks::<ACK_BYTES>();
@@ -473,16 +471,16 @@ impl Ack {
     }
 }
 
-/// A heartbeat or its answer: the sender's clock, echoed, and its condition.
+/// A heartbeat or its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Heartbeat {
-    /// The asker's clock in nanoseconds; the answer returns it.
+    /// The requester's clock in nanoseconds, which the response echoes.
     pub(crate) sent_ns: u64,
     /// `None` from earlier releases.
     pub(crate) condition: Option<Condition>,
-    /// The sender's disk has no room for more log: it takes no proposals.
+    /// The sender's disk is full, so it rejects proposals.
     pub(crate) full: bool,
-    /// In an answer: the epoch of the support that it grants. In a heartbeat: [`TAKES_DATAGRAMS`], or 0.
+    /// In a response: the epoch of the lease grant. In a heartbeat: [`ACCEPTS_DATAGRAMS`], or 0.
     pub(crate) support: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The steps of admin commands, for a simulated shard.
+//! Admin commands for a simulated shard.
 
 use super::SimShard;
 use crate::api::outcome::GroupId;
@@ -6,7 +6,7 @@ use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest
 use crate::shard::request::ShardRequest;
 
 impl SimShard {
-    /// Takes a client's request for a group, a directory or this shard. `reply` gets the response, or the text of a refusal.
+    /// Sends an admin request for a group, a catalog or this shard. `reply` gets the response, or an error message.
     pub fn admin(
         &mut self,
         group: GroupId,

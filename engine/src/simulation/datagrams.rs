@@ -1,20 +1,20 @@
-//! Datagrams next to the connections of a simulated shard.
+//! UDP heartbeats for a simulated shard.
 
 use super::SimShard;
 
 /// A datagram that a shard sends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SimDatagram {
-    /// It goes to the node at the other end of this connection.
+    /// The connection whose peer is the destination.
     pub connection: u64,
-    /// The port there.
+    /// The destination port.
     pub port: u16,
-    /// Its content.
+    /// The payload.
     pub bytes: Vec<u8>,
 }
 
 impl SimShard {
-    /// Gives the shard a socket for datagrams at a port, before it has connections. `seed` determines its tokens.
+    /// Enables UDP heartbeats on `port`. Call it before the shard has connections. `seed` determines the tokens.
     pub fn open_lanes(&mut self, port: u16, seed: u64) {
         let mut drawn = u128::from(seed);
         let draw_token = move || {
@@ -24,12 +24,12 @@ impl SimShard {
         self.shard.peers.udp().open(port, Box::new(draw_token));
     }
 
-    /// A datagram has arrived at the shard's socket. Returns whether it was useful.
+    /// Delivers a datagram to the shard. Returns whether it was accepted.
     pub fn receive_datagram(&mut self, bytes: &[u8]) -> bool {
         self.shard.on_datagram(bytes)
     }
 
-    /// Datagrams to send, since the last call.
+    /// Takes the outgoing datagrams.
     pub fn take_datagrams(&mut self) -> Vec<SimDatagram> {
         let outgoing = self.shard.peers.udp().outgoing.drain(..);
         outgoing
@@ -37,7 +37,7 @@ impl SimShard {
             .collect()
     }
 
-    /// How many peers datagrams currently reach.
+    /// The number of peers that UDP heartbeats currently reach.
     pub fn lanes(&self) -> usize {
         self.shard.peers.datagrams().peers
     }

@@ -1,15 +1,15 @@
-//! A disk in memory: one shard's directory of segment files, exact to the byte and to what a crash may leave of it.
+//! A simulated disk: one shard's directory of segment files in memory, with a byte-exact model of crashes.
 //!
-//! It takes the log's [`DiskOp`]s and returns its [`DiskDone`]s. Starting an operation and finishing it are separate calls,
-//! and it proceeds step by step in between, so the caller decides the order, the delay (a hung disk is one whose operations
-//! are not finished), the faults, and between which two steps the power goes.
+//! It takes the WAL's [`DiskOp`]s and returns [`DiskDone`]s. Starting, advancing and finishing an operation are
+//! separate calls. So the caller controls order, delay (a hung disk never finishes), faults, and the step at which
+//! power is lost.
 //!
 //! Invariants:
 //! - the same calls leave the same bytes: there is no clock, and no randomness except in a [`CrashChoice`];
-//! - `Prepare`, `Discard` and `Read` run one by one in the order in which they were started, as on the helper thread of the
-//!   real drivers, except that reads overtake a `Prepare` under way; a write may overtake all of them, and other writes;
-//! - a crash chooses only about what is not synced; what is synced stays, whatever the choice;
-//! - a copy shares its pages with the original until one of them is written.
+//! - `Prepare`, `Discard` and `Read` run in FIFO order, as on the real drivers' helper thread, except that reads
+//!   overtake a `Prepare` in progress; a write may overtake any operation;
+//! - a crash affects only unsynced changes;
+//! - a clone shares its pages with the original (copy-on-write).
 
 use std::{collections::VecDeque, io, rc::Rc};
 
@@ -29,34 +29,33 @@ pub use steps::Step;
 use directory::{Directory, Name};
 use steps::Job;
 
-/// Names an operation that was started.
+/// Identifies a started operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(u64);
 
 /// How the next step of an operation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It and all later steps succeed, unless the state of the disk prevents it.
+    /// This and all later steps succeed, unless the state of the disk prevents it.
     Done,
-    /// It fails with EIO. The failed write may have left any of its bytes; the failed sync has dropped what it could not
-    /// write.
+    /// It fails with EIO. A failed write may leave any of its bytes; a failed sync drops the unsynced changes.
     Eio,
     /// It fails with ENOSPC and has no effect.
     NoSpace,
-    /// A write takes only this many bytes.
+    /// A short write of this many bytes.
     Short(usize),
 }
 
-/// What an operation is.
+/// The kind and target of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpKind {
     /// A write of some bytes.
     Write {
         /// The segment.
         generation: u64,
-        /// Where, in bytes from the file's start.
+        /// The offset in the file.
         offset: u64,
-        /// How many bytes.
+        /// The length.
         bytes: usize,
     },
     /// The creation of a segment's file.
@@ -66,7 +65,7 @@ pub enum OpKind {
     },
     /// A read of some records.
     Read {
-        /// How many.
+        /// The number of records.
         places: usize,
     },
     /// The deletion of a segment's file.
@@ -79,11 +78,11 @@ pub enum OpKind {
 /// An operation that was started and not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pending {
-    /// Its name.
+    /// The operation's id.
     pub id: OpId,
-    /// What it is.
+    /// The operation's kind.
     pub kind: OpKind,
-    /// Whether it may go on now, or waits for an earlier one.
+    /// Whether it may proceed, rather than waiting for an earlier operation.
     pub ready: bool,
 }
 
@@ -95,7 +94,7 @@ pub struct SimDisk {
     writes: Vec<Job>,
     helper: VecDeque<Job>,
     id_next: u64,
-    /// As in the real helper: after a failed deletion or renaming nothing is deleted or recycled until the next start.
+    /// As in the real helper thread, a failed delete or rename stops all deleting and recycling until a restart.
     old_stay: bool,
     bytes_max: u64,
     bad_reads: Vec<rot::BadRead>,
@@ -116,7 +115,7 @@ impl SimDisk {
         }
     }
 
-    /// Starts an operation. A `Discard` gets an id too: it has no answer, but it takes time and may fail.
+    /// Starts an operation. A `Discard` gets an id too: it has no completion, but it takes time and may fail.
     pub fn start(&mut self, op: DiskOp) -> OpId {
         let id = OpId(self.id_next);
         self.id_next += 1;
@@ -133,7 +132,7 @@ impl SimDisk {
         id
     }
 
-    /// What was started and not finished, in the order in which it was started.
+    /// The unfinished operations, in the order in which they were started.
     pub fn pending(&self) -> Vec<Pending> {
         let pending = |job: &Job, ready| Pending { id: job.id, kind: job.kind(), ready };
         let writes = self.writes.iter().map(|job| pending(job, true));
@@ -143,8 +142,8 @@ impl SimDisk {
         all
     }
 
-    /// Carries out the next step of an operation, and returns it; `None` if only its answer is left. A step that the disk
-    /// itself refuses (no such file, no room) does not count: the operation has then failed.
+    /// Executes an operation's next step, and returns it. Returns `None` if no step is left, or if the disk rejects the
+    /// step (no such file, no space), which fails the operation.
     ///
     /// # Panics
     /// If the operation is not pending or not ready.
@@ -159,8 +158,8 @@ impl SimDisk {
         step
     }
 
-    /// Ends an operation: a fault hits its next step; without one, all remaining steps are carried out. Returns its answer,
-    /// `None` for a `Discard`.
+    /// Finishes an operation: fails its next step with `outcome`, or with [`Outcome::Done`] executes all remaining
+    /// steps. Returns the completion, or `None` for a `Discard`.
     ///
     /// # Panics
     /// If the operation is not pending or not ready, or a fault has no step left to hit.
@@ -174,7 +173,7 @@ impl SimDisk {
         self.answer(job)
     }
 
-    /// Carries out and ends every operation, always the first one that may go on, and returns the answers.
+    /// Finishes all operations, always the oldest ready one first, and returns their completions.
     pub fn finish_all(&mut self) -> Vec<DiskDone> {
         let mut done = Vec::new();
         while let Some(next) = self.pending().iter().find(|pending| pending.ready) {
@@ -183,22 +182,22 @@ impl SimDisk {
         done
     }
 
-    /// The power goes. What is synced stays; of the rest, including writes that were only started, `choice` decides what is
-    /// there. Operations are no longer answered.
+    /// Cuts the power. Synced data survives; `choice` decides about the rest, including writes that were only started.
+    /// Pending operations never complete.
     pub fn crash(&mut self, choice: &mut dyn CrashChoice) {
         self.land_started(&mut true);
         self.directory.crash(choice);
         self.drop_process();
     }
 
-    /// The process ends but the machine stays up: what has landed is there for the next process to read, but no more
-    /// durable than before. Writes that were only started land or do not, as [`CrashChoice::change`] says.
+    /// Kills the process, but not the host: the next process can read unsynced writes, which stay unsynced.
+    /// [`CrashChoice::change`] decides whether each write that was only started reaches its file.
     pub fn kill(&mut self, choice: &mut dyn CrashChoice) {
         self.land_started(choice);
         self.drop_process();
     }
 
-    /// A driver opens the directory: it deletes what an earlier process left unfinished.
+    /// Deletes the unfinished files of an earlier process, as a driver does when it opens the directory.
     ///
     /// # Panics
     /// If operations are pending.
@@ -218,7 +217,7 @@ impl SimDisk {
         self.directory.sync_file(Name::Segment(generation))
     }
 
-    /// Makes the names of files durable: the second half of [`flush_tail`](synod_wal::flush_tail).
+    /// Syncs the directory: the second half of [`flush_tail`](synod_wal::flush_tail).
     pub fn flush_directory(&mut self) {
         self.directory.sync();
     }
@@ -233,20 +232,20 @@ impl SimDisk {
         Ok(())
     }
 
-    /// For each unsynced write, the number of sectors that a [`crash`](Self::crash) would choose about, and the write's
-    /// bytes, in the order in which it asks.
+    /// The sector count and bytes of each unsynced write, in the order in which a [`crash`](Self::crash) decides on
+    /// them.
     pub fn unsynced(&self) -> Vec<(usize, Vec<u8>)> {
         let mut landed = self.clone();
         landed.land_started(&mut true);
         landed.directory.unsynced_writes().map(|(sectors, bytes)| (sectors, bytes.to_vec())).collect()
     }
 
-    /// How many changes of names and sizes a [`crash`](Self::crash) would choose about.
+    /// The number of unsynced changes to file names and sizes.
     pub fn unsynced_changes(&self) -> usize {
         self.directory.unsynced_changes()
     }
 
-    /// Limits the total size of all files: making a file beyond that fails with ENOSPC.
+    /// Limits the total size of all files. Creating a file beyond the limit fails with ENOSPC.
     pub fn limit_bytes(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max;
     }
@@ -284,8 +283,7 @@ impl SimDisk {
         self.helper.remove(at).expect("just found")
     }
 
-    /// Whether the helper may run the job at this place in its queue: the first one may, and so may a read before the first
-    /// one is finished.
+    /// Whether the job at this queue position may run: the first job, or a read that overtakes a `Prepare`.
     fn is_ready(&self, at: usize) -> bool {
         at == 0 || at == 1 && self.is_preparing() && matches!(self.helper[1].kind(), OpKind::Read { .. })
     }
@@ -328,5 +326,5 @@ impl SegmentSource for SimDisk {
     }
 }
 
-/// What a write carries, shared by the copies of a disk.
+/// A write's data, shared by the clones of a disk.
 type Data = Rc<WriteData>;

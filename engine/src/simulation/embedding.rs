@@ -13,28 +13,29 @@ use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
-/// The work of an apply thread.
+/// A job for an apply thread.
 pub struct SimJob(ApplyJob);
 
 impl SimJob {
-    /// The group whose state machine it has.
+    /// The group whose state machine the job holds.
     pub fn group(&self) -> GroupId {
         self.0.group()
     }
 }
 
 impl SimShard {
-    /// Before the start: machines run in jobs. So many bytes may wait for each, and four times as many for all.
+    /// Runs state machines in jobs; call it before `start`. Each may queue `queue_bytes`, and all together four times
+    /// that.
     pub fn use_apply_threads(&mut self, queue_bytes: usize) {
         self.shard.applier.configure(ApplyScheduler::on_threads_within(queue_bytes, 4 * queue_bytes));
     }
 
-    /// The jobs since the last call. They may run in any order.
+    /// Takes the new jobs. They may run in any order.
     pub fn take_jobs(&mut self) -> Vec<SimJob> {
         self.shard.applier.take_jobs().map(SimJob).collect()
     }
 
-    /// Runs a job of this shard, and returns its machine.
+    /// Runs one of this shard's jobs, and returns the state machine to the shard.
     pub fn run_job(&mut self, job: SimJob) {
         self.shard.on_apply_done(job.0.run());
     }
@@ -52,7 +53,7 @@ impl SimShard {
         self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id)));
     }
 
-    /// Like [`SimShard::query`], with the point or the error.
+    /// Like [`SimShard::query`], but also passes the read index or the error.
     pub fn query_point(
         &mut self,
         group: GroupId,

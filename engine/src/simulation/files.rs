@@ -1,7 +1,7 @@
-//! The directory of a shard's checkpoints, in memory: exact to what a crash may leave of it.
+//! A shard's checkpoint directory in memory, with a model of crashes.
 //!
-//! Invariants: readers see everything that was done; what is synced stays, whatever a crash chooses; of unsynced bytes a
-//! crash leaves any prefix, followed by zeros, and of unsynced changes of names any subset.
+//! Invariants: readers see every change, and synced data survives a crash. Of unsynced bytes, a crash keeps any prefix,
+//! followed by zeros; of unsynced directory changes, any subset.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use super::disk::Dice;
 use crate::checkpoint::files::Files;
 
-/// One file: what readers see, and what is durable.
+/// A file's visible and durable content.
 #[derive(Clone, Debug, Default)]
 struct File {
     current: Vec<u8>,
     durable: Vec<u8>,
 }
 
-/// An unsynced change of names: the first name disappears, the second one appears.
+/// An unsynced directory change: the name removed, and the name added.
 type Change = (Option<String>, Option<(String, usize)>);
 
 #[derive(Clone, Debug, Default)]
@@ -26,14 +26,14 @@ struct Directory {
     current: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
     unsynced: Vec<Change>,
-    /// After this many further operations all fail: the power goes in the middle of something.
+    /// The number of operations left before a simulated power cut makes all further ones fail.
     left: Option<usize>,
     /// The next write or sync fails.
     fails: bool,
     full: bool,
 }
 
-/// The files; a copy is the same directory.
+/// A simulated checkpoint directory. Clones refer to the same directory.
 #[derive(Clone, Debug, Default)]
 pub struct SimFiles(Arc<Mutex<Directory>>);
 
@@ -101,12 +101,12 @@ impl SimFiles {
         self.0.lock().expect("no holder panics")
     }
 
-    /// After this many further operations all fail.
+    /// Makes all operations fail after `steps` more.
     pub fn end_after(&self, steps: usize) {
         self.lock().left = Some(steps);
     }
 
-    /// The process has ended; with `power`, each unsynced change may or may not be there.
+    /// Ends the process. `power` means a power cut, which may lose any unsynced change.
     pub fn end(&self, power: bool, dice: &mut Dice) {
         let mut directory = self.lock();
         directory.left = None;
@@ -116,17 +116,17 @@ impl SimFiles {
         }
     }
 
-    /// The next write fails.
+    /// Makes the next write fail.
     pub fn fail_next(&self) {
         self.lock().fails = true;
     }
 
-    /// The disk is full, or has room again.
+    /// Sets whether the disk is full.
     pub fn set_full(&self, full: bool) {
         self.lock().full = full;
     }
 
-    /// Flips a bit in one of the intact checkpoints; false when there is none.
+    /// Flips a bit in a random complete checkpoint or pack. Returns whether it did.
     pub fn rot(&self, dice: &mut Dice) -> bool {
         let mut directory = self.lock();
         let is_whole = |name: &str| name.ends_with(".checkpoint") || name.ends_with(".pack");

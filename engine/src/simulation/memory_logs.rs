@@ -1,8 +1,7 @@
-//! Logs in this process's memory that outlive the nodes writing them: an example of a custom log store.
+//! An example of a custom log store: in-memory logs that outlive the nodes that write them.
 //!
-//! A write is there once it is answered, as on a disk that is never lost. Answers come late, through the event
-//! descriptor. A store can be made to fail: from then on it takes no writes, and those it has not answered are lost, as
-//! after a power cut.
+//! A write is durable once it completes. Completions are asynchronous, and signaled through the event fd. A store can
+//! be made to fail: it then rejects writes, and loses those that have not completed, as in a power cut.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -25,7 +24,7 @@ pub struct MemoryLogs {
 }
 
 impl MemoryLogs {
-    /// Makes all writes fail from now on, or stops that.
+    /// Sets whether all writes fail.
     pub fn set_failing(&self, failing: bool) {
         self.failing.store(failing, Ordering::SeqCst);
     }
@@ -35,7 +34,7 @@ impl MemoryLogs {
         self.logs.lock().expect("no holder panics").len()
     }
 
-    /// Changes the segments of all logs.
+    /// Calls `spoil` on each log's segments, to corrupt them.
     pub fn spoil(&self, spoil: impl Fn(&mut BTreeMap<u64, Vec<u8>>)) {
         let logs = self.logs.lock().expect("no holder panics");
         logs.values().for_each(|segments| spoil(&mut segments.lock().expect("no holder panics")));
@@ -100,7 +99,7 @@ struct MemoryDisk {
     segment_bytes: usize,
     failing: Arc<AtomicBool>,
     event: Signal,
-    /// Submitted, and not done yet.
+    /// Submitted operations that have not been executed yet.
     waiting: Vec<DiskOp>,
     done: Vec<DiskDone>,
 }
@@ -151,7 +150,7 @@ impl Disk for MemoryDisk {
         self.event.raise();
     }
 
-    /// Everything submitted before the previous call is done.
+    /// Completes the operations submitted before the previous call.
     fn poll(&mut self, done: &mut Vec<DiskDone>) {
         done.append(&mut self.done);
         let waiting = std::mem::take(&mut self.waiting);

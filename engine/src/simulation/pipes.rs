@@ -1,4 +1,4 @@
-//! A network of pipes within this process: an example of a custom transport, whose connections can be cut and falsified.
+//! An example of a custom transport: in-process pipes, whose connections can be cut and corrupted.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io::{self, ErrorKind, IoSlice};
@@ -10,39 +10,39 @@ use std::time::Duration;
 
 use synod_transport::net::transport::{Acceptor, ByteStream, Transport};
 
-/// Bytes that a pipe holds: few, so that writers have to wait.
+/// A pipe's capacity: small, so that writers see backpressure.
 const PIPE_BYTES: usize = 16 << 10;
-/// Bytes read at a time: a number that cuts frames at any place.
+/// The maximum bytes per read: a prime, so that frames are split at arbitrary offsets.
 const READ_BYTES: usize = 4099;
 
 /// All connections of a cluster.
 #[derive(Default)]
 pub struct Network {
     state: Mutex<State>,
-    /// Signals new connections and stops.
+    /// Signaled on a new connection, or when a listener stops.
     changed: Condvar,
-    /// How many of the next writes are falsified.
+    /// How many of the next writes are corrupted.
     falsified: AtomicU64,
-    /// How many of the next reads return impossible numbers.
+    /// How many of the next reads return an impossible length.
     lies: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
-    /// Who listens, with the connections that wait.
+    /// The listeners, each with its accept queue.
     listening: HashMap<SocketAddr, VecDeque<Stream>>,
-    /// The ends of all connections that were made.
+    /// The nodes and pipes of each connection.
     ends: Vec<([u64; 2], [Arc<Pipe>; 2])>,
     away: HashSet<u64>,
 }
 
 impl Network {
-    /// A node's way into the network.
+    /// The transport for a node.
     pub fn transport(self: &Arc<Self>, node: u64) -> Arc<dyn Transport> {
         Arc::new(Pipes { network: Arc::clone(self), node })
     }
 
-    /// Cuts all connections of a node. New ones are refused until it is back.
+    /// Partitions a node: closes its connections, and refuses new ones until [`heal`](Self::heal).
     pub fn cut(&self, node: u64) {
         let mut state = self.state();
         state.away.insert(node);
@@ -63,17 +63,17 @@ impl Network {
         self.state().ends.iter().filter(|(_, pipes)| !pipes[0].inner().ended).count()
     }
 
-    /// Changes a byte in each of the next writes.
+    /// Flips a bit in each of the next `writes` writes.
     pub fn falsify(&self, writes: u64) {
         self.falsified.store(writes, Ordering::SeqCst);
     }
 
-    /// Makes the next reads claim that they returned more than was asked for.
+    /// Makes the next `reads` reads report more bytes than the buffer holds.
     pub fn lie(&self, reads: u64) {
         self.lies.store(reads, Ordering::SeqCst);
     }
 
-    /// Whether everything that [`falsify`](Self::falsify) and [`lie`](Self::lie) asked for has happened.
+    /// Whether all faults requested by [`falsify`](Self::falsify) and [`lie`](Self::lie) have been injected.
     pub fn is_honest(&self) -> bool {
         self.falsified.load(Ordering::SeqCst) == 0 && self.lies.load(Ordering::SeqCst) == 0
     }

@@ -18,7 +18,7 @@ use crate::simulation::pipes::Network;
 
 /// Each node has a dozen threads, and a connection to each other node.
 const NODES_MAX: u64 = 64;
-/// How long the groups of a new cluster may take to begin, on a busy host.
+/// How long a new cluster may take to elect its first leaders, on a busy host.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(2);
 
@@ -26,12 +26,12 @@ type Setup = dyn Fn(&mut Config) -> Options + Send + Sync;
 
 /// A cluster of real nodes in this process, numbered from 1. They run on real threads and clocks.
 ///
-/// It binds no port, and keeps the logs in memory. The nodes' metadata and checkpoints are files in a temporary directory, which
-/// is removed with the cluster: in `/dev/shm`, which is memory, or else in [`std::env::temp_dir`].
+/// It binds no port, and keeps the logs in memory. Metadata and checkpoints are files in a temporary directory, which
+/// is removed with the cluster. That directory is in `/dev/shm` if possible, otherwise in [`std::env::temp_dir`].
 ///
 /// # Panics
-/// A node that cannot go on does not end the process. Unless the node has an [`Options::on_fatal`], the next call of a method
-/// panics with the reason, or the drop of the cluster does. Methods also panic for a node that the cluster does not have.
+/// A fatal error on a node does not exit the process. Unless the node has an [`Options::on_fatal`], the cluster panics
+/// with the reason at its next method call, or when it is dropped. Methods also panic on an unknown node id.
 pub struct TestCluster {
     id: u128,
     setup: Box<Setup>,
@@ -43,7 +43,7 @@ pub struct TestCluster {
     directory: TemporaryDirectory,
 }
 
-/// Everything of a node that outlives its process.
+/// The state of a node that outlives its process.
 #[derive(Default)]
 struct Host {
     logs: Arc<MemoryLogs>,
@@ -66,13 +66,13 @@ impl Process {
 }
 
 impl TestCluster {
-    /// Starts a cluster, and waits until all nodes know a leader of each group.
+    /// Starts a cluster, and waits until every node knows a leader of each group.
     ///
-    /// `setup` is called at each start of a node. It gets the node's config, which it may change, and returns the node's options.
-    /// [`Config::node`] tells which node starts.
+    /// `setup` is called each time a node starts. It may change the node's config, and returns the node's options.
+    /// [`Config::node`] identifies the node.
     ///
     /// # Errors
-    /// When `nodes` is not between 1 and 64, the options have a transport, or a node does not start.
+    /// If `nodes` is not between 1 and 64, the options have a transport, or a node fails to start.
     pub fn start(
         nodes: u64,
         setup: impl Fn(&mut Config) -> Options + Send + Sync + 'static,
@@ -90,22 +90,23 @@ impl TestCluster {
             directory: TemporaryDirectory::create(id)?,
         };
         let configs = (1..=nodes).map(|node| cluster.start_node(node)).collect::<Result<Vec<_>, _>>()?;
-        // Groups begin only when all nodes have met, so a node that was killed earlier would hold them up.
+        // Groups start only once all initial members have connected, so killing a node before that would block them.
         configs.iter().try_for_each(|config| cluster.wait_for_groups(config))?;
         Ok(cluster)
     }
 
-    /// The handle of a running node. A handle belongs to one start of its node: take a new one after a restart.
+    /// The handle of a running node. Get a new handle after the node restarts.
     ///
     /// # Panics
-    /// When the node is not running.
+    /// If the node is not running.
     #[track_caller]
     pub fn handle(&self, node: NodeId) -> Handle {
         let Some(process) = &self.hosts[self.position(node)].process else { panic!("node {node} is not running") };
         process.node.handle()
     }
 
-    /// Waits until a node that runs and is not cut off leads a group and takes its proposals. Returns that node.
+    /// Waits until a running, connected node leads `group` and accepts proposals. Returns that node, or `None` on
+    /// timeout.
     #[track_caller]
     pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
         let begin = Instant::now();
@@ -113,7 +114,7 @@ impl TestCluster {
             self.report_failure();
             let reachable = self.hosts.iter().filter(|host| !host.is_cut_off).filter_map(|host| host.process.as_ref());
             let infos = reachable.filter_map(|process| process.node.handle().info(group));
-            // A node that has just been reconnected may not know of its successor yet.
+            // A leader that was just reconnected may not know yet that it is deposed.
             let newest = infos.filter(|info| info.epoch > 0).max_by_key(|info| info.epoch);
             if newest.is_some() || begin.elapsed() >= timeout {
                 return newest.map(|info| info.leader);
@@ -122,37 +123,38 @@ impl TestCluster {
         }
     }
 
-    /// Ends a node abruptly, if it runs: it hands no group over, and waits for no proposal. Its log and checkpoints stay. Unlike
-    /// in a killed process, its state machines finish their calls and are dropped.
+    /// Stops a node abruptly, if it is running, without transferring leadership or waiting for proposals. Its log and
+    /// checkpoints are kept. Unlike in a killed process, its state machines finish their calls and are dropped.
     #[track_caller]
     pub fn kill(&mut self, node: NodeId) {
         self.host(node).process.take().into_iter().for_each(Process::kill);
     }
 
-    /// Stops a node gracefully, if it runs: see [`Node::shutdown`].
+    /// Stops a node gracefully, if it is running: see [`Node::shutdown`].
     #[track_caller]
     pub fn shutdown(&mut self, node: NodeId) {
         self.host(node).process.take().into_iter().for_each(|process| process.node.shutdown());
     }
 
-    /// Starts a node again, from its log and checkpoints. If it still runs, it is killed first.
+    /// Restarts a node from its log and checkpoints. A running node is killed first.
     ///
     /// # Errors
-    /// When the node does not start.
+    /// If the node fails to start.
     #[track_caller]
     pub fn restart(&mut self, node: NodeId) -> Result<(), StartError> {
         self.kill(node);
         self.start_node(node).map(drop)
     }
 
-    /// Breaks all connections of a node, and refuses new ones until [`TestCluster::reconnect`], also after a restart.
+    /// Partitions a node: closes its connections and refuses new ones until [`TestCluster::reconnect`], even across
+    /// restarts.
     #[track_caller]
     pub fn cut_off(&mut self, node: NodeId) {
         self.host(node).is_cut_off = true;
         self.network.cut(node);
     }
 
-    /// Lets a node that was cut off connect again.
+    /// Ends a node's partition.
     #[track_caller]
     pub fn reconnect(&mut self, node: NodeId) {
         self.host(node).is_cut_off = false;
@@ -162,7 +164,7 @@ impl TestCluster {
     fn start_node(&mut self, node: NodeId) -> Result<Config, StartError> {
         let members: Vec<Member> = (1..=self.hosts.len() as u64).map(member).collect();
         let mut config = Config::new(self.id, node, self.directory.0.join(format!("node-{node}")), members);
-        // Segments take memory, and the tests of a program run side by side.
+        // Keep segments small: they are in memory, and tests run in parallel.
         (config.segment_mib, config.retain_mib, config.pin) = (4, 64, Some(false));
         let mut options = (self.setup)(&mut config);
         if options.transport.is_some() {
@@ -233,7 +235,7 @@ impl Drop for TestCluster {
             process.kill();
         }
         match self.failure.get() {
-            // The test may have panicked over a mere consequence.
+            // The test's own panic may be only a consequence of this failure.
             Some(failure) if std::thread::panicking() => eprintln!("{failure}"),
             _ => self.report_failure(),
         }
@@ -262,7 +264,7 @@ impl TemporaryDirectory {
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
-        // A leftover must not fail a test.
+        // A failed cleanup must not fail the test.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

@@ -1,7 +1,7 @@
-//! The disk of a simulated state machine: files in memory that know which of their changes are synced.
+//! A simulated disk for a state machine: in-memory files that track which changes are synced.
 //!
-//! Invariants: readers see every change; a power cut keeps every synced change; the process that crashes never notices, and
-//! nothing that it does after the crash reaches the next process.
+//! Invariants: readers see every change, and a power cut keeps every synced change. A crashed process runs on unaware,
+//! but its later changes never reach the next process.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex};
 use super::lock;
 use crate::simulation::disk::{Dice, SECTOR_BYTES};
 
-/// Files are in memory, and a wrong offset must not exhaust it.
+/// Keeps a wrong offset from exhausting memory.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// The disk of one replica in a [`Simulator`](super::Simulator). A clone is the same disk.
+/// One replica's disk in a [`Simulator`](super::Simulator). Clones refer to the same disk.
 ///
-/// When a process is killed, all its writes stay. A power cut keeps what was [synced](File::sync), and any subset of the later
-/// changes, in sectors of 512 bytes. Either may come between any two changes. Creating, renaming and removing a file is atomic,
-/// and durable at once; the file's content is not.
+/// All writes survive a kill. A power cut keeps the [synced](File::sync) changes, and any subset of the later ones, in
+/// sectors of 512 bytes. Either can occur between any two changes. Creating, renaming and removing a file are atomic
+/// and immediately durable; the file's content needs a sync.
 #[derive(Clone, Debug, Default)]
 pub struct Disk(Arc<Mutex<State>>);
 
-/// An open file on a [`Disk`]. It stays usable when it is renamed or removed.
+/// An open file on a [`Disk`]. It stays usable after it is renamed or removed.
 #[derive(Clone, Debug)]
 pub struct File {
     disk: Disk,
@@ -31,9 +31,9 @@ pub struct File {
 #[derive(Debug, Default)]
 struct State {
     image: Image,
-    /// If the process is to crash: the dice that choose the moment, and the number of changes so far to choose from.
+    /// If a crash is planned: the RNG that picks the crash point, and the number of changes since planning.
     crash: Option<(Dice, usize)>,
-    /// The disk at the moment of that crash.
+    /// The disk's image at the crash point.
     at_crash: Option<Image>,
 }
 
@@ -58,7 +58,7 @@ enum Change {
 }
 
 impl Disk {
-    /// Opens a file, and creates an empty one if there is none of this name.
+    /// Opens a file, or creates an empty one if it does not exist.
     pub fn open(&self, name: &str) -> File {
         let known = lock(&self.0).image.names.get(name).copied();
         let create = |image: &mut Image| {
@@ -73,10 +73,10 @@ impl Disk {
         lock(&self.0).image.names.keys().cloned().collect()
     }
 
-    /// Renames a file, and replaces any other of the new name.
+    /// Renames a file, replacing any file named `to`.
     ///
     /// # Errors
-    /// When there is no such file.
+    /// If the file does not exist.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.change(|image| {
             let id = image.unlink(from)?;
@@ -88,7 +88,7 @@ impl Disk {
     /// Removes a file.
     ///
     /// # Errors
-    /// When there is no such file.
+    /// If the file does not exist.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         self.change(|image| image.unlink(name).map(drop))
     }
@@ -105,7 +105,8 @@ impl Disk {
         change(&mut state.image)
     }
 
-    /// Lets the process crash just before one of the changes from now on. The caller ends it after the first call that makes any.
+    /// Plans a crash just before one of the next changes. The caller ends the process after the first call that makes
+    /// any.
     pub(super) fn plan_crash(&self, dice: Dice) {
         lock(&self.0).crash.get_or_insert((dice, 0));
     }
@@ -114,7 +115,7 @@ impl Disk {
         lock(&self.0).at_crash.is_some()
     }
 
-    /// The disk that the next process finds. With `power_cut`, these dice decide which unsynced changes stay.
+    /// The disk as the next process finds it. After a power cut, the RNG decides which unsynced changes survive.
     pub(super) fn after_crash(&self, power_cut: Option<&mut Dice>) -> Self {
         let state = lock(&self.0);
         let Image { names, files } = state.at_crash.as_ref().unwrap_or(&state.image);
@@ -123,7 +124,7 @@ impl Disk {
             files: names.values().map(|id| files[*id].clone()).collect(),
         };
         if let Some(dice) = power_cut {
-            // To lose everything is likely on a real disk, and would be rare by a toss for each sector.
+            // Losing everything is likely on a real disk, but would be rare with a coin toss per sector.
             let loses_all = dice.below(2) == 0;
             for file in &mut image.files {
                 file.unsynced.retain(|_| !loses_all && dice.below(2) == 0);
@@ -154,7 +155,7 @@ impl File {
     /// Fills `buffer` with the bytes from `offset` on.
     ///
     /// # Errors
-    /// When the file ends before that.
+    /// If the file is too short.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.view(|bytes| {
             let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..));
@@ -162,10 +163,10 @@ impl File {
         })
     }
 
-    /// Writes at `offset`. The file grows as needed, with zeros in a gap.
+    /// Writes at `offset`. The file grows as needed, and any gap is filled with zeros.
     ///
     /// # Errors
-    /// When the file would be larger than 1 GiB.
+    /// If the file would exceed 1 GiB.
     pub fn write_at(&self, offset: u64, mut bytes: &[u8]) -> io::Result<()> {
         let mut offset = checked_len(offset.saturating_add(bytes.len() as u64))? - bytes.len();
         self.change(|content| {
@@ -181,7 +182,7 @@ impl File {
     /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// When the file would be larger than 1 GiB.
+    /// If the file would exceed 1 GiB.
     pub fn set_len(&self, len: u64) -> io::Result<()> {
         let len = checked_len(len)?;
         self.change(|content| content.record(Change::Resize(len)));
@@ -191,7 +192,7 @@ impl File {
     /// Makes the content and the length survive a power cut.
     ///
     /// # Errors
-    /// None today; a real sync can fail.
+    /// Never, at present. The result mirrors a real sync.
     pub fn sync(&self) -> io::Result<()> {
         self.change(Content::sync);
         Ok(())

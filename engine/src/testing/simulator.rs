@@ -1,7 +1,7 @@
 //! A seeded simulation of a user's state machine.
 //!
-//! [`world`] runs the shards, [`network`] connects them, and [`scenario`] adds the load and the faults. Each replica's machine is
-//! [`watched`], and the [`judge`] compares it with a reference machine.
+//! [`world`] runs the shards, [`network`] connects them, and [`scenario`] adds the load and the faults. Each replica's
+//! state machine is [`watched`], and the [`checker`] compares it with a reference state machine.
 
 mod judge;
 mod network;
@@ -23,16 +23,16 @@ use crate::node::panic_text;
 use crate::simulation::disk::Dice;
 
 const NODES_MAX: u64 = 9;
-/// The size of entries that a simulation is prepared for in any case.
+/// The entry size that segments are initially sized for.
 const ENTRY_BYTES_MIN: usize = 2 << 10;
 
 type Load = dyn Fn(&mut Random) -> Vec<u8>;
 
-/// Runs a state machine in one group of a simulated cluster, under kills, power cuts and partitions, with checkpoints, trimmed
-/// logs and replicas that catch up. The shards are the real ones; network, disks and clock are simulated on the calling thread.
+/// Runs a state machine in one group of a simulated cluster, under kills, power cuts and partitions, with checkpoints,
+/// log trimming and catch-up. The shard code is real; network, disks and clock are simulated on the calling thread.
 ///
-/// A *reference* machine applies the committed log and meets no fault. Every replica must have the reference's state at the same
-/// index: after an apply, a restore and a restart. [`Check`] lists the failures.
+/// A *reference* state machine applies the committed log without faults. After each apply, restore and restart, a
+/// replica's state must equal the reference's at the same index. [`Check`] lists the possible failures.
 pub struct Simulator {
     subject: Arc<Subject>,
     load: Box<Load>,
@@ -43,12 +43,13 @@ pub struct Simulator {
 impl Simulator {
     /// A simulator with 3 nodes and 200 entries per seed.
     ///
-    /// - `open` makes the machine, at each start of a node. A machine in memory ignores the [`Disk`]; a machine on disk keeps all
-    ///   its data there.
-    /// - `state` returns what must be equal on all replicas: the content, or a hash of it. It may assert your own invariants.
-    /// - `load` makes an entry of at most 1 MiB. The entries are submitted at random nodes.
+    /// - `open` creates the state machine each time a node starts. An on-disk state machine must keep all its data on
+    ///   the [`Disk`]; an in-memory one ignores it.
+    /// - `state` returns a value that must be equal on all replicas: the state, or its hash. It may assert your own
+    ///   invariants.
+    /// - `load` generates an entry of at most 1 MiB. Entries are submitted at random nodes.
     ///
-    /// A seed replays exactly as long as these three and the machine depend on nothing but their arguments.
+    /// A seed replays exactly, provided that these closures and the state machine depend only on their arguments.
     pub fn new<M: StateMachine, S: PartialEq + Debug + Send + 'static>(
         open: impl Fn(&Disk) -> Result<M, MachineError> + Send + Sync + 'static,
         state: impl Fn(&M) -> S + Send + Sync + 'static,
@@ -74,7 +75,7 @@ impl Simulator {
         Self { nodes, ..self }
     }
 
-    /// Sets how many entries are submitted per seed. Faults go on for as long as the load, and make some submissions fail.
+    /// Sets how many entries are submitted per seed. Faults continue throughout the load, so some submissions fail.
     ///
     /// # Panics
     /// If it is 0.
@@ -109,7 +110,7 @@ impl Simulator {
         )));
         let ended = catch_unwind(AssertUnwindSafe(|| {
             let mut dice = Dice::new(seed);
-            // The load has dice of its own, so that a seed keeps its faults when the load changes.
+            // The load has its own RNG, so that changing the load does not change a seed's faults.
             let mut random = Random(Dice::new(dice.roll()));
             let entries = (0..self.entries).map(|_| (self.load)(&mut random)).collect();
             scenario::run(&judge, self.nodes, entries, dice);
@@ -119,7 +120,7 @@ impl Simulator {
             judge.fail(Check::Panic, panic_text(&*panic));
         }
         match judge.oversized {
-            // Only a run shows how large `before_propose` makes the entries.
+            // `before_propose` produced a larger entry than expected: run again with larger segments.
             Some(bytes) => self.run_seed(seed, bytes.next_power_of_two(), totals),
             None => judge.verdict(),
         }

@@ -1,6 +1,6 @@
 //! A shard's report on its fitness to lead, which every heartbeat carries.
 //!
-//! It takes the place of a log sequence that earlier releases send and never read. No sequence has the top bit set.
+//! Earlier releases send a WAL sequence number in this field, and never read it. A sequence never has the top bit set.
 
 const PRESENT: u64 = 1 << 63;
 const SUSPECT: u64 = 1 << 32;
@@ -10,7 +10,7 @@ const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
 const REFUSALS_SHIFT: u32 = 40;
 
-/// Flags of [`Condition::refusals`]: groups that keep their entries until they are trimmed, and all other groups.
+/// Flags of [`Condition::refusals`]: groups with `until_trimmed` retention, and all other groups.
 pub(crate) const REFUSES_UNTIL_TRIMMED: u8 = 1;
 pub(crate) const REFUSES_OTHERS: u8 = 2;
 
@@ -19,25 +19,24 @@ pub(crate) const REFUSES_OTHERS: u8 = 2;
 pub(crate) enum DiskSpeed {
     #[default]
     Normal,
-    /// Much slower, but not for long yet. Idle peers write probes, so that the comparison uses fresh measurements.
+    /// Much slower, but only recently. Idle peers write probes, so that the comparison uses fresh measurements.
     Suspect,
     /// Much slower: the shard should not lead.
     Slow,
 }
 
-/// The report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Condition {
-    /// The typical duration of a durable write to the sender's log, in microseconds; 0 before the first write.
+    /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
     /// The sender is about to stop.
     pub(crate) leaving: bool,
     /// The sender knows that the receiver is about to stop, and has nothing in flight that needs the receiver.
     pub(crate) releases: bool,
-    /// The kinds of groups that the sender leads and has no room for.
+    /// The kinds of groups that the sender leads and is out of space for.
     pub(crate) refusals: u8,
-    /// The sender takes frames about [submitted entries](super::forwarding).
+    /// The sender accepts [forwarding](super::forwarding) frames.
     pub(crate) forwarding: bool,
 }
 
@@ -59,7 +58,7 @@ impl Condition {
             | flag(self.forwarding, FORWARDING)
     }
 
-    /// `None` for the number that an earlier release sends. Unknown bits are left to later releases.
+    /// Returns `None` for an earlier release's value. Unknown bits are ignored, so that later releases can use them.
     pub(super) fn unpack(number: u64) -> Option<Self> {
         let has = |bit: u64| number & bit != 0;
         let disk = match (has(SLOW), has(SUSPECT)) {

@@ -1,8 +1,8 @@
-//! What shards tell each other about submitted entries. Only a peer whose [condition](super::condition) says so takes these
-//! frames: earlier releases close the connection.
+//! The messages that forward submitted entries to the leader. They are sent only to peers whose
+//! [condition](super::condition) advertises support, because earlier releases would close the connection.
 //!
-//! A frame has a group's number and a [`ForwardMessage`] in the [compact] encoding, after their length. Entries or answers follow
-//! as the body of a batch.
+//! A frame's body is a length, then the group id and a [`ForwardMessage`] in the [compact] encoding, then optionally
+//! entries or responses, encoded as a batch.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,35 +21,35 @@ pub(crate) const FORWARDING: u8 = 52;
 /// New variants go last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ForwardMessage {
-    /// To a leader: somebody waits here for the group's commits.
+    /// To the leader: a caller on the sender's node is waiting for the group's commits.
     Interest,
-    /// To all replicas: who leads?
+    /// To all replicas: which one is the leader?
     Locate,
-    /// The answer of the leader. The others give none.
+    /// The leader's response to `Locate`. Followers do not respond.
     Leads { epoch: u64 },
-    /// To the leader of an epoch, followed by the entries: propose them. In session 0: open a session.
+    /// To the leader of an epoch: propose the entries that follow. With session 0: open a session.
     Propose(Attempt),
     /// The response to an attempt.
     Outcome { attempt: u64, verdict: Verdict },
-    /// To all replicas: send the answers to this session's batches, in place of any other session's.
+    /// To all replicas: send the state machine's responses for this session, instead of the previously watched one.
     Watch { session: u64 },
-    /// A batch of a watched session, or a request with an id, is applied. The answers follow, unless they are too large or lost.
+    /// A batch of a watched session, or with a request id, is applied. Its responses follow, unless too large or lost.
     Applied { session: u64, sequence: u64, position: Position },
 }
 
-/// One try to have a batch proposed.
+/// One attempt to have a batch proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     /// Unique in the sender's shard.
     pub(crate) number: u64,
-    /// No other leader may propose it.
+    /// Only the leader of this epoch may propose the batch.
     pub(crate) epoch: u64,
     pub(crate) session: u64,
     pub(crate) sequence: u64,
 }
 
 impl Attempt {
-    /// The request id that it has in the place of a session.
+    /// The request id, if the session and sequence fields hold one.
     pub(crate) fn request(self) -> Option<RequestKey> {
         RequestKey::of(self.session, self.sequence)
     }
@@ -62,19 +62,19 @@ pub(crate) fn position(committed: Committed) -> Position {
     (committed.slot, committed.first_index)
 }
 
-/// What a leader says about an attempt.
+/// The leader's response to an attempt.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Verdict {
-    /// By this attempt or an earlier one. The slot of a session's opening is its id.
+    /// Committed by this attempt or an earlier one. For a new session, the slot is the session id.
     Committed(Option<Position>),
-    /// Not by this attempt, or nobody knows: try again.
+    /// This attempt failed, or its outcome is unknown.
     Retry,
     /// The receiver does not lead at that epoch.
     NotLeader,
     SessionExpired,
-    /// No attempt at this epoch or an earlier one has taken effect, and none that has arrived will.
+    /// No attempt at this epoch or an earlier one has taken effect, and none received so far will.
     Rejected(Obstacle),
-    /// The request id has taken effect with other entries.
+    /// The request id was already used with other entries.
     IdReused,
     /// A later request of the client has taken effect.
     IdOutdated,
@@ -82,21 +82,21 @@ pub(crate) enum Verdict {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Obstacle {
-    /// A position in [`Overload::ALL`](crate::Overload::ALL), and milliseconds.
+    /// An index into [`Overload::ALL`](crate::Overload::ALL), and the retry delay in milliseconds.
     Overloaded(u8, u32),
-    /// The state machine refuses the entries at these positions in the batch.
+    /// The state machine rejected the entries at these positions in the batch.
     Refused(Vec<u32>),
-    /// The entries that the state machine has prepared do not fit into a batch.
+    /// After `before_propose`, the entries do not fit into a batch.
     TooLarge,
     GroupDropped,
-    /// A replica's release knows no request ids.
+    /// A replica runs a release without request ids.
     OldReplica(NodeId),
-    /// The group has had no request id yet, and a replica's release is unknown.
+    /// The group has not used request ids yet, and a replica's release is unknown.
     UnseenReplica(NodeId),
 }
 
 impl Obstacle {
-    /// The error for a submission that it stops, and how long to pause if it may pass.
+    /// The submission's error, and the retry delay in nanoseconds if the obstacle may be transient.
     pub(crate) fn meaning(&self) -> (SubmitError, Option<u64>) {
         match *self {
             Self::Overloaded(what, retry_after_ms) => {
@@ -153,7 +153,7 @@ impl ForwardMessage {
     }
 }
 
-/// Answers as entries, each after a byte that says whether there is one. Empty if they are too large for a frame.
+/// Encodes responses as entries, each prefixed with a presence byte. Empty if they are too large for a frame.
 pub(crate) fn pack_answers(answers: &[Option<Vec<u8>>]) -> Entries {
     let mut packed = Entries::new();
     if answers.iter().flatten().map(Vec::len).sum::<usize>() <= ENTRY_BYTES_MAX {

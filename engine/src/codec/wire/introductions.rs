@@ -1,5 +1,5 @@
-//! The list of introduced nodes, as nodes send it to each other and as the file in a directory stores it. Its layout is in
-//! `docs/internals/wire_format.md`. Each list has exactly one encoding: decoding and encoding it gives the same bytes.
+//! The list of registered nodes, as sent to peers and stored in the data directory; see
+//! `docs/internals/wire_format.md`. The encoding is canonical: decoding and encoding again gives the same bytes.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
@@ -8,15 +8,14 @@ use crate::api::limits::INTRODUCED_MAX;
 use crate::config::Member;
 use crate::config::introductions::{Introduction, canonical};
 
-/// Wire frame kind: the nodes that were introduced, as far as the sender knows.
+/// Wire frame kind: the registered nodes that the sender knows.
 pub(crate) const INTRODUCTIONS: u8 = 50;
 
-/// The size of a node's place: its number, address and kind.
+/// The encoded size of a node: its id, address and witness flag.
 pub(crate) const PLACE_BYTES: usize = 32;
 const ENTRY_BYTES: usize = PLACE_BYTES + 8;
 const WITNESS: u16 = 1;
 
-/// Appends a node's place.
 pub(crate) fn append_place(out: &mut Vec<u8>, member: Member, witness: bool) {
     let address = canonical(member.address);
     let (ip, scope) = match address {
@@ -30,7 +29,7 @@ pub(crate) fn append_place(out: &mut Vec<u8>, member: Member, witness: bool) {
     out.extend_from_slice(&(if witness { WITNESS } else { 0 }).to_le_bytes());
 }
 
-/// A node's place, even if no such node can exist.
+/// Decodes a node and its witness flag, without checking that the id and address are usable.
 pub(crate) fn decode_place(bytes: &[u8; PLACE_BYTES]) -> Result<(Member, bool), Malformed> {
     let (node, rest) = bytes.split_first_chunk::<8>().expect("it is longer");
     let (octets, rest) = rest.split_first_chunk::<16>().expect("it is longer");
@@ -49,7 +48,7 @@ pub(crate) fn decode_place(bytes: &[u8; PLACE_BYTES]) -> Result<(Member, bool), 
     Ok((Member { node: u64::from_le_bytes(*node), address }, flags == WITNESS))
 }
 
-/// A frame's body.
+/// Encodes a frame's body.
 pub(crate) fn encode(list: &[Introduction]) -> Vec<u8> {
     let mut out = Vec::with_capacity(list.len() * ENTRY_BYTES);
     for Introduction { node, address, witness, version } in list {
@@ -59,7 +58,7 @@ pub(crate) fn encode(list: &[Introduction]) -> Vec<u8> {
     out
 }
 
-/// The content of a frame's body: nodes that can exist, sorted by number, each once.
+/// Decodes a frame's body. Each node must be valid, and the ids strictly increasing.
 pub(crate) fn decode(body: &[u8]) -> Result<Vec<Introduction>, Malformed> {
     let (entries, rest) = body.as_chunks::<ENTRY_BYTES>();
     if !rest.is_empty() || entries.len() > INTRODUCED_MAX {

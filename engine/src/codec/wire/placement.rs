@@ -1,4 +1,4 @@
-//! What shards tell each other about placement. A node of the first release closes the connection at such a frame.
+//! Placement messages between peers. A node of the first release closes the connection on receiving one.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,20 +10,20 @@ use crate::state::compact;
 
 /// Wire frame kind: a [`PlacementMessage`].
 pub(crate) const PLACEMENT: u8 = 51;
-/// The uid of the record that says that its sender takes these frames.
+/// The uid of the *greeting*: a record that advertises support for placement frames.
 pub(crate) const GREETING: u128 = 0;
 
-/// Appends that record. The first release drops it, as one of an unknown group.
+/// Appends a greeting. The first release ignores it as a record of an unknown group.
 pub(crate) fn append_greeting(out: &mut Vec<u8>) {
     append_record(out, &plain_header(kind::RESIGN, GREETING, [0; 7]), &[]);
 }
 
-/// What a node's config says about placement.
+/// The placement settings in a node's config.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Profile {
     pub(crate) zone: Option<String>,
     pub(crate) capacity: u16,
-    /// How many groups of one directory it has room for.
+    /// The maximum number of groups per catalog on this node.
     pub(crate) groups_max: u64,
     pub(crate) groups_everywhere: bool,
 }
@@ -31,19 +31,19 @@ pub(crate) struct Profile {
 /// New variants go last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum PlacementMessage {
-    /// The answer to a greeting.
+    /// The response to a greeting.
     Profile(Profile),
-    /// The sender's stays, by uid, before any other message of these groups. 0 forgets one.
+    /// The sender's replica incarnations by uid, sent before any other message of these groups. 0 clears one.
     Stays(Vec<(u128, u64)>),
-    /// A leader waits for the receiver to catch up, and to keep these readers' places.
+    /// The leader waits for the receiver to catch up, and to store these readers' cursors.
     Awaited { uid: u128, readers: Vec<(String, u64)> },
-    /// The answer, once it keeps them: how far it has got.
+    /// The response to `Awaited`, once the cursors are stored: the sender's commit index.
     Reached { uid: u128, chosen: u64 },
-    /// To the directory: this version of a group's placement is carried out.
+    /// To the catalog: this version of a group's placement is in effect.
     Settled { id: GroupId, version: u64 },
-    /// To the directory: a group's leader was asked to change its voters.
+    /// To the catalog: a group's leader has received a request to change its voters.
     Wish(Move),
-    /// Whether the sender has a use for this connection. At first it has.
+    /// Whether the sender needs this connection. Initially it does.
     Needs(bool),
 }
 

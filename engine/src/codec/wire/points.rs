@@ -1,46 +1,45 @@
-//! Lists about many groups at once: questions to voters and their answers, and reads that a follower passes on and the
-//! leader's answers. All four share one layout, described in `docs/internals/wire_format.md`.
+//! ReadIndex messages, batched over many groups: a leader's confirmation round, a follower's ReadIndex request, and the
+//! response to each. All four share one layout; see `docs/internals/wire_format.md`.
 
 use synod_core::Ballot;
 
 use super::Malformed;
 
-/// Wire frame kind: a leader asks whether its ballots are still promised, and asks to bind groups.
+/// Wire frame kind: a leader asks a voter to confirm its ballots, and requests lease promises.
 pub(crate) const ROUND: u8 = 40;
-/// Wire frame kind: a voter names the ballots that are still promised.
+/// Wire frame kind: a voter lists the ballots that it confirms.
 pub(crate) const ROUND_ANSWER: u8 = 41;
-/// Wire frame kind: a follower asks up to which index it must have applied.
+/// Wire frame kind: a follower requests read indexes.
 pub(crate) const POINTS: u8 = 42;
-/// Wire frame kind: the leader's answer to that.
+/// Wire frame kind: the leader's read indexes.
 pub(crate) const POINTS_ANSWER: u8 = 43;
 
-/// The most entries in one frame; the rest waits for the next turn.
+/// The maximum entries per frame. The rest wait for the next turn.
 pub(crate) const LIST_ENTRIES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 24;
 const ENTRY_BYTES: usize = 32;
 
-/// What a list says as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct ListHeader {
-    /// Counts the asker's questions; an answer returns it.
+    /// The request number, echoed in the response.
     pub(crate) number: u64,
-    /// The asker's clock; an answer returns it.
+    /// The requester's clock, echoed in the response.
     pub(crate) sent_ns: u64,
-    /// In a voter's answer: the epoch of its support; 0: none.
+    /// In a voter's response: the epoch of its lease grant, or 0.
     pub(crate) epoch: u64,
 }
 
-/// What a list says about one group.
+/// One group's entry in a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ListEntry {
     pub(crate) uid: u128,
-    /// The leader's ballot; zero in a question to the leader.
+    /// The leader's ballot; zero in a ReadIndex request.
     pub(crate) ballot: Ballot,
-    /// Depending on the list: whether to bind the group, or whether it is bound; whether to ask a quorum; an index.
+    /// By frame kind: whether a lease promise is requested, or made; whether a quorum must confirm; the read index.
     pub(crate) number: u64,
 }
 
-/// A frame's body.
+/// Encodes a frame's body.
 pub(crate) fn encode(header: &ListHeader, entries: &[ListEntry]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
     for number in [header.number, header.sent_ns, header.epoch] {
@@ -54,7 +53,7 @@ pub(crate) fn encode(header: &ListHeader, entries: &[ListEntry]) -> Vec<u8> {
     out
 }
 
-/// What a frame's body says.
+/// Decodes a frame's body.
 pub(crate) fn decode(body: &[u8]) -> Result<(ListHeader, impl Iterator<Item = ListEntry> + '_), Malformed> {
     let (head, entries) = body.split_first_chunk::<HEADER_BYTES>().ok_or(Malformed("the head of a list"))?;
     let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();

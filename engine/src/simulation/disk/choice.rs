@@ -1,49 +1,48 @@
-//! What a crash leaves of unsynced changes: chosen by a seed, or enumerated.
+//! Decides which unsynced changes survive a crash: randomly from a seed, or by enumeration.
 //!
-//! Invariant: a choice is asked in a fixed order, directory changes first, so the same choice on the same disk leaves the
-//! same bytes.
+//! Invariant: decisions are made in a fixed order, directory changes first, so a crash is reproducible.
 
-/// Bytes that a disk writes as a whole, except for the one sector that a power cut tears.
+/// The unit of atomic writes, except for a sector torn by a power cut.
 pub const SECTOR_BYTES: usize = 512;
 
-/// What became of one sector of an unsynced write.
+/// The state of one sector of an unsynced write after a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It is as it was before.
+    /// The sector has its old content.
     Old,
-    /// It was written.
+    /// The sector was written.
     New,
-    /// Only its first bytes were written, this many.
+    /// Only this many leading bytes were written.
     Torn(usize),
 }
 
 /// A sector of an unsynced write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sector {
-    /// Which unsynced write it belongs to, counted from 0 in the order of landing, file by file.
+    /// The number of the unsynced write, from 0: by file, then in the order in which writes reached the file.
     pub write: usize,
-    /// Which sector of that write, from 0.
+    /// The sector's number within that write, from 0.
     pub index: usize,
     /// How many sectors that write has.
     pub count: usize,
 }
 
-/// Decides what a crash leaves.
+/// Decides which unsynced changes survive a crash.
 pub trait CrashChoice {
-    /// Whether an unsynced change, of the directory or of a file's size, has happened.
+    /// Whether the next unsynced change, to the directory or to a file's size, survives.
     fn change(&mut self) -> bool;
-    /// What became of a sector.
+    /// The fate of a sector.
     fn sector(&mut self, sector: Sector) -> Fate;
 }
 
-/// Numbers from a seed (splitmix64), the same on every machine.
+/// A seeded random number generator (splitmix64) that gives the same numbers on every platform.
 #[derive(Debug, Clone)]
 pub struct Dice {
     state: u64,
 }
 
 impl Dice {
-    /// Dice that always roll the same for the same seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         Self { state: seed }
     }
@@ -67,7 +66,7 @@ impl Dice {
     }
 }
 
-/// Each change and sector persists by its own toss; one in eight of the sectors that do is torn.
+/// Each change and each sector survives with probability 1/2. One in eight surviving sectors is torn.
 impl CrashChoice for Dice {
     fn change(&mut self) -> bool {
         self.roll() & 1 == 0
@@ -93,12 +92,12 @@ impl CrashChoice for bool {
     }
 }
 
-/// What persists is given by bits, from the lowest up: for at most 64 sectors, counted over all writes, and 64 changes.
+/// Bit masks of what survives, lowest bit first: at most 64 sectors over all writes, and 64 changes.
 #[derive(Debug, Clone, Copy)]
 pub struct Subset {
     /// The sectors that persist.
     pub sectors: u64,
-    /// The changes that have happened.
+    /// The changes that persist.
     pub changes: u64,
 }
 
@@ -116,12 +115,12 @@ impl CrashChoice for Subset {
     }
 }
 
-/// All changes persist, and so do the first bytes of one write; the other writes persist either all or not at all.
+/// All changes persist, and so does a prefix of one write. The other writes either all persist or are all lost.
 #[derive(Debug, Clone, Copy)]
 pub struct Prefix {
-    /// Which write was cut.
+    /// The number of the torn write.
     pub write: usize,
-    /// How many bytes of it persist.
+    /// The length of the prefix.
     pub bytes: usize,
     /// Whether the other writes persist.
     pub others: bool,

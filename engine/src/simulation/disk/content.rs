@@ -1,10 +1,9 @@
-//! The bytes of one file, in pages that copies share until one of them is written.
+//! The bytes of one file, in copy-on-write pages.
 //!
-//! Invariants: a page that is absent reads as zeros; nothing is held beyond the file's end.
+//! Invariants: an absent page reads as zeros; no page is stored past the end of the file.
 
 use std::rc::Rc;
 
-/// Bytes of a page of this model; also the log's.
 const PAGE: usize = synod_wal::PAGE_BYTES;
 
 type Page = [u8; PAGE];
@@ -20,14 +19,14 @@ impl Content {
         self.bytes
     }
 
-    /// Extends the file with zeros, or cuts it. Whole pages only, as segments are.
+    /// Truncates or zero-extends the file. Like a segment, it must be a whole number of pages.
     pub(super) fn set_len(&mut self, bytes: u64) {
         assert!(bytes.is_multiple_of(PAGE as u64), "a file of {bytes} bytes");
         self.bytes = bytes;
         Rc::make_mut(&mut self.pages).resize(bytes as usize / PAGE, None);
     }
 
-    /// Fills `buf` from `offset` on; returns how many bytes there were.
+    /// Fills `buf` from `offset` on, and returns the number of bytes read.
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) -> usize {
         let bytes = self.bytes.saturating_sub(offset).min(buf.len() as u64) as usize;
         for (at, start, end) in pieces(offset, bytes) {
@@ -54,7 +53,7 @@ impl Content {
         }
     }
 
-    /// Copies from `other` the pages that `bytes` bytes from `offset` on touch.
+    /// Copies the pages that overlap `offset..offset + bytes` from `other`.
     pub(super) fn take_pages(&mut self, other: &Self, offset: u64, bytes: usize) {
         let end = (offset as usize + bytes).div_ceil(PAGE);
         if self.bytes < (end * PAGE) as u64 {
@@ -67,7 +66,7 @@ impl Content {
     }
 }
 
-/// Cuts a range at page boundaries: where each piece lies in the range, and its start and end within its page.
+/// Splits a range at page boundaries. Yields each piece's offset in the range, and its start and end in its page.
 fn pieces(offset: u64, bytes: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     let first = offset as usize % PAGE;
     let mut at = 0;

@@ -1,10 +1,9 @@
-//! A directory of files in two layers: what is durable, and what was done since and is not synced.
+//! A directory of files in two layers: the durable state, and the unsynced changes since.
 //!
 //! Invariants:
-//! - a reader sees everything that was done; only a crash reveals what was not synced;
-//! - a sync of a file makes its bytes and size durable but not its name; a sync of the directory makes names durable but
-//!   not bytes;
-//! - what a failed sync dropped is never made durable by a later one, though readers still see it.
+//! - a reader sees every change; only a crash reveals which were unsynced;
+//! - a file sync makes its bytes and size durable, but not its name; a directory sync makes only names durable;
+//! - changes dropped by a failed sync stay readable, but no later sync makes them durable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +37,7 @@ pub(super) struct Directory {
     file_next: FileId,
 }
 
-/// A change of names: `from` disappears, `to` appears.
+/// A change of directory entries: removes `from`, and adds `to`.
 #[derive(Debug, Clone, Copy)]
 struct Change {
     from: Option<Name>,
@@ -61,12 +60,12 @@ impl Change {
 pub(super) struct File {
     pub(super) current: Content,
     pub(super) durable: Content,
-    /// Per page, what was durable before its last change.
+    /// The previous durable content of each page.
     pub(super) older: Content,
     unsynced: Vec<Unsynced>,
 }
 
-/// Bytes that landed, or may have, and are not synced.
+/// An unsynced write. `dropped` means that the write or its sync failed.
 #[derive(Debug, Clone)]
 struct Unsynced {
     offset: u64,
@@ -92,7 +91,7 @@ impl File {
                 self.unsynced.push(write);
             } else {
                 self.harden(write.offset, write.bytes());
-                // What failed earlier must not reappear over what was written after it.
+                // An earlier failed write must not reappear over a later write.
                 self.unsynced.retain(|failed| !failed.overlaps(&write));
             }
         }
@@ -168,7 +167,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Bytes that land, to be synced later.
+    /// Writes bytes without syncing them.
     pub(super) fn write(&mut self, name: Name, offset: u64, data: &Rc<WriteData>, bytes: usize) -> io::Result<()> {
         let file = self.file_mut(name)?;
         file.current.write(offset, &data.bytes()[..bytes]);
@@ -176,7 +175,7 @@ impl Directory {
         Ok(())
     }
 
-    /// A write that failed: readers do not see it, but parts of it may be there after a crash.
+    /// Records a failed write: readers do not see it, but parts of it may appear after a crash.
     pub(super) fn write_failed(&mut self, name: Name, offset: u64, data: &Rc<WriteData>) -> io::Result<()> {
         let bytes = data.bytes().len();
         let write = Unsynced { offset, data: Rc::clone(data), bytes, dropped: true };
@@ -189,7 +188,7 @@ impl Directory {
         Ok(())
     }
 
-    /// A sync that failed: the system may have dropped what it could not write, and reports that only once.
+    /// Records a failed sync: the OS may drop the dirty pages, and reports the error only once.
     pub(super) fn sync_file_failed(&mut self, name: Name) -> io::Result<()> {
         self.file_mut(name)?.unsynced.iter_mut().for_each(|write| write.dropped = true);
         Ok(())
@@ -206,7 +205,7 @@ impl Directory {
         self.unsynced.iter_mut().for_each(|change| change.dropped = true);
     }
 
-    /// Per unsynced write, the sectors that a crash would choose about, in the order in which it asks.
+    /// The sector count and bytes of each unsynced write, in the order in which a crash decides on them.
     pub(super) fn unsynced_writes(&self) -> impl Iterator<Item = (usize, &[u8])> + '_ {
         self.files
             .values()
@@ -214,13 +213,13 @@ impl Directory {
             .map(|write| (write.bytes.div_ceil(SECTOR_BYTES), write.bytes()))
     }
 
-    /// Changes of names and sizes that a crash would choose about.
+    /// The number of unsynced changes to file names and sizes.
     pub(super) fn unsynced_changes(&self) -> usize {
         let sizes = self.files.values().filter(|file| file.durable.len() != file.current.len()).count();
         self.unsynced.len() + sizes
     }
 
-    /// The power goes: `choice` decides which unsynced changes remain, and those are durable then.
+    /// Cuts the power: `choice` decides which unsynced changes survive and become durable.
     pub(super) fn crash(&mut self, choice: &mut dyn CrashChoice) {
         for change in std::mem::take(&mut self.unsynced) {
             if choice.change() {

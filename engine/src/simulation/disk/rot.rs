@@ -1,6 +1,6 @@
-//! Faults in durable bytes: what a disk may do to them silently.
+//! Silent corruption of durable data (bit rot).
 //!
-//! Invariant: each fault changes both what readers see and what is durable, so no crash heals it.
+//! Invariant: each fault changes both the visible and the durable bytes, so a crash does not undo it.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use super::{
     directory::{File, Name, bytes_of},
 };
 
-/// Reads of a range that fail a number of times.
+/// A range whose next reads fail.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BadRead {
     generation: u64,
@@ -54,7 +54,7 @@ impl SimDisk {
         self.overwrite(generation, sector * SECTOR_BYTES as u64, &[0; SECTOR_BYTES]);
     }
 
-    /// A sector reads as it did before its page was last made durable: the write was acknowledged but lost.
+    /// Simulates a lost write: a sector reverts to its content before its page was last made durable.
     ///
     /// # Panics
     /// If there is no such file.
@@ -65,7 +65,7 @@ impl SimDisk {
         self.overwrite(generation, offset, &older);
     }
 
-    /// Two sectors, each named by segment and number, have changed places.
+    /// Swaps two sectors, each given as (segment, sector number).
     ///
     /// # Panics
     /// If there is no such file.
@@ -77,8 +77,8 @@ impl SimDisk {
         self.overwrite(other.0, offset(other.1), &one_bytes);
     }
 
-    /// A write of `bytes` bytes that was meant for `from` (segment and offset, both whole sectors) has gone to `to`: it is
-    /// there now, and `from` still has what it had before.
+    /// Simulates a misdirected write of `bytes` bytes: the data meant for `from` is at `to`, and `from` has its old
+    /// content. Both are (segment, sector-aligned offset).
     ///
     /// # Panics
     /// If there are no such files.
@@ -91,8 +91,8 @@ impl SimDisk {
         self.overwrite(to.0, to.1, &moved);
     }
 
-    /// The power goes, and it turns out that syncs were reported done but ignored for a while. `earlier` is the disk before
-    /// that: of the frames written since, some sectors are there and others are not.
+    /// Simulates a power cut on a disk that acknowledged syncs without performing them. `earlier` is the disk before
+    /// those syncs: some of the sectors written since then revert.
     pub fn lose_ignored_syncs(&mut self, earlier: &Self, dice: &mut Dice) {
         for generation in self.segments() {
             let name = Name::Segment(generation);
@@ -109,7 +109,7 @@ impl SimDisk {
         }
     }
 
-    /// The next `times` reads that touch these bytes fail with EIO; then they are fine again.
+    /// Makes the next `times` reads that overlap this range fail with EIO.
     ///
     /// # Panics
     /// If `times` is zero.
@@ -118,7 +118,7 @@ impl SimDisk {
         self.bad_reads.push(BadRead { generation, start: offset, end: offset + bytes, times });
     }
 
-    /// Removes a segment's file, as when only a part of a directory is restored.
+    /// Removes a segment's file, as after a partial restore of the directory.
     ///
     /// # Panics
     /// If there is no such file.
@@ -127,7 +127,7 @@ impl SimDisk {
         self.directory.sync();
     }
 
-    /// What a segment's file holds, as readers see it; zeros after its end.
+    /// Reads from a segment's file. Bytes past its end are zeros.
     ///
     /// # Panics
     /// If there is no such file.

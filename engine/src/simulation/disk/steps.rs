@@ -1,6 +1,6 @@
-//! The steps of an operation, as the real drivers take them (`wal/src/disk/helper.rs`, `blocking.rs`).
+//! The steps of each disk operation, mirroring the real drivers (`wal/src/disk/helper.rs`, `blocking.rs`).
 //!
-//! Invariants: the steps of an operation are decided when the first one is due; after a failed step it takes no more.
+//! Invariants: an operation's steps are planned when its first step runs. A failed step ends the operation.
 
 use std::{collections::VecDeque, io, rc::Rc};
 
@@ -17,28 +17,28 @@ use super::{
 pub enum Step {
     /// A write's bytes reach the file; they are not durable yet.
     Land,
-    /// An unfinished file gets its name.
+    /// An unfinished file is created.
     Create,
-    /// An unfinished file gets its size, all zeros.
+    /// An unfinished file is filled with zeros.
     Fill,
-    /// A file becomes durable.
+    /// A file is synced.
     SyncFile,
-    /// A file gets another name.
+    /// A file is renamed.
     Rename,
-    /// A file loses its name.
+    /// A file is unlinked.
     Remove,
-    /// The names of files become durable.
+    /// The directory is synced.
     SyncDirectory,
     /// Records are read.
     Read,
 }
 
-/// An operation under way.
+/// An operation in progress.
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     pub(super) id: OpId,
     op: Op,
-    /// What is left; `None` before the first step.
+    /// The remaining steps; `None` before the first step.
     steps: Option<VecDeque<(Step, Name)>>,
     failed: Option<DiskError>,
     records: Vec<Result<Vec<u8>, DiskError>>,
@@ -84,7 +84,7 @@ impl Job {
         self.failed.is_some()
     }
 
-    /// Lands a write's bytes. Without its file, nothing happens.
+    /// Applies a write without syncing it. Does nothing if the file is missing.
     pub(super) fn land(&self, directory: &mut Directory) {
         if let Op::Write { generation, offset, data, .. } = &self.op {
             let _ = directory.write(Name::Segment(*generation), *offset, data, data.bytes().len());
@@ -145,7 +145,7 @@ impl Job {
 }
 
 impl SimDisk {
-    /// Carries out the next step of `job`, with this outcome. `None` if there is none, or the disk refused it.
+    /// Executes the next step of `job` with this outcome. Returns `None` if no step is left, or the step failed.
     pub(super) fn step(&mut self, job: &mut Job, outcome: Outcome) -> Option<Step> {
         if job.steps.is_none() {
             job.steps = Some(job.plan(self));
@@ -162,7 +162,7 @@ impl SimDisk {
         job.steps = Some(VecDeque::new());
         match job.op {
             Op::Discard { .. } => self.old_stay = true,
-            // As in the real helper: what was written so far only fills the disk further.
+            // As in the real helper thread, remove the partial file, which only wastes space.
             Op::Prepare { generation, .. } => {
                 self.old_stay |= step == Step::SyncDirectory || matches!(name, Name::Segment(_));
                 let _ = self.directory.remove(Name::Unfinished(generation));
@@ -211,7 +211,7 @@ impl SimDisk {
         }
     }
 
-    /// What a step that fails leaves behind.
+    /// Applies the side effects of a failed step.
     fn fail(&mut self, job: &mut Job, step: Step, name: Name, outcome: Outcome) -> io::Result<()> {
         match (step, outcome, &job.op) {
             (Step::Land, Outcome::Short(bytes), Op::Write { offset, data, .. }) => {
@@ -238,8 +238,7 @@ impl SimDisk {
         }
     }
 
-    /// # Panics
-    /// If steps are left.
+    /// The completion of a finished job.
     pub(super) fn answer(&mut self, job: Job) -> Option<DiskDone> {
         let result = job.failed.map_or(Ok(()), Err);
         match job.op {

@@ -1,7 +1,7 @@
-//! Compares the replicas' machines with a reference machine, which applies each batch when the first replica has.
+//! Compares each replica's state machine with a reference, which applies a batch as soon as any replica has.
 //!
-//! After a crash a machine may hold more than its durable index says, if it skips or tolerates entries that come again. So a
-//! replica is compared only once it is back at the highest index that it has ever held. Only the first failure counts.
+//! After a crash, a state machine that tolerates replayed entries may be ahead of its durable index. So a replica is
+//! compared only once it is back at the highest index that it has ever applied. Only the first failure is reported.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -14,12 +14,12 @@ use crate::api::machine::{CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::NodeId;
 use crate::testing::Disk;
 
-/// New machines that replay the log after a mismatch, to tell a machine that is not deterministic from one that recovers badly.
+/// How often the log is replayed after a mismatch, to distinguish nondeterminism from a recovery bug.
 const REPLAYS: usize = 16;
 /// Characters of a state that a failure shows, before and after the first difference.
 const EXCERPT_CHARS: usize = 100;
 
-/// A user's view of a machine's state.
+/// The value that the user's `state` closure returns.
 pub(super) trait State: Any + Debug + Send {
     fn equals(&self, other: &dyn State) -> bool;
 }
@@ -33,13 +33,13 @@ impl<S: PartialEq + Debug + Send + 'static> State for S {
 type Opened = Result<Box<dyn StateMachine>, MachineError>;
 type StateOf = dyn Fn(&dyn StateMachine) -> Box<dyn State> + Send + Sync;
 
-/// The machine under test.
+/// The state machine under test.
 pub(super) struct Subject {
     pub(super) open: Box<dyn Fn(&Disk) -> Opened + Send + Sync>,
     pub(super) state: Box<StateOf>,
 }
 
-/// Where a machine's state came from, before the entries that it has applied since.
+/// The state from which a state machine started applying entries.
 #[derive(Clone, Copy, Default)]
 enum Origin {
     #[default]
@@ -54,7 +54,7 @@ enum Origin {
 struct Replica {
     origin: Origin,
     applied: u64,
-    /// The highest index whose effects it may hold.
+    /// The highest index whose effects the state machine may contain.
     held: u64,
     /// The highest durable index that it has reported.
     promised: u64,
@@ -66,21 +66,21 @@ pub(super) struct Judge {
     reference: Option<Box<dyn StateMachine>>,
     /// The committed batches, encoded, by first index, each with its slot.
     log: BTreeMap<u64, (u64, Vec<u8>)>,
-    /// The reference's state when it was new, and after each batch, by last index.
+    /// The reference's initial state, and its state after each batch, by last index.
     states: BTreeMap<u64, Box<dyn State>>,
     replicas: Vec<Replica>,
-    /// By the index of a checkpoint: the highest index whose effects it may hold.
+    /// For each checkpoint's index, the highest index whose effects the checkpoint may contain.
     checkpoints: BTreeMap<u64, u64>,
     /// The engine retries a checkpoint, so an error counts only if no checkpoint ever succeeds.
     checkpoint_error: Option<String>,
     pub(super) has_checkpoint: bool,
-    /// The node whose machine was called last, and the index.
+    /// The node and index of the latest state machine call.
     position: (Option<NodeId>, u64),
     events: Vec<String>,
     failure: Option<Failure>,
-    /// The largest entry that the log's segments are sized for.
+    /// The largest entry that the WAL's segments are sized for.
     pub(super) entry_bytes_max: usize,
-    /// The size of a larger entry that `before_propose` has made. It ends the run.
+    /// The size of a larger entry that `before_propose` produced. It aborts the run.
     pub(super) oversized: Option<usize>,
     pub(super) now_ms: u64,
     pub(super) report: Report,
@@ -108,7 +108,7 @@ impl Judge {
         }
     }
 
-    /// Names the node and index of the next failure.
+    /// Sets the node and index to report if a check fails.
     pub(super) fn enter(&mut self, node: NodeId, index: u64) {
         self.position = (Some(node), index);
     }
@@ -131,7 +131,7 @@ impl Judge {
         self.states.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The last index that a node's machine has applied.
+    /// The last index that a node's state machine has applied.
     pub(super) fn applied(&self, node: NodeId) -> u64 {
         self.replicas[node as usize - 1].applied
     }
@@ -147,7 +147,7 @@ impl Judge {
         self.failure.take().map_or_else(|| Ok(self.report.clone()), Err)
     }
 
-    /// Opens a node's machine, and checks what has survived on its disk.
+    /// Opens a node's state machine, and checks the state that it recovered from its disk.
     pub(super) fn open(&mut self, node: NodeId, disk: &Disk) -> Opened {
         self.enter(node, self.applied(node));
         if self.reference.is_none() {
@@ -174,7 +174,7 @@ impl Judge {
 
     pub(super) fn on_durable_index(&mut self, node: NodeId, durable: u64, disk: &Disk) {
         let replica = self.replica(node);
-        // A process that has crashed in the middle of a call runs on for a moment, but promises nothing.
+        // A process that crashed during a call runs on briefly, but its reports no longer count.
         if !disk.has_crashed() {
             replica.promised = replica.promised.max(durable);
         }
@@ -207,7 +207,7 @@ impl Judge {
         self.compare(node, machine);
     }
 
-    /// A node freezes its machine. Returns the index of the checkpoint.
+    /// Called when a node freezes a view of its state machine. Returns the checkpoint's index.
     pub(super) fn on_checkpoint_taken(&mut self, node: NodeId) -> u64 {
         let Replica { applied, held, .. } = *self.replica(node);
         self.enter(node, applied);
@@ -220,7 +220,7 @@ impl Judge {
         self.checkpoint_error = Some(error);
     }
 
-    /// Restores a checkpoint into a new machine, since few checkpoints are ever restored by a replica.
+    /// Restores each checkpoint into a fresh state machine, since replicas restore only a few of them.
     pub(super) fn on_checkpoint_written(&mut self, index: u64, mut bytes: &[u8]) {
         self.has_checkpoint = true;
         self.report.checkpoints += 1;
@@ -286,7 +286,7 @@ impl Judge {
         self.fail(check, format!("{what}\n     found: {found}\n  expected: {expected}"));
     }
 
-    /// The state of a new machine that has applied the log up to an index.
+    /// The state of a fresh state machine that has applied the log up to `index`.
     fn replay(&self, index: u64) -> Result<Box<dyn State>, MachineError> {
         let mut machine = (self.subject.open)(&Disk::default())?;
         self.log.range(..=index).try_for_each(|(first_index, batch)| apply(&mut *machine, *first_index, batch))?;

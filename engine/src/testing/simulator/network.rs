@@ -1,4 +1,4 @@
-//! The connections between simulated shards: ordered streams with random delays, which a partition silences.
+//! Connections between simulated shards: ordered streams with random delays. A partition drops their bytes.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ pub(super) struct Network {
     /// Both directions of each connection, by sender and receiver.
     streams: BTreeMap<(NodeId, NodeId), Stream>,
     connections: u64,
-    /// Bytes to and from this node are lost, and nobody is told.
+    /// The partitioned node. Bytes to and from it are dropped silently.
     isolated: Option<NodeId>,
 }
 
 struct Stream {
     connection: u64,
-    /// When the last bytes that were sent arrive.
+    /// The arrival time of the last bytes sent, which keeps the stream ordered.
     arrival_ns: u64,
     decoder: Decoder,
 }
@@ -31,7 +31,7 @@ impl Network {
         self.isolated.is_some_and(|node| node == one || node == other)
     }
 
-    /// The peers of a node, each with the connection.
+    /// A node's connected peers, each with its connection id.
     fn peers(&self, node: NodeId) -> Vec<(NodeId, u64)> {
         self.streams.range((node, 0)..(node + 1, 0)).map(|((_, peer), stream)| (*peer, stream.connection)).collect()
     }
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Sends a node's output, and closes the connections that it has given up.
+    /// Sends a node's output, and closes the connections that its shard has dropped.
     pub(super) fn transmit(&mut self, from: NodeId) {
         let closed = self.shard(from).expect("it has just had a turn").take_closed();
         self.disconnect(from, |connection| closed.contains(&connection));
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Cuts a node off, or none. An earlier partition ends.
+    /// Ends the current partition, and isolates `node` if given.
     pub(super) fn isolate(&mut self, node: Option<NodeId>) {
         if let Some(earlier) = std::mem::replace(&mut self.network.isolated, node) {
             // Its streams have lost bytes.

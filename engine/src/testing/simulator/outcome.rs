@@ -7,7 +7,7 @@ use crate::api::outcome::NodeId;
 /// How many of the last events a failure shows.
 const EVENTS_SHOWN: usize = 12;
 
-/// What simulations without a failure have exercised, in total.
+/// Totals over the simulations that passed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Report {
@@ -17,9 +17,9 @@ pub struct Report {
     pub kills: u64,
     /// Nodes that lost power.
     pub power_cuts: u64,
-    /// Nodes that were cut off from the others.
+    /// Nodes that were partitioned from the others.
     pub partitions: u64,
-    /// Checkpoints that were written, restored into a new machine, and compared. Sets of files are not counted.
+    /// Checkpoints that were written, restored into a fresh state machine, and compared. Excludes sets of files.
     pub checkpoints: u64,
     /// Running replicas that lagged, and were restored from a checkpoint.
     pub restores: u64,
@@ -29,15 +29,15 @@ pub struct Report {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Check {
-    /// Machines that applied the same entries have different states.
+    /// State machines that applied the same entries have different states.
     Determinism,
     /// A restored checkpoint differs from the replayed log, or no checkpoint could be taken.
     Checkpoint,
-    /// After a crash the machine holds less than `durable_index` had promised, or its data does not fit the index it reports.
+    /// After a crash, `durable_index` is lower than before, or the state machine's data does not match that index.
     DurableIndex,
-    /// The machine could not be opened, or returned an error that stops a node.
+    /// The state machine could not be opened, or returned an error that stops a node.
     Error,
-    /// The machine or one of the simulator's closures panicked, or an assertion of Synod's failed.
+    /// The state machine or one of the simulator's closures panicked, or an assertion in Synod failed.
     Panic,
     /// No entry was committed, or the replicas did not catch up after the last fault.
     Progress,
@@ -47,15 +47,15 @@ pub enum Check {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The seed that replays it.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// The check.
+    /// The check that failed.
     pub check: Check,
-    /// The node whose machine was called last; `None` before any was.
+    /// The node whose state machine was called last, if any.
     pub node: Option<NodeId>,
-    /// The index that this machine was at, or was being brought to.
+    /// The index that this state machine was at, or was applying or restoring.
     pub index: u64,
-    /// What was found, for people to read.
+    /// A human-readable description.
     pub detail: String,
     /// The faults, starts and restores before the failure, each with its simulated time.
     pub events: Vec<String>,

@@ -1,5 +1,5 @@
-//! The course of one simulation: the load under one fault after another, then a power cut of all nodes. After each of the two,
-//! all replicas must reach the end of the log.
+//! The script of one simulation: first the load, under one fault after another, then a power cut on all nodes. After
+//! each phase, all replicas must reach the end of the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -16,11 +16,11 @@ use crate::simulation::member;
 use crate::testing::lock;
 
 const GROUP: GroupId = 1;
-/// Submissions in flight, and so the entries of a batch.
+/// The maximum submissions in flight, and thus the maximum entries per batch.
 const WINDOW: usize = 8;
 const SUBMIT_TIMEOUT_NS: u64 = 2000 * MS;
 const PAUSE_NS_MAX: u64 = 120 * MS;
-/// Longer than it takes to replace a leader.
+/// Longer than a failover takes.
 const FAULT_NS_MAX: u64 = 2000 * MS;
 const CALM_NS_MAX: u64 = 600 * MS;
 const CRASH_NS_MAX: u64 = 60 * MS;
@@ -41,7 +41,7 @@ pub(super) fn run(judge: &Arc<Mutex<Judge>>, nodes: u64, entries: VecDeque<Vec<u
     let segment_bytes = ((4 * WINDOW * entry_bytes_max).next_power_of_two() as u64).min(4 * MIB);
     let checkpoint_entries = [0, 10, 40][dice.below(3)];
     let config = |node| Config {
-        // Neither the log nor memory keeps entries for a replica that lags.
+        // Neither the WAL nor the cache retains entries for a lagging replica.
         retain_mib: 0,
         cache_mib: 0,
         checkpoint_entries,
@@ -119,7 +119,7 @@ impl Scenario {
         match self.world.below(8) {
             0 => return self.crash(self.world.node_ids(), Crash::PowerCut),
             1 => {
-                // The second process finds writes that the first has not synced.
+                // The second process sees writes that the first did not sync.
                 self.crash([node], Crash::Kill);
                 self.repair();
                 self.crash([node], Crash::PowerCut);
@@ -140,18 +140,18 @@ impl Scenario {
         self.load_without(node);
     }
 
-    /// Goes on while a node is away. Half of the time, that lasts until the node needs a checkpoint to catch up.
+    /// Continues the load while a node is away. Half of the time, this lasts until the node needs a checkpoint.
     fn load_without(&mut self, absent: NodeId) {
         self.load_for(FAULT_NS_MAX);
         let end_ns = self.world.now_ns + self.world.below(2) * FAULT_NS_MAX;
-        // Its log may be a batch ahead of its machine.
+        // The node's log may be a batch ahead of its state machine.
         let next_index = self.world.judge().applied(absent) + 1 + WINDOW as u64;
         while self.world.now_ns < end_ns && !self.entries.is_empty() && !self.is_trimmed(absent, next_index) {
             self.load_for(PAUSE_NS_MAX);
         }
     }
 
-    /// Whether no node but the absent one has an index in its log any more.
+    /// Whether all other nodes have trimmed `index`.
     fn is_trimmed(&mut self, absent: NodeId, index: u64) -> bool {
         let others = self.world.node_ids().filter(|node| *node != absent);
         others.filter_map(|node| self.world.shard(node)?.info(GROUP)).all(|info| info.first_index > index)
@@ -161,7 +161,7 @@ impl Scenario {
     fn crash(&mut self, nodes: impl IntoIterator<Item = NodeId>, crash: Crash) {
         nodes.into_iter().for_each(|node| self.world.crash_within(CRASH_NS_MAX, node, crash));
         let end_ns = self.world.now_ns + CRASH_NS_MAX;
-        // Entries make the machines write, so that the crash can come in the middle of that.
+        // The load makes the state machines write, so that the crash can interrupt a write.
         self.load_for(CRASH_NS_MAX);
         self.world.run_for(end_ns.saturating_sub(self.world.now_ns));
     }
@@ -174,7 +174,7 @@ impl Scenario {
         }
     }
 
-    /// Starts all nodes, and waits until there is a leader and all machines have applied the whole log.
+    /// Starts all nodes, and waits until there is a leader and all state machines have applied the whole log.
     fn catch_up(&mut self) {
         self.repair();
         let end_ns = self.world.now_ns + CATCH_UP_NS_MAX;

@@ -1,4 +1,4 @@
-//! A user's state machine, wrapped so that the judge sees each call.
+//! Wraps a user's state machine, so that the checker sees each call.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFacto
 use crate::api::outcome::NodeId;
 use crate::testing::{Disk, lock};
 
-/// Makes the machine of a node's process.
+/// The state machine factory for one start of a node.
 pub(super) fn factory(judge: &Arc<Mutex<Judge>>, node: NodeId, disk: &Disk) -> MachineFactory {
     let (judge, disk) = (Arc::clone(judge), disk.clone());
     Arc::new(move |_| {
@@ -36,7 +36,7 @@ impl Watched {
         lock(&self.judge).enter(self.node, batches.last().map_or(0, last_index));
         apply(&mut *self.machine)?;
         lock(&self.judge).on_applied(self.node, batches, &*self.machine);
-        // The shard asks only now and then, but may ask at any time.
+        // The shard may ask at any time, so check after every apply.
         self.durable_index();
         Ok(())
     }
@@ -54,7 +54,7 @@ impl Watched {
     }
 }
 
-// A method that is not passed on would silently have its default in simulations.
+// A method that is not forwarded would silently use its default in simulations.
 #[warn(clippy::missing_trait_methods)]
 impl StateMachine for Watched {
     fn durable_index(&self) -> u64 {
@@ -132,7 +132,7 @@ impl StateMachine for Watched {
     }
 }
 
-/// A frozen view, which is written after its machine has gone on.
+/// A frozen view, which is written while its state machine continues.
 struct WatchedView {
     view: Box<dyn Checkpoint>,
     node: NodeId,

@@ -1,7 +1,7 @@
 //! The simulated nodes, each with one real shard, and the events that drive them.
 //!
-//! Invariants: every choice comes from the dice; the agenda has events only for running processes; a process whose
-//! machine's disk has crashed has no further effect on its log, its checkpoints or its peers.
+//! Invariants: every choice comes from the seeded RNG. Only running processes have scheduled events. Once a state
+//! machine's disk has crashed, its process has no further effect on its WAL, checkpoints or peers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -18,14 +18,14 @@ use crate::simulation::disk::{Dice, OpId, Outcome, SimDisk};
 use crate::simulation::{SimFiles, SimJob, SimMoves, SimPlace, SimShard, SimStore, SimStoreOp};
 use crate::testing::{Disk, lock};
 
-/// Nanoseconds of a millisecond.
+/// Nanoseconds per millisecond.
 pub(super) const MS: u64 = 1_000_000;
 const TICK_NS: u64 = 20 * MS;
 const LOG_NS_MAX: u64 = 4 * MS;
-/// Long enough that a machine often goes on between the freezing of a view and its writing.
+/// Long enough that a state machine often applies more entries before its frozen view is written.
 const STORE_NS_MAX: u64 = 60 * MS;
 const JOB_NS_MAX: u64 = 30 * MS;
-/// One in this many restores is hit by a crash: they are too short to be hit by chance.
+/// One in this many restores is crashed deliberately, since restores are too short to be hit by chance.
 const CRASHES_WHILE_RESTORING: u64 = 2;
 
 pub(super) enum Event {
@@ -36,9 +36,9 @@ pub(super) enum Event {
         connection: u64,
         bytes: Vec<u8>,
     },
-    /// The log's disk finishes an operation.
+    /// The WAL's disk completes an operation.
     Log,
-    /// The store of checkpoints carries out an operation.
+    /// The checkpoint store executes an operation.
     Store,
     Job(Box<SimJob>),
     Crash,
@@ -64,7 +64,7 @@ struct Process {
     store: SimStore,
     store_ops: VecDeque<SimStoreOp>,
     is_turn_due: bool,
-    /// How it is about to end.
+    /// The planned crash.
     crash: Option<Crash>,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct World {
     nodes: Vec<Node>,
     segment_bytes: u64,
     has_apply_threads: bool,
-    /// The events to come, each with its node, by time and number.
+    /// The scheduled events and their nodes, ordered by time and then by sequence number.
     agenda: BTreeMap<(u64, u64), (NodeId, Event)>,
     scheduled: u64,
 }
@@ -139,7 +139,7 @@ impl World {
         Some(shard)
     }
 
-    /// Passes something to a node's shard, if the node runs, and schedules a turn.
+    /// Delivers an event to a node's shard, if the node is running, and schedules a turn.
     pub(super) fn with_shard(&mut self, node: NodeId, event: impl FnOnce(&mut SimShard)) {
         let Some(shard) = self.shard(node) else { return };
         event(shard);
@@ -158,7 +158,7 @@ impl World {
         self.schedule_at(at_ns, node, event);
     }
 
-    /// Lets time pass, or stops at a failure.
+    /// Advances simulated time, stopping early on a failure.
     pub(super) fn run_for(&mut self, duration_ns: u64) {
         let end_ns = self.now_ns + duration_ns;
         while !self.judge().has_failed()
@@ -244,7 +244,7 @@ impl World {
         }
     }
 
-    /// Starts a node from its disks, unless it runs.
+    /// Starts a node from its disks, unless it is running.
     pub(super) fn start(&mut self, id: NodeId) {
         if self.is_up(id) {
             return;
@@ -284,7 +284,7 @@ impl World {
         self.schedule_within(TICK_NS, id, Event::Tick);
     }
 
-    /// Lets a running node crash within some time: in the middle of a call, if its machine writes before then.
+    /// Crashes a running node within the delay: in the middle of a call, if its state machine writes before then.
     pub(super) fn crash_within(&mut self, delay_ns_max: u64, node: NodeId, crash: Crash) {
         let Some(process) = self.process(node) else { return };
         process.crash = Some(crash);
@@ -296,7 +296,7 @@ impl World {
         let node = &mut self.nodes[id as usize - 1];
         let process = node.process.take().expect("it is up");
         let is_power_cut = process.crash == Some(Crash::PowerCut);
-        // Before the machine is dropped, which may write and sync.
+        // Capture the disk before the state machine is dropped, since dropping may write and sync.
         node.disk = node.disk.after_crash(is_power_cut.then_some(&mut self.dice));
         node.checkpoints.end(is_power_cut, &mut self.dice);
         let mut judge = lock(&self.judge);
