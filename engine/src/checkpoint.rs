@@ -6,9 +6,9 @@
 //! helper threads, or when the simulator schedules it.
 
 pub(crate) mod contents;
+pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod format;
-pub(crate) mod hand_over;
 mod layout;
 mod manifest;
 pub(crate) mod packs;
@@ -19,8 +19,8 @@ pub(crate) mod writing;
 
 use synod_core::Slot;
 
+use self::export::Exported;
 use self::format::FormatError;
-use self::hand_over::Exported;
 use self::writing::{WriteRequest, Written};
 use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;

@@ -25,7 +25,7 @@ use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict,
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_named, append_state, append_vote,
 };
-use crate::codec::wire::{decode_record, introductions};
+use crate::codec::wire::{decode_record, registrations};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
@@ -121,7 +121,7 @@ pub fn forwarding_specimens() -> Vec<Vec<u8>> {
 
 /// The body of a wire frame of node registrations.
 pub fn recode_introductions(body: &[u8]) -> Option<Vec<u8>> {
-    introductions::decode(body).ok().map(|list| introductions::encode(&list))
+    registrations::decode(body).ok().map(|list| registrations::encode(&list))
 }
 
 /// The header and body of a group's summary record in the WAL.
@@ -338,7 +338,7 @@ pub fn introduction_specimens() -> Vec<Vec<u8>> {
     let local = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
     let far = SocketAddr::from(([0xfe80, 0, 0, 0, 0, 0, 0, 2], 7005));
     [vec![of(4, local(7004), false)], vec![of(4, local(7004), false), of(5, far, true), of(9, local(7009), false)]]
-        .map(|list| introductions::encode(&list))
+        .map(|list| registrations::encode(&list))
         .into()
 }
 

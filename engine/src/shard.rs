@@ -282,8 +282,8 @@ impl Shard {
                 self.peers.warn_if_udp_blocked(idx);
             }),
             LANE => self.peers.on_udp_offer(idx, body, &self.cx),
-            wire::points::ROUND..=wire::points::POINTS_ANSWER => self.on_read_index_message(idx, kind, body),
-            wire::introductions::INTRODUCTIONS => self.peers.on_registrations(body, &mut self.cx),
+            wire::read_index::ROUND..=wire::read_index::POINTS_ANSWER => self.on_read_index_message(idx, kind, body),
+            wire::registrations::INTRODUCTIONS => self.peers.on_registrations(body, &mut self.cx),
             wire::placement::PLACEMENT => self.on_placement(idx, body),
             wire::forwarding::FORWARDING => self.on_forwarding(idx, connection, body),
             _ => Err(wire::Malformed("the kind of frame")),
@@ -404,7 +404,7 @@ impl Shard {
         }
         self.writes.expire_queues(&self.cx, &mut self.groups);
         self.expire_reads();
-        self.reads.expire_interest(self.cx.now_ns);
+        self.reads.expire_hint_subscriptions(self.cx.now_ns);
         self.clients.expire_uploads(&self.cx);
         self.step_membership_changes();
         self.step_drops();

@@ -19,7 +19,7 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError, Memb
 use crate::api::outcome::{Committed, GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::reads::Consistency;
 pub use crate::api::shard_map::SHARDS;
-use crate::codec::wire::introductions::{PLACE_BYTES, append_place, decode_place};
+use crate::codec::wire::registrations::{PLACE_BYTES, append_place, decode_place};
 use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::state::sessions::command::is_session;

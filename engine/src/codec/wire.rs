@@ -19,9 +19,9 @@ use crate::state::payload::{
 
 pub(crate) mod condition;
 pub(crate) mod forwarding;
-pub(crate) mod introductions;
 pub(crate) mod placement;
-pub(crate) mod points;
+pub(crate) mod read_index;
+pub(crate) mod registrations;
 
 use condition::Condition;
 

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::codec::wire::introductions;
+use crate::codec::wire::registrations;
 use crate::config::introductions::{Introduction, Introductions};
 use crate::data_dir::error::{DirectoryError, io_error};
 use crate::data_dir::sealed::{self, Broken};
@@ -88,12 +88,12 @@ fn decode(bytes: &[u8]) -> Result<(u128, Introductions), Broken> {
     let archive = sealed::unseal(MAGIC, FORMAT, bytes)?;
     let IntroducedV1 { owner, list } =
         rkyv::from_bytes::<IntroducedV1, Failure>(&archive).map_err(|_| Broken::Damaged)?;
-    let list = introductions::decode(&list).map_err(|_| Broken::Damaged)?;
+    let list = registrations::decode(&list).map_err(|_| Broken::Damaged)?;
     Ok((owner, Introductions { list }))
 }
 
 fn encode(owner: u128, list: &[Introduction]) -> Vec<u8> {
-    let introduced = IntroducedV1 { owner, list: introductions::encode(list) };
+    let introduced = IntroducedV1 { owner, list: registrations::encode(list) };
     let archive = rkyv::to_bytes::<Failure>(&introduced).expect("numbers and bytes always have an archive");
     sealed::seal(MAGIC, FORMAT, &archive)
 }

@@ -28,7 +28,7 @@ use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::wire;
-use crate::codec::wire::introductions::{INTRODUCTIONS, encode};
+use crate::codec::wire::registrations::{INTRODUCTIONS, encode};
 use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat, LANE};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};

@@ -3,7 +3,7 @@
 //! [`world`] runs the shards, [`network`] connects them, and [`scenario`] adds the load and the faults. Each replica's
 //! state machine is [`watched`], and the [`checker`] compares it with a reference state machine.
 
-mod judge;
+mod checker;
 mod network;
 pub(super) mod outcome;
 mod scenario;
@@ -15,7 +15,7 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
-use self::judge::{Judge, Subject};
+use self::checker::{Checker, Subject};
 use self::outcome::{Check, Failure, Report};
 use super::{Disk, Random, lock};
 use crate::api::machine::{MachineError, StateMachine};
@@ -101,7 +101,7 @@ impl Simulator {
     }
 
     fn run_seed(&self, seed: u64, entry_bytes_max: usize, totals: Report) -> Result<Report, Failure> {
-        let judge = Arc::new(Mutex::new(Judge::new(
+        let checker = Arc::new(Mutex::new(Checker::new(
             Arc::clone(&self.subject),
             seed,
             self.nodes,
@@ -113,16 +113,16 @@ impl Simulator {
             // The load has its own RNG, so that changing the load does not change a seed's faults.
             let mut random = Random(Dice::new(dice.roll()));
             let entries = (0..self.entries).map(|_| (self.load)(&mut random)).collect();
-            scenario::run(&judge, self.nodes, entries, dice);
+            scenario::run(&checker, self.nodes, entries, dice);
         }));
-        let mut judge = lock(&judge);
+        let mut checker = lock(&checker);
         if let Err(panic) = ended {
-            judge.fail(Check::Panic, panic_text(&*panic));
+            checker.fail(Check::Panic, panic_text(&*panic));
         }
-        match judge.oversized {
+        match checker.oversized {
             // `before_propose` produced a larger entry than expected: run again with larger segments.
             Some(bytes) => self.run_seed(seed, bytes.next_power_of_two(), totals),
-            None => judge.verdict(),
+            None => checker.verdict(),
         }
     }
 }

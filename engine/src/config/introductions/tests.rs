@@ -69,8 +69,8 @@ fn a_tombstone_has_an_address_that_every_release_reads() {
     let named = Member { node: 4, address: hosts::parse("never-looked-up.invalid:7000").unwrap() };
     for member in [member(4, 7004), member(4, 0), named] {
         let list = [Introduction::tombstone(member, true)];
-        let bytes = crate::codec::wire::introductions::encode(&list);
-        assert_eq!(crate::codec::wire::introductions::decode(&bytes).unwrap(), list);
+        let bytes = crate::codec::wire::registrations::encode(&list);
+        assert_eq!(crate::codec::wire::registrations::decode(&bytes).unwrap(), list);
         assert!(!hosts::is_name(list[0].address));
     }
 }

@@ -40,7 +40,7 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::reads::ReadError;
 use crate::checkpoint::StoreOp;
-use crate::checkpoint::hand_over::Exported;
+use crate::checkpoint::export::Exported;
 use crate::codec::persist::Summary;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::marks::{Mark, mark};

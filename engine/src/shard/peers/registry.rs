@@ -10,8 +10,8 @@ pub(crate) mod forgetting;
 use super::Peers;
 use super::grants::IssuedGrant;
 use crate::api::outcome::NodeId;
-use crate::codec::wire::introductions::INTRODUCTIONS;
-use crate::codec::wire::{Malformed, introductions};
+use crate::codec::wire::registrations::INTRODUCTIONS;
+use crate::codec::wire::{Malformed, registrations};
 use crate::config::Member;
 use crate::config::introductions::Introduction;
 use crate::shard::context::Context;
@@ -61,13 +61,13 @@ impl Peers {
     /// Sends a peer all registrations. Shard 0 does this for the whole node.
     pub(super) fn send_registrations(&mut self, peer: usize, cx: &Context) {
         if self.shard == 0 && !self.registry.list.is_empty() {
-            self.push_wire_frame(peer, INTRODUCTIONS, &introductions::encode(&self.registry.list), cx);
+            self.push_wire_frame(peer, INTRODUCTIONS, &registrations::encode(&self.registry.list), cx);
         }
     }
 
     /// Handles a peer's registrations. They take effect only after the node has persisted them.
     pub(crate) fn on_registrations(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
-        let received = introductions::decode(body)?;
+        let received = registrations::decode(body)?;
         let known = |entry: &Introduction| self.registry.list.contains(entry);
         if !received.iter().all(known) {
             cx.notices.push(Notice::Registrations(received));

@@ -20,8 +20,8 @@ use crate::api::limits::POINT_READS_MAX;
 use crate::api::outcome::Epoch;
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::client::protocol::ReplyV1;
-use crate::codec::wire::points;
-use crate::codec::wire::points::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
+use crate::codec::wire::read_index;
+use crate::codec::wire::read_index::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
@@ -221,7 +221,7 @@ impl Reads {
                 .filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer))
                 .map(|(_, entry)| *entry)
                 .collect();
-            push_list(peer, points::ROUND, &header, &entries, cx, peers);
+            push_list(peer, read_index::ROUND, &header, &entries, cx, peers);
         }
         let forward = std::mem::take(&mut self.read_index.forward);
         for peer in 0..peers.len() {
@@ -232,7 +232,7 @@ impl Reads {
                 number: u64::from(*quorum),
             };
             let entries: Vec<ListEntry> = of_peer.map(entry).collect();
-            push_list(peer, points::POINTS, &header, &entries, cx, peers);
+            push_list(peer, read_index::POINTS, &header, &entries, cx, peers);
         }
     }
 
@@ -345,7 +345,7 @@ pub(super) fn push_list(
     peers: &mut Peers,
 ) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
-        peers.push_wire_frame(peer, kind, &points::encode(header, entries), cx);
+        peers.push_wire_frame(peer, kind, &read_index::encode(header, entries), cx);
     }
 }
 
@@ -372,7 +372,7 @@ pub(super) fn on_round(
         }
     }
     let header = ListHeader { epoch: peers.support_epoch(peer, cx), ..header };
-    push_list(peer, points::ROUND_ANSWER, &header, &answers, cx, peers);
+    push_list(peer, read_index::ROUND_ANSWER, &header, &answers, cx, peers);
 }
 
 impl From<Result<ReadPoint, ReadError>> for ReplyV1 {

@@ -12,8 +12,8 @@ use crate::api::limits::{LOG_READS_MAX, POINT_READS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::{Epoch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::client::protocol::ReplyV1;
-use crate::codec::wire::points::{ListEntry, ListHeader};
-use crate::codec::wire::{Malformed, points};
+use crate::codec::wire::read_index::{ListEntry, ListHeader};
+use crate::codec::wire::{Malformed, read_index};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
@@ -77,7 +77,7 @@ impl Shard {
     /// chose.
     pub(crate) fn serve_index_reads(&mut self) {
         for idx in std::mem::take(&mut self.reads.read_index.groups) {
-            self.serve_index_reads_of(idx);
+            self.serve_group_index_reads(idx);
             if !self.groups[idx].reads.index_reads.is_empty() {
                 self.reads.read_index.groups.push(idx);
             }
@@ -85,7 +85,7 @@ impl Shard {
         debug_assert_eq!(self.reads.read_index.groups.is_empty(), self.reads.read_index.waiting == 0);
     }
 
-    fn serve_index_reads_of(&mut self, idx: GroupIdx) {
+    fn serve_group_index_reads(&mut self, idx: GroupIdx) {
         let now_ns = self.cx.now_ns;
         let mut reads = std::mem::take(&mut self.groups[idx].reads.index_reads);
         debug_assert!(reads.len() <= self.reads.read_index.waiting);
@@ -97,7 +97,7 @@ impl Shard {
             if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A frozen group must not start an apply job.
-        let holds_queries = group.is_machine_in_job() || group.frozen && self.applier.feeding().has_threads();
+        let holds_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
         let away = group.checkpoints.restoring;
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
@@ -141,18 +141,18 @@ impl Shard {
 
     /// Handles a confirmation or ReadIndex message from a peer.
     pub(crate) fn on_read_index_message(&mut self, peer: usize, kind: u8, body: &[u8]) -> Result<(), Malformed> {
-        let (header, entries) = points::decode(body)?;
+        let (header, entries) = read_index::decode(body)?;
         match kind {
-            points::ROUND => {
+            read_index::ROUND => {
                 on_round(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers, &mut self.storage)
             }
-            points::ROUND_ANSWER => {
+            read_index::ROUND_ANSWER => {
                 self.reads.on_round_response(peer, header, entries, &self.cx, &mut self.groups, &self.peers)
             }
-            points::POINTS => {
+            read_index::POINTS => {
                 self.reads.on_read_index_request(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers)
             }
-            points::POINTS_ANSWER => self.on_read_index_response(peer, header, entries),
+            read_index::POINTS_ANSWER => self.on_read_index_response(peer, header, entries),
             _ => return Err(Malformed("the kind of list")),
         }
         Ok(())
@@ -191,7 +191,7 @@ impl Shard {
             IndexReadReply::Callback(reply) => reply(answer),
             IndexReadReply::Query(query) => {
                 match (idx.filter(|idx| self.groups[*idx].delivery.machine().is_some()), answer) {
-                    (Some(idx), Ok(point)) if self.applier.feeding().has_threads() => {
+                    (Some(idx), Ok(point)) if self.applier.scheduler().has_threads() => {
                         self.applier.queue_query(idx, (point, query), &mut self.groups)
                     }
                     (idx, answer) => {
@@ -210,7 +210,7 @@ impl Shard {
                 {
                     let header = ListHeader { number, ..ListHeader::default() };
                     let entry = ListEntry { uid: self.groups[idx].ids.uid, ballot, number: index };
-                    push_list(peer, points::POINTS_ANSWER, &header, &[entry], &self.cx, &mut self.peers);
+                    push_list(peer, read_index::POINTS_ANSWER, &header, &[entry], &self.cx, &mut self.peers);
                     // The follower may not know yet that the read index is chosen.
                     send_hint_now(&self.groups[idx], peer, &self.cx, &mut self.peers);
                 }
@@ -219,7 +219,7 @@ impl Shard {
     }
 
     /// Fails the reads of a removed group.
-    pub(crate) fn fail_index_reads_of(&mut self, idx: GroupIdx, error: &ReadError) {
+    pub(crate) fn fail_group_index_reads(&mut self, idx: GroupIdx, error: &ReadError) {
         self.reads.read_index.groups.retain(|of| *of != idx);
         self.reads.read_index.round.retain(|(of, _)| *of != idx);
         self.reads.read_index.forward.retain(|(_, of, _)| *of != idx);

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use super::judge::Judge;
+use super::checker::Checker;
 use super::outcome::Check;
 use super::world::{Crash, MS, World};
 use crate::api::batch::Entries;
@@ -26,16 +26,16 @@ const CALM_NS_MAX: u64 = 600 * MS;
 const CRASH_NS_MAX: u64 = 60 * MS;
 const CATCH_UP_NS_MAX: u64 = 120_000 * MS;
 
-pub(super) fn run(judge: &Arc<Mutex<Judge>>, nodes: u64, entries: VecDeque<Vec<u8>>, mut dice: Dice) {
+pub(super) fn run(checker: &Arc<Mutex<Checker>>, nodes: u64, entries: VecDeque<Vec<u8>>, mut dice: Dice) {
     let largest = entries.iter().map(Vec::len).max().unwrap_or(0);
     assert!(
         largest <= ENTRY_BYTES_MAX,
         "the load has made an entry of {largest} bytes, and at most 1 MiB can be submitted"
     );
     let entry_bytes_max = {
-        let mut judge = lock(judge);
-        judge.entry_bytes_max = judge.entry_bytes_max.max(largest);
-        judge.entry_bytes_max
+        let mut checker = lock(checker);
+        checker.entry_bytes_max = checker.entry_bytes_max.max(largest);
+        checker.entry_bytes_max
     };
     // Small segments are trimmed soon, so that replicas need checkpoints. Half a segment must hold a batch.
     let segment_bytes = ((4 * WINDOW * entry_bytes_max).next_power_of_two() as u64).min(4 * MIB);
@@ -48,7 +48,7 @@ pub(super) fn run(judge: &Arc<Mutex<Judge>>, nodes: u64, entries: VecDeque<Vec<u
         batch_entries_max: WINDOW,
         ..Config::new(1, node, "", (1..=nodes).map(member).collect())
     };
-    let world = World::new(Arc::clone(judge), (1..=nodes).map(config).collect(), segment_bytes, dice);
+    let world = World::new(Arc::clone(checker), (1..=nodes).map(config).collect(), segment_bytes, dice);
     Scenario { world, entries, in_flight: Arc::default() }.run();
 }
 
@@ -77,7 +77,7 @@ impl Scenario {
     }
 
     fn has_failed(&self) -> bool {
-        self.world.judge().has_failed()
+        self.world.checker().has_failed()
     }
 
     fn submissions(&self) -> usize {
@@ -128,13 +128,13 @@ impl Scenario {
             3..6 => self.crash([node], Crash::PowerCut),
             _ => {
                 self.world.isolate(Some(node));
-                let mut judge = self.world.judge();
-                judge.record(node, "is cut off");
-                judge.report.partitions += 1;
-                drop(judge);
+                let mut checker = self.world.checker();
+                checker.record(node, "is cut off");
+                checker.report.partitions += 1;
+                drop(checker);
                 self.load_without(node);
                 self.world.isolate(None);
-                return self.world.judge().record(node, "is reconnected");
+                return self.world.checker().record(node, "is reconnected");
             }
         }
         self.load_without(node);
@@ -145,7 +145,7 @@ impl Scenario {
         self.load_for(FAULT_NS_MAX);
         let end_ns = self.world.now_ns + self.world.below(2) * FAULT_NS_MAX;
         // The node's log may be a batch ahead of its state machine.
-        let next_index = self.world.judge().applied(absent) + 1 + WINDOW as u64;
+        let next_index = self.world.checker().applied(absent) + 1 + WINDOW as u64;
         while self.world.now_ns < end_ns && !self.entries.is_empty() && !self.is_trimmed(absent, next_index) {
             self.load_for(PAUSE_NS_MAX);
         }
@@ -184,11 +184,11 @@ impl Scenario {
                 return;
             }
             if self.world.now_ns >= end_ns {
-                let mut judge = self.world.judge();
+                let mut checker = self.world.checker();
                 let node = lagging.unwrap_or(1);
-                let (applied, last) = (judge.applied(node), judge.last_index());
-                judge.enter(node, applied);
-                return judge
+                let (applied, last) = (checker.applied(node), checker.last_index());
+                checker.enter(node, applied);
+                return checker
                     .fail(Check::Progress, format!("without faults, the group does not settle at index {last}"));
             }
             self.world.run_for(20 * MS);
@@ -197,7 +197,7 @@ impl Scenario {
 
     fn lags(&mut self, node: NodeId) -> bool {
         let committed = self.world.shard(node).and_then(|shard| shard.info(GROUP)).map(|info| info.next_index - 1);
-        let judge = self.world.judge();
-        committed != Some(judge.last_index()) || judge.applied(node) != judge.last_index()
+        let checker = self.world.checker();
+        committed != Some(checker.last_index()) || checker.applied(node) != checker.last_index()
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use super::judge::{Judge, last_index};
+use super::checker::{Checker, last_index};
 use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::formats::{Format, Formats};
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFactory, StateMachine};
@@ -12,11 +12,11 @@ use crate::api::outcome::NodeId;
 use crate::testing::{Disk, lock};
 
 /// The state machine factory for one start of a node.
-pub(super) fn factory(judge: &Arc<Mutex<Judge>>, node: NodeId, disk: &Disk) -> MachineFactory {
-    let (judge, disk) = (Arc::clone(judge), disk.clone());
+pub(super) fn factory(checker: &Arc<Mutex<Checker>>, node: NodeId, disk: &Disk) -> MachineFactory {
+    let (checker, disk) = (Arc::clone(checker), disk.clone());
     Arc::new(move |_| {
-        let machine = lock(&judge).open(node, &disk)?;
-        Ok(Some(Box::new(Watched { machine, node, disk: disk.clone(), judge: Arc::clone(&judge) })))
+        let machine = lock(&checker).open(node, &disk)?;
+        Ok(Some(Box::new(Watched { machine, node, disk: disk.clone(), checker: Arc::clone(&checker) })))
     })
 }
 
@@ -24,7 +24,7 @@ struct Watched {
     machine: Box<dyn StateMachine>,
     node: NodeId,
     disk: Disk,
-    judge: Arc<Mutex<Judge>>,
+    checker: Arc<Mutex<Checker>>,
 }
 
 impl Watched {
@@ -33,9 +33,9 @@ impl Watched {
         batches: &[CommittedBatch<'_>],
         apply: impl FnOnce(&mut dyn StateMachine) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
-        lock(&self.judge).enter(self.node, batches.last().map_or(0, last_index));
+        lock(&self.checker).enter(self.node, batches.last().map_or(0, last_index));
         apply(&mut *self.machine)?;
-        lock(&self.judge).on_applied(self.node, batches, &*self.machine);
+        lock(&self.checker).on_applied(self.node, batches, &*self.machine);
         // The shard may ask at any time, so check after every apply.
         self.durable_index();
         Ok(())
@@ -46,9 +46,9 @@ impl Watched {
         index: u64,
         restore: impl FnOnce(&mut dyn StateMachine) -> Result<(), MachineError>,
     ) -> Result<(), MachineError> {
-        lock(&self.judge).enter(self.node, index);
+        lock(&self.checker).enter(self.node, index);
         restore(&mut *self.machine)?;
-        lock(&self.judge).on_restored(self.node, index, &*self.machine);
+        lock(&self.checker).on_restored(self.node, index, &*self.machine);
         self.durable_index();
         Ok(())
     }
@@ -59,7 +59,7 @@ impl Watched {
 impl StateMachine for Watched {
     fn durable_index(&self) -> u64 {
         let durable = self.machine.durable_index();
-        lock(&self.judge).on_durable_index(self.node, durable, &self.disk);
+        lock(&self.checker).on_durable_index(self.node, durable, &self.disk);
         durable
     }
 
@@ -72,10 +72,12 @@ impl StateMachine for Watched {
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
-        let index = lock(&self.judge).on_checkpoint_taken(self.node);
-        let view =
-            self.machine.checkpoint().inspect_err(|error| lock(&self.judge).on_checkpoint_error(error.to_string()))?;
-        Ok(Box::new(WatchedView { view, node: self.node, index, judge: Arc::clone(&self.judge) }))
+        let index = lock(&self.checker).on_checkpoint_taken(self.node);
+        let view = self
+            .machine
+            .checkpoint()
+            .inspect_err(|error| lock(&self.checker).on_checkpoint_error(error.to_string()))?;
+        Ok(Box::new(WatchedView { view, node: self.node, index, checker: Arc::clone(&self.checker) }))
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
@@ -87,12 +89,12 @@ impl StateMachine for Watched {
     }
 
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
-        let mut judge = lock(&self.judge);
-        let applied = judge.applied(self.node);
-        judge.enter(self.node, applied);
+        let mut checker = lock(&self.checker);
+        let applied = checker.applied(self.node);
+        checker.enter(self.node, applied);
         match self.machine.before_propose(entry)? {
-            Some(prepared) if prepared.len() > judge.entry_bytes_max => {
-                judge.oversized = Some(prepared.len());
+            Some(prepared) if prepared.len() > checker.entry_bytes_max => {
+                checker.oversized = Some(prepared.len());
                 Err("the simulation begins again with larger segments".into())
             }
             prepared => Ok(prepared),
@@ -137,21 +139,21 @@ struct WatchedView {
     view: Box<dyn Checkpoint>,
     node: NodeId,
     index: u64,
-    judge: Arc<Mutex<Judge>>,
+    checker: Arc<Mutex<Checker>>,
 }
 
 #[warn(clippy::missing_trait_methods)]
 impl Checkpoint for WatchedView {
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()> {
-        let (mut judge, mut bytes) = (lock(&self.judge), Vec::new());
-        judge.enter(self.node, self.index);
-        self.view.write(&mut bytes).inspect_err(|error| judge.on_checkpoint_error(error.to_string()))?;
-        judge.on_checkpoint_written(self.index, &bytes);
+        let (mut checker, mut bytes) = (lock(&self.checker), Vec::new());
+        checker.enter(self.node, self.index);
+        self.view.write(&mut bytes).inspect_err(|error| checker.on_checkpoint_error(error.to_string()))?;
+        checker.on_checkpoint_written(self.index, &bytes);
         out.write_all(&bytes)
     }
 
     /// A set of files is never written as a stream, so it is checked only when a replica restores it.
     fn directory(&self) -> Option<&Path> {
-        self.view.directory().inspect(|_| lock(&self.judge).has_checkpoint = true)
+        self.view.directory().inspect(|_| lock(&self.checker).has_checkpoint = true)
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::judge::Judge;
+use super::checker::Checker;
 use super::network::Network;
 use super::outcome::Check;
 use super::watched;
@@ -74,7 +74,7 @@ pub(super) struct World {
     /// Whether restores may be hit by crashes.
     pub(super) has_faults: bool,
     dice: Dice,
-    judge: Arc<Mutex<Judge>>,
+    checker: Arc<Mutex<Checker>>,
     nodes: Vec<Node>,
     segment_bytes: u64,
     has_apply_threads: bool,
@@ -85,7 +85,7 @@ pub(super) struct World {
 
 impl World {
     /// Nodes that have never run.
-    pub(super) fn new(judge: Arc<Mutex<Judge>>, configs: Vec<Config>, segment_bytes: u64, mut dice: Dice) -> Self {
+    pub(super) fn new(checker: Arc<Mutex<Checker>>, configs: Vec<Config>, segment_bytes: u64, mut dice: Dice) -> Self {
         let node = |config| Node {
             config,
             log: SimDisk::new(segment_bytes),
@@ -100,7 +100,7 @@ impl World {
             has_faults: true,
             has_apply_threads: dice.below(2) == 0,
             dice,
-            judge,
+            checker,
             nodes: configs.into_iter().map(node).collect(),
             segment_bytes,
             agenda: BTreeMap::new(),
@@ -108,8 +108,8 @@ impl World {
         }
     }
 
-    pub(super) fn judge(&self) -> MutexGuard<'_, Judge> {
-        lock(&self.judge)
+    pub(super) fn checker(&self) -> MutexGuard<'_, Checker> {
+        lock(&self.checker)
     }
 
     pub(super) fn below(&mut self, end: u64) -> u64 {
@@ -161,7 +161,7 @@ impl World {
     /// Advances simulated time, stopping early on a failure.
     pub(super) fn run_for(&mut self, duration_ns: u64) {
         let end_ns = self.now_ns + duration_ns;
-        while !self.judge().has_failed()
+        while !self.checker().has_failed()
             && let Some(next) = self.agenda.first_entry().filter(|next| next.key().0 <= end_ns)
         {
             let ((at_ns, _), (node, event)) = next.remove_entry();
@@ -176,7 +176,7 @@ impl World {
 
     fn set_now(&mut self, now_ns: u64) {
         self.now_ns = now_ns;
-        self.judge().now_ms = now_ns / MS;
+        self.checker().now_ms = now_ns / MS;
     }
 
     fn on_event(&mut self, node: NodeId, event: Event) {
@@ -197,7 +197,7 @@ impl World {
 
     fn turn(&mut self, node: NodeId) {
         if let Err(reason) = self.shard(node).expect("it is up").turn() {
-            return self.judge().fail(Check::Error, format!("node {node} stops: {reason}"));
+            return self.checker().fail(Check::Error, format!("node {node} stops: {reason}"));
         }
         let Node { log, disk, process, .. } = &mut self.nodes[node as usize - 1];
         if disk.has_crashed() {
@@ -234,7 +234,7 @@ impl World {
         let op =
             self.process(node).and_then(|process| process.store_ops.pop_front()).expect("each event has its operation");
         if op.is_restore() {
-            self.judge().report.restores += 1;
+            self.checker().report.restores += 1;
             if self.has_faults && self.below(CRASHES_WHILE_RESTORING) == 0 {
                 self.crash_within(STORE_NS_MAX, node, Crash::PowerCut);
             }
@@ -249,7 +249,7 @@ impl World {
         if self.is_up(id) {
             return;
         }
-        self.judge().record(id, "starts");
+        self.checker().record(id, "starts");
         let founders = self.node_ids().map(|node| (node, node.into())).collect();
         let node = &mut self.nodes[id as usize - 1];
         let place = SimPlace {
@@ -265,11 +265,11 @@ impl World {
         };
         let mut store =
             SimStore::open(&node.config, Box::new(node.checkpoints.clone())).expect("these files never fail");
-        let machines = watched::factory(&self.judge, id, &node.disk);
+        let machines = watched::factory(&self.checker, id, &node.disk);
         let (mut shard, recovery) =
             match SimShard::recover(&node.config, place, &mut node.log, &mut store, Some(&machines)) {
                 Ok(recovered) => recovered,
-                Err(reason) => return self.judge().fail(Check::Error, format!("node {id} does not start: {reason}")),
+                Err(reason) => return self.checker().fail(Check::Error, format!("node {id} does not start: {reason}")),
             };
         if let Some(tail) = recovery.tail_generation() {
             node.log.flush_tail(tail).expect("recovery has read this segment");
@@ -299,17 +299,17 @@ impl World {
         // Capture the disk before the state machine is dropped, since dropping may write and sync.
         node.disk = node.disk.after_crash(is_power_cut.then_some(&mut self.dice));
         node.checkpoints.end(is_power_cut, &mut self.dice);
-        let mut judge = lock(&self.judge);
+        let mut checker = lock(&self.checker);
         if is_power_cut {
             node.log.crash(&mut self.dice);
-            judge.report.power_cuts += 1;
-            judge.record(id, "loses power");
+            checker.report.power_cuts += 1;
+            checker.record(id, "loses power");
         } else {
             node.log.kill(&mut self.dice);
-            judge.report.kills += 1;
-            judge.record(id, "is killed");
+            checker.report.kills += 1;
+            checker.record(id, "is killed");
         }
-        drop(judge);
+        drop(checker);
         self.agenda.retain(|_, (node, ..)| *node != id);
         self.disconnect(id, |_| true);
     }

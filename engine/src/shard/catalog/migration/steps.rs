@@ -16,8 +16,8 @@ use crate::api::outcome::{GroupId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::api::shard_map::MigratedTo;
 use crate::checkpoint::StoreOp;
+use crate::checkpoint::export::Exported;
 use crate::checkpoint::format::FormatError;
-use crate::checkpoint::hand_over::Exported;
 use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
@@ -306,7 +306,7 @@ impl Shard {
             &mut self.clients,
             &mut self.peers,
         );
-        self.fail_index_reads_of(idx, &ReadError::Moving);
+        self.fail_group_index_reads(idx, &ReadError::Moving);
         self.leadership.cancel_election(idx, &mut self.groups);
         let group = &mut self.groups[idx];
         group.election.forget_leader();

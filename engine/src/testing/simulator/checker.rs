@@ -60,7 +60,7 @@ struct Replica {
     promised: u64,
 }
 
-pub(super) struct Judge {
+pub(super) struct Checker {
     subject: Arc<Subject>,
     seed: u64,
     reference: Option<Box<dyn StateMachine>>,
@@ -86,7 +86,7 @@ pub(super) struct Judge {
     pub(super) report: Report,
 }
 
-impl Judge {
+impl Checker {
     pub(super) fn new(subject: Arc<Subject>, seed: u64, nodes: u64, entry_bytes_max: usize, report: Report) -> Self {
         Self {
             subject,
