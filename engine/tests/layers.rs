@@ -1,4 +1,5 @@
-//! The parts of each crate depend on each other in one direction only: `ARCHITECTURE.md` draws the engine's.
+//! The modules of each crate, and the parts of the shard, import each other in one direction only. `ARCHITECTURE.md`
+//! draws the engine's layers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,25 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
 ];
 
+/// Each part of the shard may import the parts before it.
+const SHARD_PARTS: [&str; 12] = [
+    "context",
+    "groups",
+    "peers",
+    "clients",
+    "storage",
+    "apply",
+    "catch_up",
+    "writes",
+    "leadership",
+    "reads",
+    "catalog",
+    "requests",
+];
+
+/// Data that all parts share. These modules are composed of the parts' types, so they have no place in the order.
+const SHARD_DATA: [&str; 2] = ["group", "request"];
+
 fn sources(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let path = entry.path();
@@ -62,10 +82,22 @@ fn sources(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// The names used as `crate::name`, or as `crate::{name, name::other}`.
-fn used(code: &str) -> Vec<&str> {
+/// A file's code without comments and without its test module.
+fn code_of(file: &Path) -> String {
+    let text = fs::read_to_string(file).unwrap();
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n")
+}
+
+/// The first component of `file`'s path below `src`, as a module name.
+fn module_of<'a>(file: &'a Path, src: &Path) -> &'a str {
+    file.strip_prefix(src).unwrap().iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs")
+}
+
+/// The names that follow `prefix`, as in `crate::name` or `crate::{name, name::other}`.
+fn used<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
     let mut used = Vec::new();
-    for rest in code.split("crate::").skip(1) {
+    for rest in code.split(prefix).skip(1) {
         let Some(list) = rest.strip_prefix('{') else {
             used.push(first_name(rest));
             continue;
@@ -83,7 +115,7 @@ fn used(code: &str) -> Vec<&str> {
             match depth {
                 0 => break,
                 1 if sign == "," => begin = at + 1,
-                // The rest of this item is not a name of the crate's.
+                // The rest of this item is a nested path.
                 _ => begin = usize::MAX,
             }
         }
@@ -106,19 +138,15 @@ fn imports_go_one_way() {
         let (mut files, mut imports) = (Vec::new(), 0);
         sources(&src, &mut files);
         for file in files {
-            let text = fs::read_to_string(&file).unwrap();
-            let place = file.strip_prefix(&src).unwrap();
-            let name = place.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+            let name = module_of(&file, &src);
             let here = layer(name).unwrap_or_else(|| panic!("{name} has no layer: give it one in {}", file!()));
-            // Code that only tests use is exempt.
-            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            let code: Vec<&str> = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-            for (other, there) in used(&code.join("\n")).iter().filter_map(|other| Some((other, layer(other)?))) {
+            let code = code_of(&file);
+            for (other, there) in used(&code, "crate::").iter().filter_map(|other| Some((other, layer(other)?))) {
                 imports += 1;
                 if here < there {
                     let file = file.display();
                     wrong.push(format!(
-                        "{file}: `{name}` must know nothing of `{other}`: move what both need to `{name}` or below"
+                        "{file}: `{name}` must not import `{other}`: move the shared code to `{name}` or below"
                     ));
                 }
             }
@@ -128,8 +156,42 @@ fn imports_go_one_way() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
+/// Only steps that span parts see the whole shard: `steps.rs` in each part's folder, and the request handlers.
+#[test]
+fn the_parts_of_the_shard_import_one_way() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/shard");
+    let part = |name: &str| SHARD_PARTS.iter().position(|part| *part == name);
+    let (mut files, mut wrong, mut imports) = (Vec::new(), Vec::new(), 0);
+    sources(&src, &mut files);
+    for file in files {
+        let name = module_of(&file, &src);
+        if file.ends_with("steps.rs") || name == "requests" {
+            continue;
+        }
+        let code = code_of(&file);
+        let depth = file.strip_prefix(&src).unwrap().iter().count();
+        let mut names = used(&code, "crate::shard::");
+        names.extend(used(&code, &"super::".repeat(depth)));
+        if names.contains(&"Shard") {
+            wrong.push(format!("{}: borrow the parts that you need, or move the step to `steps.rs`", file.display()));
+        }
+        if SHARD_DATA.contains(&name) {
+            continue;
+        }
+        let here = part(name).unwrap_or_else(|| panic!("{name} has no place: give it one in {}", file!()));
+        for (other, there) in names.iter().filter_map(|other| Some((other, part(other)?))) {
+            imports += 1;
+            if here < there {
+                wrong.push(format!("{}: `{name}` must not import `{other}`, which comes after it", file.display()));
+            }
+        }
+    }
+    assert!(imports > SHARD_PARTS.len(), "{imports} imports");
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
 #[test]
 fn imports_are_found_in_lists_too() {
     let text = "use crate::{\n    PAGE, buf::{A, B},\n    frame::C,\n    log\n};\nuse crate::ids::{D, E};\nlet x = crate::index::new();";
-    assert_eq!(used(text), ["PAGE", "buf", "frame", "log", "ids", "index"]);
+    assert_eq!(used(text, "crate::"), ["PAGE", "buf", "frame", "log", "ids", "index"]);
 }
