@@ -91,7 +91,7 @@ pub(crate) struct ShardParts<'a> {
     pub(crate) index: Index,
     pub(crate) seed: u64,
     pub(crate) memory: MemoryLimits,
-    pub(crate) cutting: SplitLimits,
+    pub(crate) split_limits: SplitLimits,
     pub(crate) retain_bytes: u64,
     pub(crate) index_bytes_max: usize,
     pub(crate) expiry: Expiry,
@@ -154,7 +154,7 @@ impl Shard {
             storage: Storage::new(parts.writer, parts.index, parts.memory, retention),
             applier: Applier::default(),
             catch_up: CatchUp::new(parts.checkpoints, parts.catch_up_limit),
-            writes: Writes::new(parts.admission, parts.cutting, parts.expiry),
+            writes: Writes::new(parts.admission, parts.split_limits, parts.expiry),
             leadership: Leadership::new(parts.clock_drift_percent),
             reads: Reads::default(),
             catalog: Catalog::new(made),
@@ -169,7 +169,7 @@ impl Shard {
 
     /// Opens the WAL. Elections begin once it is open.
     pub(crate) fn start(&mut self, spares: usize) {
-        self.cx.measures.started_ns = self.cx.now_ns;
+        self.cx.counters.started_ns = self.cx.now_ns;
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares);
@@ -377,7 +377,7 @@ impl Shard {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             let group = &mut self.groups[idx];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
-            group.proposals.time_ack(&ack, needed, self.cx.now_ns);
+            group.proposals.record_ack_time(&ack, needed, self.cx.now_ns);
             let vote = Vote::Accepted { ballot: ack.ballot, up_to: ack.up_to, stable: ack.stable };
             self.step_replica(idx, &[], |r, out| r.receive_vote(member, vote, out));
             self.leadership.end_lingering(idx, &mut self.groups);
@@ -469,13 +469,13 @@ impl Shard {
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.note_sync(sync_ns);
-            self.cx.measures.log_sync.record_weighted(sync_ns, 1);
+            self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             for (step, (idx, seq)) in waits.last_records.iter().copied().enumerate() {
                 self.groups
                     .prefetch(PrefetchFor::Durable, step, |step| waits.last_records.get(step).map(|(idx, _)| *idx));
                 let group = &mut self.groups[idx];
                 group.records.set_durable(seq);
-                group.proposals.time_durable(submitted_ns, self.cx.now_ns);
+                group.proposals.record_durable_time(submitted_ns, self.cx.now_ns);
                 if group.replica.awaits_durable() {
                     self.step_replica(idx, &[], |r, out| r.durable(seq, out));
                 }

@@ -445,7 +445,7 @@ impl SimShard {
 
     /// Whether the shard has detected that its WAL has lost votes.
     pub fn is_suspect(&self) -> bool {
-        self.shard.storage.is_suspect()
+        self.shard.storage.has_lost_votes()
     }
 
     /// The version of the configuration in force in a group, and whether this replica votes under it.
@@ -714,7 +714,7 @@ impl SimShard {
 
     /// The epoch in which this shard accepts proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch_of())
+        self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch())
     }
 
     /// The votes that a group's replica holds in memory, which may not be durable yet.
@@ -835,7 +835,7 @@ impl SimShard {
     /// The progress of a group's state machine, for failure reports.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
         let group = &self.shard.groups[self.shard.groups.find(group)?];
-        let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.feeding(), &group.checkpoints);
+        let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.is_replaying(), &group.checkpoints);
         let (first, last) = (group.first_index(), group.replica.log().last());
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
     }

@@ -20,7 +20,7 @@ use timeouts::Timeouts;
 pub(crate) struct Context {
     pub(crate) notices: Vec<Notice>,
     pub(crate) phases: Phases,
-    pub(crate) measures: ShardCounters,
+    pub(crate) counters: ShardCounters,
     pub(crate) now_ns: u64,
     pub(crate) started: bool,
     pub(crate) node: u64,
@@ -60,7 +60,7 @@ impl Context {
             notices: Vec::new(),
             listener: None,
             phases: Phases::default(),
-            measures: ShardCounters::default(),
+            counters: ShardCounters::default(),
         }
     }
 }

@@ -220,7 +220,7 @@ impl Groups {
 
     /// The epoch at which this shard leads the group, if it does.
     pub(crate) fn leader_epoch(&self, group: GroupId) -> Option<u64> {
-        Some(self[self.find(group)?].epoch_of()?.number())
+        Some(self[self.find(group)?].epoch()?.number())
     }
 
     /// The index and state of a group's catalog, if the catalog is on this shard.

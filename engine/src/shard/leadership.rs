@@ -106,7 +106,7 @@ pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
     let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member)?.node));
     listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
     group.election.reported_leader = epoch;
-    cx.measures.leader_changes += u64::from(leader.is_some());
+    cx.counters.leader_changes += u64::from(leader.is_some());
 }
 
 /// The ballot of the group's leader. This node counts as leader only once it accepts proposals.

@@ -34,7 +34,7 @@ impl Shard {
         if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
             self.writes.refill().on_proposal();
         }
-        let request = if self.applier.feeding().has_threads() { self.defer(group, request) } else { Some(request) };
+        let request = if self.applier.scheduler().has_threads() { self.defer(group, request) } else { Some(request) };
         request.into_iter().for_each(|request| self.dispatch(group, request));
     }
 
@@ -50,7 +50,7 @@ impl Shard {
                         Some((handle, epoch)) if !self.writes.proposer_is_open(handle, idx, epoch, &self.groups) => {
                             Err((run, Rejection::HandleClosed))
                         }
-                        _ => self.propose_any(idx, entries, session, run, permit).inspect_err(|_| {
+                        _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
                             number.into_iter().for_each(|handle| self.writes.close_proposer(handle));
                         }),
                     },
@@ -94,7 +94,7 @@ impl Shard {
                 let infos = self.group_infos(group, after);
                 self.clients.send_response(reply, infos, &mut self.cx);
             }
-            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|idx| self.groups[idx].epoch_of())),
+            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|idx| self.groups[idx].epoch())),
             ShardRequest::Membership { reply } => {
                 let membership = self
                     .groups
@@ -149,7 +149,7 @@ fn report_rejection(
     writes: &mut Writes,
 ) {
     if let Err((run, rejection)) = &proposed {
-        cx.measures.count(run.count, Some((*rejection).into()));
+        cx.counters.count(run.count, Some((*rejection).into()));
     }
     match proposed {
         Ok(()) => {}

@@ -133,7 +133,7 @@ impl Storage {
     }
 
     /// Whether a peer has seen votes that this WAL has lost. Its replicas must not vote again.
-    pub(crate) fn is_suspect(&self) -> bool {
+    pub(crate) fn has_lost_votes(&self) -> bool {
         self.own_log.lost_votes
     }
 

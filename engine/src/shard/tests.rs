@@ -209,9 +209,9 @@ fn a_log_that_ends_before_what_a_peer_has_seen_is_suspect() {
     let mut shard = started();
     shard.storage.set_recovered_end(7);
     meet(&mut shard, 2, 7);
-    assert!(!shard.storage.is_suspect() && shard.complete().is_ok());
+    assert!(!shard.storage.has_lost_votes() && shard.complete().is_ok());
     meet(&mut shard, 3, 8);
-    assert!(shard.storage.is_suspect());
+    assert!(shard.storage.has_lost_votes());
     let fatal = shard.complete().unwrap_err();
     assert!(fatal.contains("ends with frame 7, but node 3 has seen votes that depend on frame 8"), "{fatal}");
 }
@@ -223,10 +223,10 @@ fn at_the_first_meeting_only_what_recovery_found_counts() {
     shard.storage.set_recovered_end(9);
     assert_eq!(shard.storage.writer().durable_through(), 0);
     shard.storage.check_own_log(2, 9, true, &mut shard.cx);
-    assert!(!shard.storage.is_suspect());
+    assert!(!shard.storage.has_lost_votes());
     // On later connections, the peer's claim is compared with the WAL's current end.
     shard.storage.check_own_log(2, 1, false, &mut shard.cx);
-    assert!(shard.storage.is_suspect());
+    assert!(shard.storage.has_lost_votes());
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_peer_that_comes_again_is_compared_with_the_log_as_it_is() {
     meet(&mut shard, 2, 9);
     shard.disconnected(2);
     meet(&mut shard, 2, 1);
-    assert!(shard.storage.is_suspect(), "this process has made nothing durable, and a vote has left");
+    assert!(shard.storage.has_lost_votes(), "this process has made nothing durable, and a vote has left");
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {

@@ -256,7 +256,7 @@ pub(crate) fn assemble(
         index: recoverer.index,
         seed: place.seed,
         memory: place.memory,
-        cutting: place.split_limits,
+        split_limits: place.split_limits,
         retain_bytes: config.retain_mib * MIB,
         index_bytes_max: config.index_mib << 20,
         expiry: Expiry::new(config),

@@ -198,7 +198,7 @@ impl Opening<'_> {
         let marker = self.directory.marker();
         shard_machine
             .storage
-            .guard_formats(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
+            .set_format_recorder(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
         // The node may have crashed between storing a peer's checkpoint and restoring it.
         shard_machine.groups.indexes().for_each(|group| {
             shard_machine.storage.require_formats_of_state(&shard_machine.groups[group], &mut shard_machine.cx)

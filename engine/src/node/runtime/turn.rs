@@ -134,7 +134,7 @@ impl Driver {
 
     /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
     fn persist_suspect(&self, shard: &Shard, reason: &str) {
-        if shard.storage.is_suspect()
+        if shard.storage.has_lost_votes()
             && let Err(error) = (self.suspect)(reason)
         {
             tracing::error!(%error, "cannot persist that this WAL has lost votes: do not start this node again");

@@ -397,7 +397,7 @@ impl Catalog {
 /// If a drop names a uid and another group now has the id, returns that group. Only on the catalog's leader.
 pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<MadeGroup> {
     let GroupChange::Drop(id, Some(meant)) = change else { return None };
-    let (_, list) = groups.catalog_of(id).filter(|(place, _)| groups[*place].epoch_of().is_some())?;
+    let (_, list) = groups.catalog_of(id).filter(|(place, _)| groups[*place].epoch().is_some())?;
     let made = list.find(id).map(|(slot, _)| slot).or(list.assignment(id).map(|_| Slot::ZERO))?;
     Some(describe_group(id, made, list.is_dropping(id), cx)).filter(|found| found.uid != meant)
 }

@@ -217,7 +217,7 @@ impl Shard {
         self.leadership.cancel_election(idx, &mut self.groups);
         self.catalog.forget_placement(idx, &self.cx, &self.groups, &mut self.peers);
         self.writes.fail_in_flight(idx, &mut self.groups);
-        self.applier.forget_large(idx, read, &mut self.cx, &mut self.clients);
+        self.applier.cancel_reassemblies(idx, read, &mut self.cx, &mut self.clients);
         self.writes.forget_proposals(idx, &mut self.groups);
         self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
         self.applier.drop_apply_queue(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
@@ -235,7 +235,7 @@ impl Shard {
             &mut self.peers,
         );
         self.reads.forget_reads(idx, waiters, read, &mut self.cx, &mut self.clients, &mut self.storage);
-        self.fail_index_reads_of(idx, read);
+        self.fail_group_index_reads(idx, read);
         self.catch_up.forget_checkpoints(uid, kept);
         self.catch_up.forget_learning(idx);
         self.leadership.forget_announcements(idx);
@@ -275,7 +275,7 @@ impl Shard {
     pub(crate) fn propose_finish_drop(&mut self, id: GroupId, made: Slot) {
         let directory =
             self.groups.catalog(self.cx.shard_map.catalog(id)).expect("it was sent to the directory's shard");
-        if self.groups[directory].epoch_of().is_some() {
+        if self.groups[directory].epoch().is_some() {
             // The command is retried if it is rejected or lost in a leader change.
             let _ = self.propose_catalog_command(directory, CatalogCommand::FinishDrop { made }, |_| ());
         }
@@ -375,8 +375,8 @@ impl Shard {
         }
         let number = self.cx.shard_map.catalog(id);
         let directory = self.groups.catalog(number).expect("who sends the order asks the shard of the directory");
-        if self.groups[directory].epoch_of().is_none() {
-            return Err(Rejection::NotLeader { leader: self.groups[directory].leader_of() }.into());
+        if self.groups[directory].epoch().is_none() {
+            return Err(Rejection::NotLeader { leader: self.groups[directory].leader_node() }.into());
         }
         if self.catalog.dynamic.commands.len() >= GROUP_ORDERS_MAX {
             return Err(Overload::Group.rejection().into());

@@ -92,8 +92,8 @@ fn at_slot(sums: &[SlotChecksum], slot: Slot) -> Option<SlotChecksum> {
 /// Called after each applied slot.
 pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
-    if group.agreement.needs_checksum(sum.slot) {
-        group.agreement.record(sum);
+    if group.divergence.needs_checksum(sum.slot) {
+        group.divergence.record(sum);
         if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
             broadcast_checksum(group, sum, cx, peers);
         }
@@ -105,7 +105,7 @@ pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut P
 pub(crate) fn broadcast_final_checksum(group: &mut Group, cx: &Context, peers: &mut Peers) {
     let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
     if group.replica.leads() && sum.slot == group.replica.log().chosen() {
-        group.agreement.record(sum);
+        group.divergence.record(sum);
         broadcast_checksum(group, sum, cx, peers);
     }
 }
@@ -113,10 +113,10 @@ pub(crate) fn broadcast_final_checksum(group: &mut Group, cx: &Context, peers: &
 /// Sends a checksum to the group's other replicas, at most once per slot.
 fn broadcast_checksum(group: &mut Group, sum: SlotChecksum, cx: &Context, peers: &mut Peers) {
     let now_us = cx.now_us();
-    if group.agreement.broadcast_slot >= sum.slot {
+    if group.divergence.broadcast_slot >= sum.slot {
         return;
     }
-    group.agreement.broadcast_slot = sum.slot;
+    group.divergence.broadcast_slot = sum.slot;
     let uid = group.ids.uid;
     for peer in peers.replica_peers(group) {
         peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain), now_us);
@@ -132,7 +132,7 @@ pub(crate) fn on_peer_checksum(
     cx: &mut Context,
     peers: &mut Peers,
 ) {
-    let agreement = &mut group.agreement;
+    let agreement = &mut group.divergence;
     let reported = agreement.peer_checksums.iter().any(|claim| claim.peer == peer && claim.reported);
     agreement.peer_checksums.retain(|claim| claim.peer != peer);
     agreement.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
@@ -143,7 +143,7 @@ pub(crate) fn on_peer_checksum(
 }
 
 fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
-    if let Some(own) = group.agreement.compare(group.apply.slot) {
+    if let Some(own) = group.divergence.compare(group.apply.slot) {
         broadcast_checksum(group, own, cx, peers);
         on_divergence(group, own, cx, peers);
     }
@@ -151,7 +151,7 @@ fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
 
 /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
 fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
-    let mut claims = std::mem::take(&mut group.agreement.peer_checksums);
+    let mut claims = std::mem::take(&mut group.divergence.peer_checksums);
     let (id, configuration) = (group.ids.id, group.replica.configuration());
     let votes = |claim: &&PeerChecksum| configuration.voter(peers.member_id_of(group, claim.peer)).is_some();
     let of_slot: Vec<&PeerChecksum> = claims.iter().filter(|claim| claim.sum.slot == own.slot).filter(votes).collect();
@@ -171,5 +171,5 @@ fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: 
         tracing::error!(group = id, node, slot, "another node has applied something else than this one");
         cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
     }
-    group.agreement.peer_checksums = claims;
+    group.divergence.peer_checksums = claims;
 }

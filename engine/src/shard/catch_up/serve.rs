@@ -21,7 +21,7 @@ use crate::shard::peers::peer::RecordChunk;
 use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
 use crate::shard::storage::records::{split_record, split_value_record};
-use crate::shard::storage::retention::retention_of;
+use crate::shard::storage::retention::retention_policy;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
@@ -106,7 +106,7 @@ pub(super) fn send_state(
     storage: &mut Storage,
 ) {
     let group = &groups[idx];
-    let is_kept = retention_of(group, cx).is_some() && !peers.replica_of(&groups[idx], peer as usize).is_witness();
+    let is_kept = retention_policy(group, cx).is_some() && !peers.replica_of(&groups[idx], peer as usize).is_witness();
     let begin = group
         .anchor_at(group.retention.reclaimed_to())
         .filter(|anchor| is_kept && anchor.sequence <= storage.writer().durable_through());

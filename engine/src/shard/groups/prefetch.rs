@@ -40,14 +40,14 @@ pub(crate) enum PrefetchFor {
     /// Applies the next slot.
     Apply,
     /// Evicts the oldest value from memory.
-    Release,
+    Evict,
 }
 
 impl PrefetchFor {
     fn stages(self) -> usize {
         match self {
             Self::Event => 2,
-            Self::Durable | Self::Close | Self::Release => 3,
+            Self::Durable | Self::Close | Self::Evict => 3,
             Self::Apply => 4,
         }
     }
@@ -98,17 +98,17 @@ impl Group {
                 fields(EVENT_START, ROLE_END);
                 fetch_one(self.checkpoints.restore());
             }
-            (PrefetchFor::Durable, _) if self.proposals.pending().is_empty() => {}
+            (PrefetchFor::Durable, _) if self.proposals.in_flight().is_empty() => {}
             (PrefetchFor::Durable, 1) => fields(ROLE_END, HOT_END),
             (PrefetchFor::Event | PrefetchFor::Durable, _) => {
                 self.replica.visit_heap(fetch);
-                self.proposals.pending().front().into_iter().for_each(fetch_one);
+                self.proposals.in_flight().front().into_iter().for_each(fetch_one);
             }
             (PrefetchFor::Close, 0) => fields(0, HOT_END),
             (PrefetchFor::Close, 1) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.open().front().into_iter().for_each(fetch_one);
-                fetch_end(self.proposals.pending());
+                fetch_end(self.proposals.in_flight());
             }
             (PrefetchFor::Close, _) => {
                 if let Some(batch) = self.proposals.open().front() {
@@ -119,7 +119,7 @@ impl Group {
             (PrefetchFor::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
             (PrefetchFor::Apply, 1) => {
                 log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
-                self.proposals.pending().front().into_iter().for_each(fetch_one);
+                self.proposals.in_flight().front().into_iter().for_each(fetch_one);
                 fetch_end(&self.indexes);
                 self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
             }
@@ -131,12 +131,12 @@ impl Group {
                     fetch(body.cast(), body.len().min(BATCH_BYTES_MAX));
                 }
             }
-            (PrefetchFor::Release, 0) => {
+            (PrefetchFor::Evict, 0) => {
                 fetch_one(log);
-                fetch_one(self.records.recorded_again());
+                fetch_one(self.records.reappended());
             }
-            (PrefetchFor::Release, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
-            (PrefetchFor::Release, _) => {
+            (PrefetchFor::Evict, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
+            (PrefetchFor::Evict, _) => {
                 payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
             }
         }

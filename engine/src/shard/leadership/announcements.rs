@@ -51,17 +51,17 @@ impl Leadership {
     /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
     pub(crate) fn mark_active(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
-        match &mut group.announcing.idle_ticks {
+        match &mut group.announcer.idle_ticks {
             Some(beats) => *beats = 0,
             None => {
-                group.announcing.idle_ticks = Some(0);
+                group.announcer.idle_ticks = Some(0);
                 self.active_groups.push(idx);
             }
         }
     }
 
     pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        if !std::mem::replace(&mut groups[idx].announcing.lingers, true) {
+        if !std::mem::replace(&mut groups[idx].announcer.lingers, true) {
             self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
         }
     }
@@ -69,8 +69,8 @@ impl Leadership {
     /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
     pub(crate) fn end_lingering(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &groups[idx];
-        if group.announcing.lingers
-            && group.announcing.idle_ticks.is_none()
+        if group.announcer.lingers
+            && group.announcer.idle_ticks.is_none()
             && group.replica.low() == group.replica.log().chosen()
         {
             self.mark_active(idx, groups);
@@ -83,7 +83,7 @@ impl Leadership {
 
     /// Prefetches the counters of the groups that the next maintenance tick checks.
     pub(super) fn prefetch_active(&self, groups: &Groups) {
-        self.active_groups.iter().for_each(|idx| fetch_one(&groups[*idx].announcing.idle_ticks));
+        self.active_groups.iter().for_each(|idx| fetch_one(&groups[*idx].announcer.idle_ticks));
     }
 }
 

@@ -307,7 +307,7 @@ pub(crate) fn confirm_leader(
     storage: &Storage,
 ) -> Option<bool> {
     let own = ballot.member == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
-    if !own || !group.replica.votes() || storage.is_suspect() {
+    if !own || !group.replica.votes() || storage.has_lost_votes() {
         return None;
     }
     // A restarted voter waits out its lease promises only if its WAL is not empty.

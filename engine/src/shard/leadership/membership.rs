@@ -98,7 +98,7 @@ pub(super) fn check_change(
         return Err(Rejection::Stopping.into());
     }
     if group.replica.epoch().is_none() {
-        return Err(Rejection::NotLeader { leader: group.leader_of() }.into());
+        return Err(Rejection::NotLeader { leader: group.leader_node() }.into());
     }
     if configuration.version != version {
         return Err(MembershipError::VersionConflict { version: configuration.version });
@@ -195,7 +195,7 @@ pub(super) fn outcome_of_change(
     groups: &mut Groups,
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
-    let leader = groups[idx].leader_of();
+    let leader = groups[idx].leader_node();
     let group = &mut groups[idx];
     let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
     let governing = group.replica.configuration();

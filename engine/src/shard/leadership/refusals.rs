@@ -12,7 +12,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::shard::storage::retention::retention_of;
+use crate::shard::storage::retention::retention_policy;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
 
@@ -46,12 +46,12 @@ impl Leadership {
 
 /// Whether the group's leader is another node that has no space for its proposals.
 pub(crate) fn leader_refuses(group: &Group, cx: &Context, peers: &Peers) -> bool {
-    let leader = group.leader_of().and_then(|node| peers.peer_on(group, node));
+    let leader = group.leader_node().and_then(|node| peers.peer_on(group, node));
     leader.is_some_and(|peer| peers[peer].fitness.refusals() & refusal_flag(group, cx) != 0)
 }
 
 fn refusal_flag(group: &Group, cx: &Context) -> u8 {
-    match retention_of(group, cx) {
+    match retention_policy(group, cx) {
         Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
         _ => REFUSES_OTHERS,
     }

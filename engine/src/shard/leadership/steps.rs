@@ -42,26 +42,26 @@ impl Shard {
         let mut beating = std::mem::take(&mut self.leadership.active_groups);
         beating.retain(|idx| {
             let group = &mut self.groups[*idx];
-            let Some(beats) = &mut group.announcing.idle_ticks else { return false };
+            let Some(beats) = &mut group.announcer.idle_ticks else { return false };
             *beats += 1;
             let (beats, pauses) = (*beats, *beats == IDLE_TICKS);
             if beats >= IDLE_TICKS && !group.replica.leads() {
-                group.announcing.idle_ticks = None;
+                group.announcer.idle_ticks = None;
                 return false;
             }
             if beats < settle_beats {
                 // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
                 // The voters need that watermark to trim their logs.
-                group.announcing.busy_ticks += 1;
+                group.announcer.busy_ticks += 1;
                 // Staggered by group: announcing all at once would delay commits.
-                let turn = group.announcing.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
+                let turn = group.announcer.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
                 let due = rolled || turn.is_multiple_of(REANNOUNCE_TICKS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
                     self.step_replica(*idx, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
                     notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
-                } else if pauses && !group.proposals.dirty() {
+                } else if pauses && !group.proposals.is_dirty() {
                     send_hint(&self.groups[*idx], &self.cx, &mut self.peers);
                 }
                 return true;
@@ -69,7 +69,7 @@ impl Shard {
             let again = beats.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
             if again && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
-                group.announcing.idle_ticks = None;
+                group.announcer.idle_ticks = None;
                 self.leadership.linger(*idx, &self.cx, &mut self.groups);
                 return false;
             }
@@ -79,7 +79,7 @@ impl Shard {
                 notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
             }
             if settled {
-                self.groups[*idx].announcing.idle_ticks = None;
+                self.groups[*idx].announcer.idle_ticks = None;
                 broadcast_final_checksum(&mut self.groups[*idx], &self.cx, &mut self.peers);
             }
             !settled
@@ -98,7 +98,7 @@ impl Shard {
             self.leadership.lingering.pop_front();
             let group = &mut self.groups[idx];
             // The group was removed or is active again.
-            if !std::mem::take(&mut group.announcing.lingers) || group.announcing.idle_ticks.is_some() {
+            if !std::mem::take(&mut group.announcer.lingers) || group.announcer.idle_ticks.is_some() {
                 continue;
             }
             let mut settled = false;
@@ -501,7 +501,7 @@ impl Shard {
         let (peer, ordered_ns) = (*peer, *ordered_ns);
         let expired = *until_ns <= now_ns;
         if group.replica.epoch() != Some(*ballot) {
-            let leader = self.groups[idx].leader_of();
+            let leader = self.groups[idx].leader_node();
             return match leader {
                 Some(node) if node == self.peers[peer].node => Some(Ok(())),
                 None if !expired => None,
@@ -570,7 +570,7 @@ impl Shard {
             }
             let is_successor = |idx: &GroupIdx| self.groups[*idx].transfer.as_ref().is_some_and(|of| of.peer == peer);
             let needs_vote = |idx: GroupIdx| {
-                !self.groups[idx].proposals.pending().is_empty()
+                !self.groups[idx].proposals.in_flight().is_empty()
                     && self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers)
             };
             if !self.leadership.transfers.groups.iter().any(is_successor) && !self.groups.indexes().any(needs_vote) {

@@ -157,7 +157,7 @@ impl Leadership {
     ) -> Result<bool, TransferError> {
         let group = &groups[idx];
         let Some(ballot) = group.replica.epoch() else {
-            return Err(TransferError::NotLeader { leader: groups[idx].leader_of() });
+            return Err(TransferError::NotLeader { leader: groups[idx].leader_node() });
         };
         if group.transfer.is_some() {
             return Err(TransferError::Busy);

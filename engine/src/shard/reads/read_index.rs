@@ -73,8 +73,8 @@ pub(crate) struct IndexRead {
 }
 
 impl IndexRead {
-    pub(crate) fn new(consistency: Consistency, until_ns: u64, asker: ClientLiveness, reply: IndexReadReply) -> Self {
-        Self { consistency, until_ns, sent: ReadRequestSent::None, read_index: None, client: asker, reply }
+    pub(crate) fn new(consistency: Consistency, until_ns: u64, client: ClientLiveness, reply: IndexReadReply) -> Self {
+        Self { consistency, until_ns, sent: ReadRequestSent::None, read_index: None, client, reply }
     }
 }
 
@@ -141,38 +141,38 @@ impl Reads {
         let needs = |read: &IndexRead| {
             read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
-        let stale = |since: u64| since + RESEND_NS <= now_ns;
+        let is_overdue = |sent_ns: u64| sent_ns + RESEND_NS <= now_ns;
         if let Some(ballot) = groups[idx].replica.epoch() {
             let mut due = false;
-            let mut binds = by_lease;
+            let mut wants_promise = by_lease;
             for read in reads.iter_mut().filter(|read| needs(read)) {
-                binds |= read.consistency == Consistency::Linearizable;
+                wants_promise |= read.consistency == Consistency::Linearizable;
                 match &mut read.sent {
                     // Keep the round number: a later round also confirms an earlier read.
-                    ReadRequestSent::Voters(of, _, since) if *of == ballot => {
-                        if stale(*since) {
-                            *since = now_ns;
+                    ReadRequestSent::Voters(sent_ballot, _, sent_ns) if *sent_ballot == ballot => {
+                        if is_overdue(*sent_ns) {
+                            *sent_ns = now_ns;
                             due = true;
                         }
                     }
-                    asked => {
-                        *asked = ReadRequestSent::Voters(ballot, number, now_ns);
+                    sent => {
+                        *sent = ReadRequestSent::Voters(ballot, number, now_ns);
                         due = true;
                     }
                 }
             }
-            binds &= may_lease(&mut groups[idx], peers);
-            if binds && let Some(tenure) = lease_state(&mut groups[idx], peers) {
+            wants_promise &= may_lease(&mut groups[idx], peers);
+            if wants_promise && let Some(lease) = lease_state(&mut groups[idx], peers) {
                 // Renew a lease in use before the voters' promises expire.
-                due = tenure.ask_to_bind(due, now_ns);
+                due = lease.ask_to_bind(due, now_ns);
             }
             if due {
-                self.read_index.round.push((idx, binds));
+                self.read_index.round.push((idx, wants_promise));
             }
             return;
         }
-        let to = possible_leaders(&groups[idx], peers);
-        if to.is_empty() {
+        let leaders = possible_leaders(&groups[idx], peers);
+        if leaders.is_empty() {
             return;
         }
         let (mut due, mut quorum) = (false, false);
@@ -183,21 +183,21 @@ impl Reads {
             }
             quorum |= read.consistency == Consistency::Quorum;
             match &mut read.sent {
-                ReadRequestSent::Leader(_, since) => {
-                    if stale(*since) {
-                        *since = now_ns;
+                ReadRequestSent::Leader(_, sent_ns) => {
+                    if is_overdue(*sent_ns) {
+                        *sent_ns = now_ns;
                         due = true;
                     }
                 }
-                asked => {
-                    *asked = ReadRequestSent::Leader(number, now_ns);
+                sent => {
+                    *sent = ReadRequestSent::Leader(number, now_ns);
                     due = true;
                 }
             }
         }
         if due {
             mark(Mark::PointForwarded);
-            self.read_index.forward.extend(to.into_iter().map(|peer| (peer, idx, quorum)));
+            self.read_index.forward.extend(leaders.into_iter().map(|peer| (peer, idx, quorum)));
         }
     }
 
@@ -209,10 +209,10 @@ impl Reads {
         let header = ListHeader { number: self.read_index.next, sent_ns: cx.now_ns, epoch: 0 };
         self.read_index.next += 1;
         let round = std::mem::take(&mut self.read_index.round);
-        let entry = |(idx, bind): &(GroupIdx, bool)| {
+        let entry = |(idx, wants_promise): &(GroupIdx, bool)| {
             let group = &groups[*idx];
             let ballot = group.replica.epoch()?;
-            Some((*idx, ListEntry { uid: group.ids.uid, ballot, number: u64::from(*bind) }))
+            Some((*idx, ListEntry { uid: group.ids.uid, ballot, number: u64::from(*wants_promise) }))
         };
         let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
         for peer in 0..peers.len() {
@@ -248,13 +248,13 @@ impl Reads {
         for entry in entries {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
             if header.number < self.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none() {
-                let bound = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
+                let promised = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
                 on_leader_confirmed(
                     &mut groups[idx],
                     peer,
                     entry.ballot,
                     (header.number, header.sent_ns),
-                    bound,
+                    promised,
                     cx,
                     peers,
                 );
@@ -277,7 +277,7 @@ impl Reads {
         for entry in entries {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
             // No response is needed: the follower retries, possibly with another node.
-            if groups[idx].leader_of() != Some(cx.node) || self.read_index.waiting >= POINT_READS_MAX || cx.stopping {
+            if groups[idx].leader_node() != Some(cx.node) || self.read_index.waiting >= POINT_READS_MAX || cx.stopping {
                 continue;
             }
             let consistency = if entry.number == 1 { Consistency::Quorum } else { Consistency::Linearizable };
@@ -314,8 +314,8 @@ pub(super) fn assign_read_indexes(
                 mark(Mark::LeaseRead);
                 by_lease = true;
             }
-            (_, ReadRequestSent::Voters(at_ballot, round, _))
-                if at_ballot == ballot && (round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0) =>
+            (_, ReadRequestSent::Voters(sent_ballot, round, _))
+                if sent_ballot == ballot && (round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0) =>
             {
                 mark(Mark::QuorumRead);
             }
@@ -362,22 +362,22 @@ pub(super) fn on_round(
     if !storage.may_vote(cx, peers) {
         return;
     }
-    let mut answers = Vec::new();
+    let mut confirmed = Vec::new();
     for entry in entries {
         if let Some(idx) = groups.find_uid(entry.uid)
-            && let Some(bound) =
+            && let Some(promised) =
                 confirm_leader(&mut groups[idx], peer, entry.ballot, entry.number == 1, cx, peers, storage)
         {
-            answers.push(ListEntry { number: u64::from(bound), ..entry });
+            confirmed.push(ListEntry { number: u64::from(promised), ..entry });
         }
     }
     let header = ListHeader { epoch: peers.support_epoch(peer, cx), ..header };
-    push_list(peer, read_index::ROUND_ANSWER, &header, &answers, cx, peers);
+    push_list(peer, read_index::ROUND_ANSWER, &header, &confirmed, cx, peers);
 }
 
 impl From<Result<ReadPoint, ReadError>> for ReplyV1 {
-    fn from(answer: Result<ReadPoint, ReadError>) -> Self {
-        match answer {
+    fn from(result: Result<ReadPoint, ReadError>) -> Self {
+        match result {
             Ok(ReadPoint { index, epoch }) => Self::Point { index, epoch: epoch.map_or(0, Epoch::number) },
             Err(error) => Self::Failed { text: error.to_string() },
         }

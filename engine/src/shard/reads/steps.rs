@@ -4,7 +4,7 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
 
 use super::entries::read_memory;
-use super::interest::send_hint_now;
+use super::hints::send_hint_now;
 use super::read_index::{
     IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
 };
@@ -35,8 +35,8 @@ impl Shard {
         if index < first_index {
             return self.clients.send_response(reply, ReplyV1::Trimmed { first_index }, &mut self.cx);
         }
-        let place = group.indexes.partition_point(|(_, first)| *first < index);
-        let large = group.indexes.get(place).filter(|(_, first)| *first == index);
+        let position = group.indexes.partition_point(|(_, first)| *first < index);
+        let large = group.indexes.get(position).filter(|(_, first)| *first == index);
         let Some((first, slots)) = large.map(|(first, _)| (*first, group.indexes.slots(*first))) else {
             return self.clients.send_response(reply, failed("there is no large entry at this index"), &mut self.cx);
         };
@@ -53,9 +53,9 @@ impl Shard {
             return self.clients.send_response(reply, answer, &mut self.cx);
         }
         match self.storage.index().get(group.ids.uid, slot.0) {
-            Some(place) => {
+            Some(location) => {
                 let answer = answer(Vec::new());
-                self.storage.read_disk(vec![place.record()], ReadPurpose::Part { group: idx, slot, answer, reply });
+                self.storage.read_disk(vec![location.record()], ReadPurpose::Part { group: idx, slot, answer, reply });
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
         }
@@ -63,14 +63,14 @@ impl Shard {
 
     /// Queues a read, to be served at the end of this turn at the earliest.
     pub(crate) fn start_index_read(&mut self, id: GroupId, read: IndexRead) {
-        let refused = match self.groups.find(id) {
+        let error = match self.groups.find(id) {
             None => self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers),
             Some(_) if self.cx.stopping => ReadError::Stopping,
             Some(_) if self.cx.is_witness() => ReadError::Witness,
             Some(_) if self.reads.read_index.waiting >= POINT_READS_MAX => ReadError::Overloaded,
             Some(idx) => return self.reads.queue_index_read(idx, read, &self.cx, &mut self.groups, &mut self.peers),
         };
-        self.complete_index_read(None, read.reply, Err(refused));
+        self.complete_index_read(None, read.reply, Err(error));
     }
 
     /// Serves the reads that are ready. Runs after all inputs of the turn, and after applying the slots that they
@@ -97,40 +97,40 @@ impl Shard {
             if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A frozen group must not start an apply job.
-        let holds_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
-        let away = group.checkpoints.restoring;
+        let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
+        let is_restoring = group.checkpoints.restoring;
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
             // The follower waits for its own state machine.
             (IndexReadReply::Peer(..), _) => read.read_index.map(|(index, ballot)| point(index, Some(ballot))),
             // A checkpoint is being restored, so the state machine's data is unreadable, even in external storage.
-            _ if away => None,
-            (IndexReadReply::Query(_), _) if holds_queries => None,
+            _ if is_restoring => None,
+            (IndexReadReply::Query(_), _) if defers_queries => None,
             (_, Consistency::Stale) => Some(point(ready, None)),
             (_, Consistency::AtLeast(index)) => (index <= ready).then(|| point(ready, None)),
             _ => read.read_index.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
         };
-        let mut answered = Vec::new();
+        let mut served = Vec::new();
         let mut expired = Vec::new();
-        let is_over = |read: &IndexRead| read.until_ns <= now_ns || read.client.is_disconnected();
-        for read in reads.extract_if(.., |read| servable(read).is_some() || is_over(read)) {
+        let is_expired = |read: &IndexRead| read.until_ns <= now_ns || read.client.is_disconnected();
+        for read in reads.extract_if(.., |read| servable(read).is_some() || is_expired(read)) {
             match servable(&read) {
-                Some(point) => answered.push((read.reply, point)),
+                Some(point) => served.push((read.reply, point)),
                 None => expired.push(read),
             }
         }
-        self.reads.read_index.waiting -= answered.len() + expired.len();
+        self.reads.read_index.waiting -= served.len() + expired.len();
         self.reads.request_read_index(idx, &mut reads, by_lease, &self.cx, &mut self.groups, &self.peers);
         debug_assert!(self.groups[idx].reads.index_reads.is_empty(), "no read arrives while reads are served");
         self.groups[idx].reads.index_reads = reads;
-        for (reply, point) in answered {
+        for (reply, point) in served {
             self.complete_index_read(Some(idx), reply, Ok(point));
         }
         for read in expired {
             mark(Mark::PointReadExpired);
-            let is_led =
-                self.groups[idx].leader_of().is_some() || !possible_leaders(&self.groups[idx], &self.peers).is_empty();
-            let error = if is_led || read.consistency == Consistency::Stale {
+            let has_leader = self.groups[idx].leader_node().is_some()
+                || !possible_leaders(&self.groups[idx], &self.peers).is_empty();
+            let error = if has_leader || read.consistency == Consistency::Stale {
                 ReadError::TimedOut
             } else {
                 ReadError::NotLeader { leader: None }
@@ -220,9 +220,9 @@ impl Shard {
 
     /// Fails the reads of a removed group.
     pub(crate) fn fail_group_index_reads(&mut self, idx: GroupIdx, error: &ReadError) {
-        self.reads.read_index.groups.retain(|of| *of != idx);
-        self.reads.read_index.round.retain(|(of, _)| *of != idx);
-        self.reads.read_index.forward.retain(|(_, of, _)| *of != idx);
+        self.reads.read_index.groups.retain(|other| *other != idx);
+        self.reads.read_index.round.retain(|(other, _)| *other != idx);
+        self.reads.read_index.forward.retain(|(_, other, _)| *other != idx);
         for read in std::mem::take(&mut self.groups[idx].reads.index_reads) {
             self.reads.read_index.waiting -= 1;
             self.complete_index_read(None, read.reply, Err(error.clone()));
@@ -258,7 +258,7 @@ impl Shard {
         self.storage.enable_full_cache(&self.cx);
         let group = &mut self.groups[idx];
         let next_index = group.apply.next_index;
-        group.retention.note_read(request.from_index.min(next_index));
+        group.retention.record_read(request.from_index.min(next_index));
         if request.from_index >= next_index {
             if request.wait_until_ns > self.cx.now_ns && !self.cx.stopping && !request.client.is_disconnected() {
                 if self.reads.tailing.waiters >= LOG_READS_MAX {
@@ -271,8 +271,8 @@ impl Shard {
                 self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
             } else {
                 let first_index = request.from_index;
-                let none = CommittedEntries { first_index, next_index, ..CommittedEntries::default() };
-                self.clients.send_response(request.reply, Ok(none), &mut self.cx);
+                let empty = CommittedEntries { first_index, next_index, ..CommittedEntries::default() };
+                self.clients.send_response(request.reply, Ok(empty), &mut self.cx);
             }
             return;
         }
@@ -304,9 +304,9 @@ impl Shard {
             self.clients.send_response(request.reply, Ok(answer), &mut self.cx);
             return;
         }
-        let (slots, places) = self.storage.locations_from(&self.groups[idx], start, request.bytes_max);
+        let (slots, locations) = self.storage.locations_from(&self.groups[idx], start, request.bytes_max);
         let firsts = slots.iter().map(|(_, first)| *first).collect();
-        self.storage.read_disk(places, ReadPurpose::Entries { group: idx, request, firsts });
+        self.storage.read_disk(locations, ReadPurpose::Entries { group: idx, request, firsts });
     }
 
     pub(crate) fn wake_readers(&mut self, idx: GroupIdx) {

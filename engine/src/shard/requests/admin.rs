@@ -116,7 +116,7 @@ fn earlier_creation(
     // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
     // that can take effect, and its own are pending or applied.
     if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
-        return Some(retry(Rejection::NotLeader { leader: groups[idx].leader_of() }));
+        return Some(retry(Rejection::NotLeader { leader: groups[idx].leader_node() }));
     }
     match directory.find(group) {
         Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),

@@ -36,7 +36,7 @@ impl LocalShard<'_> {
 
     /// The epoch at which this node accepts proposals for `group`, or `None` if it is not the leader.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|idx| self.shard.groups[idx].epoch_of())
+        self.shard.groups.find(group).and_then(|idx| self.shard.groups[idx].epoch())
     }
 
     /// The groups of this shard.
@@ -58,7 +58,7 @@ impl LocalShard<'_> {
             self.shard.catalog.absent_rejection(group, &self.shard.cx, &self.shard.groups, &self.shard.peers)
         });
         let proposed = idx.and_then(|idx| self.shard.propose_one(idx, entry, producer, tag));
-        proposed.inspect_err(|rejection| self.shard.cx.measures.count(1, Some((*rejection).into())))
+        proposed.inspect_err(|rejection| self.shard.cx.counters.count(1, Some((*rejection).into())))
     }
 
     /// Adds a producer to this shard.

@@ -151,7 +151,7 @@ impl Shard {
         if !group.replica.votes() {
             return None;
         }
-        if self.groups[idx].leader_of().is_none() {
+        if self.groups[idx].leader_node().is_none() {
             return Some(Risk::NoLeader);
         }
         let (configuration, health) = (group.replica.configuration(), self.replica_health(idx));
@@ -176,11 +176,11 @@ impl Shard {
         let mut metrics = ShardMetrics {
             shard: self.cx.shard,
             phases: self.cx.phases.clone(),
-            log_sync: self.cx.measures.log_sync.clone(),
-            proposals: self.cx.measures.proposals,
-            failed: self.cx.measures.failed.clone(),
-            leader_changes: self.cx.measures.leader_changes,
-            slow_applies: self.applier.feeding().stalls(),
+            log_sync: self.cx.counters.log_sync.clone(),
+            proposals: self.cx.counters.proposals,
+            failed: self.cx.counters.failed.clone(),
+            leader_changes: self.cx.counters.leader_changes,
+            slow_applies: self.applier.scheduler().slow_applies(),
             states: GroupState::ALL.iter().map(|state| (*state, 0)).collect(),
             leaders: BTreeMap::new(),
             groups: Vec::new(),
@@ -209,7 +209,7 @@ impl Shard {
                 metrics.directory_catching_up |= is_catching_up(idx, &self.groups, &self.applier);
                 continue;
             }
-            let (leader, lag, checkpoints) = (self.groups[idx].leader_of(), group.replica.lag(), &group.checkpoints);
+            let (leader, lag, checkpoints) = (self.groups[idx].leader_node(), group.replica.lag(), &group.checkpoints);
             let state = match leader {
                 None => GroupState::NoLeader,
                 _ if is_catching_up(idx, &self.groups, &self.applier) => GroupState::CatchingUp,
@@ -226,7 +226,7 @@ impl Shard {
             metrics.groups_refusing_writes +=
                 u64::from(lacks_room.is_some() || leader_refuses(&self.groups[idx], &self.cx, &self.peers));
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
-                let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.measures.started_ns));
+                let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.counters.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
             }
             if each_group || state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX {
@@ -253,8 +253,8 @@ impl Shard {
             phase_1: quorums.phase_1 as u32,
             phase_2: quorums.phase_2 as u32,
             group: group.ids.id,
-            leader: self.groups[idx].leader_of().unwrap_or(0),
-            epoch: self.groups[idx].epoch_of().map_or(0, |e| e.number()),
+            leader: self.groups[idx].leader_node().unwrap_or(0),
+            epoch: self.groups[idx].epoch().map_or(0, |e| e.number()),
             chosen_slot: group.replica.log().chosen().0,
             applied_slot: group.apply.slot.0,
             next_index: group.apply.next_index,
@@ -302,7 +302,7 @@ fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
 fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
     let group = &groups[idx];
     let checkpoints = &group.checkpoints;
-    let is_fed = group.delivery.feeding() || applier.is_applying(idx, groups);
+    let is_fed = group.delivery.is_replaying() || applier.is_applying(idx, groups);
     let replays = is_fed && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
     group.replica.lag() > LAG_MAX
         || replays

@@ -151,7 +151,7 @@ impl Storage {
 
     fn evict_values(&mut self, held: &[(GroupIdx, Slot)], groups: &mut Groups) {
         for (step, (idx, slot)) in held.iter().enumerate() {
-            groups.prefetch(PrefetchFor::Release, step, |step| held.get(step).map(|(idx, _)| *idx));
+            groups.prefetch(PrefetchFor::Evict, step, |step| held.get(step).map(|(idx, _)| *idx));
             let group = &mut groups[*idx];
             debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
             if let Some((lowest, frame)) = group.records.reappended

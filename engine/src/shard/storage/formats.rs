@@ -120,7 +120,7 @@ impl Storage {
         }
     }
 
-    pub(crate) fn guard_formats(&mut self, record: RecordFormat) {
+    pub(crate) fn set_format_recorder(&mut self, record: RecordFormat) {
         self.formats.record = Some(record);
     }
 

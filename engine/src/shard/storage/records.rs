@@ -107,7 +107,7 @@ impl GroupRecords {
         self.durable
     }
 
-    pub(crate) fn recorded_again(&self) -> &Option<(Slot, u64)> {
+    pub(crate) fn reappended(&self) -> &Option<(Slot, u64)> {
         &self.reappended
     }
 
@@ -399,7 +399,7 @@ impl Storage {
     }
 
     /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
-    pub(crate) fn record_stay(&mut self, uid: u128, stay: u64) {
+    pub(crate) fn persist_incarnation(&mut self, uid: u128, stay: u64) {
         self.frames.push(&stay_header(uid, stay), &[]);
     }
 }

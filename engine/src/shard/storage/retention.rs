@@ -134,7 +134,7 @@ impl GroupRetention {
     }
 
     /// Records that a reader has asked for this index.
-    pub(crate) fn note_read(&mut self, index: u64) {
+    pub(crate) fn record_read(&mut self, index: u64) {
         self.unread.next = self.unread.next.max(index);
     }
 
@@ -431,7 +431,7 @@ impl Storage {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
-        match retention_of(group, cx) {
+        match retention_policy(group, cx) {
             None => false,
             Some(Keep::UntilTrimmed) => true,
             Some(Keep::Window) if is(Bug::WindowsCountNeighbours) => self.writer.bytes_live() <= self.retention.bytes,
@@ -459,7 +459,7 @@ impl Storage {
         }
         self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_REPORT_NS;
         let group = &groups[*idx];
-        let (group, why) = (group.ids.id, keeps.text(group.checkpoints.is_periodic(), retention_of(group, cx)));
+        let (group, why) = (group.ids.id, keeps.text(group.checkpoints.is_periodic(), retention_policy(group, cx)));
         tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
         cx.emit_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
     }
@@ -503,7 +503,7 @@ impl Storage {
             Some(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
                  {low} gone {gone} begin {begin:?} consumed {consumed}",
-                group.announcing.idle_ticks()
+                group.announcer.idle_ticks()
             ))
         });
         let held = held.collect::<Vec<_>>().join(", ");
@@ -519,7 +519,7 @@ impl Storage {
 }
 
 /// A group's retention policy; `None` if the replica need not retain entries.
-pub(crate) fn retention_of(group: &Group, cx: &Context) -> Option<Keep> {
+pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Keep> {
     let is_kept = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
     is_kept.then(|| group.apply.keep.unwrap_or(cx.config.keep))
 }
@@ -533,7 +533,7 @@ pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
 fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let now_ns = cx.now_ns;
     let has_reader = group.has_machine();
-    let is_window = retention_of(group, cx) == Some(Keep::Window);
+    let is_window = retention_policy(group, cx) == Some(Keep::Window);
     let (first, end) =
         (first_before.max(group.retention.unread.next).max(group.retention.trim_index), group.first_index());
     if first < end && is_window && !has_reader {

@@ -8,7 +8,7 @@ use synod_wal::record::RECORD_HEADER_BYTES;
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
-use super::retention::{RetentionWindow, retention_of};
+use super::retention::{RetentionWindow, retention_policy};
 use super::summaries::summaries_bytes;
 use crate::api::keep::Keep;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES, SUMMARY_SPACING};
@@ -153,7 +153,7 @@ impl Storage {
     pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
         let (mut kept, mut others) = (0, 0);
         for group in groups.user_groups() {
-            match retention_of(group, cx) {
+            match retention_policy(group, cx) {
                 Some(Keep::UntilTrimmed) => {
                     kept += group.live_bytes(|state| state.next_index <= group.retention.trim_index)
                 }
@@ -182,7 +182,7 @@ impl Storage {
     /// last measurement, possibly several segments, are charged to them.
     fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context) -> bool {
         let since = self.writer.bytes_live().saturating_sub(self.space.log_bytes) + queued_bytes as u64;
-        since >= self.space.until_trimmed_left && retention_of(group, cx) == Some(Keep::UntilTrimmed)
+        since >= self.space.until_trimmed_left && retention_policy(group, cx) == Some(Keep::UntilTrimmed)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.

@@ -69,7 +69,7 @@ impl Writes {
         } else if group.dropping {
             Err(Rejection::GroupDropped)
         } else if group.replica.epoch().is_none() {
-            Err(Rejection::NotLeader { leader: group.leader_of() })
+            Err(Rejection::NotLeader { leader: group.leader_node() })
         } else {
             self.overload(group, bytes, submitted_ns, cx, peers, storage)
                 .map_or(Ok(()), |what| Err(self.overloaded(what)))
@@ -85,10 +85,10 @@ impl Writes {
         peers: &Peers,
         storage: &Storage,
     ) -> Result<(), Rejection> {
-        let is_directory = group.kind == GroupKind::Catalog;
+        let is_catalog = group.kind == GroupKind::Catalog;
         match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
-            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_directory => Ok(()),
+            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_catalog => Ok(()),
             admitted => admitted,
         }
     }
@@ -131,14 +131,14 @@ impl Writes {
 
     /// Rejects batches that have been queued for too long, and all later batches of the same group.
     pub(crate) fn expire_queues(&mut self, cx: &Context, groups: &mut Groups) {
-        let late = |idx: &GroupIdx| {
+        let is_expired = |idx: &GroupIdx| {
             // A large entry does not time out once its first part is proposed.
             let mut open = groups[*idx].proposals.open.iter();
             open.find(|batch| !batch.has_begun())
                 .is_some_and(|batch| self.admission.has_timed_out(batch.opened_ns, cx.now_ns))
         };
-        let late: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(late).collect();
-        for idx in late {
+        let expired: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(is_expired).collect();
+        for idx in expired {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);
             let begun = groups[idx].proposals.open.front().is_some_and(OpenBatch::has_begun);
@@ -158,13 +158,13 @@ impl Writes {
             !group.proposals.open.iter().skip(1).any(OpenBatch::has_begun),
             "only the first batch can be partly proposed"
         );
-        let refused: Vec<OpenBatch> = group.proposals.open.drain(from..).collect();
-        let weight: usize = refused.iter().map(OpenBatch::weight).sum();
+        let rejected: Vec<OpenBatch> = group.proposals.open.drain(from..).collect();
+        let weight: usize = rejected.iter().map(OpenBatch::weight).sum();
         group.proposals.open_bytes -= weight;
         self.proposals.dirty_bytes -= weight;
         debug_assert_eq!(group.proposals.open_bytes, group.proposals.open.iter().map(OpenBatch::weight).sum::<usize>());
         assert!(group.proposals.open_bytes <= self.proposals.dirty_bytes);
-        for batch in refused {
+        for batch in rejected {
             let error = if batch.has_begun() {
                 mark(Mark::LargeCutShort);
                 ProposeError::Superseded

@@ -88,11 +88,11 @@ impl GroupProposals {
         &self.open
     }
 
-    pub(crate) fn pending(&self) -> &VecDeque<InFlightBatch> {
+    pub(crate) fn in_flight(&self) -> &VecDeque<InFlightBatch> {
         &self.in_flight_batches
     }
 
-    pub(crate) fn dirty(&self) -> bool {
+    pub(crate) fn is_dirty(&self) -> bool {
         self.dirty
     }
 
@@ -102,31 +102,31 @@ impl GroupProposals {
     }
 
     /// Records, for the latency phases, when the `needed` followers have acknowledged a batch.
-    pub(crate) fn time_ack(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
-        let run = self.in_flight_batches.iter_mut().filter(|p| p.times.acknowledged == 0);
-        for pending in run.take_while(|p| p.slot <= ack.up_to && p.origin == ack.ballot) {
-            pending.acks += 1;
-            if pending.acks >= needed {
-                pending.times.acknowledged = now_ns;
-                pending.times.remote_wal = u64::from(ack.wal_us) * 1000;
+    pub(crate) fn record_ack_time(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
+        let unacknowledged = self.in_flight_batches.iter_mut().filter(|batch| batch.times.acknowledged == 0);
+        for batch in unacknowledged.take_while(|batch| batch.slot <= ack.up_to && batch.origin == ack.ballot) {
+            batch.acks += 1;
+            if batch.acks >= needed {
+                batch.times.acknowledged = now_ns;
+                batch.times.remote_wal = u64::from(ack.wal_us) * 1000;
             }
         }
     }
 
     /// Records, for the latency phases, that the batches closed by `submitted_ns` are durable here.
-    pub(crate) fn time_durable(&mut self, submitted_ns: u64, now_ns: u64) {
-        for pending in &mut self.in_flight_batches {
-            if pending.times.durable == 0 && pending.times.closed <= submitted_ns {
-                pending.times.durable = now_ns;
+    pub(crate) fn record_durable_time(&mut self, submitted_ns: u64, now_ns: u64) {
+        for batch in &mut self.in_flight_batches {
+            if batch.times.durable == 0 && batch.times.closed <= submitted_ns {
+                batch.times.durable = now_ns;
             }
         }
     }
 
     /// Records, for the latency phases, when batches were chosen.
-    pub(crate) fn time_chosen(&mut self, up_to: Slot, now_ns: u64) {
-        for pending in self.in_flight_batches.iter_mut().take_while(|p| p.slot <= up_to) {
-            if pending.times.chosen == 0 {
-                pending.times.chosen = now_ns;
+    pub(crate) fn record_chosen_time(&mut self, up_to: Slot, now_ns: u64) {
+        for batch in self.in_flight_batches.iter_mut().take_while(|batch| batch.slot <= up_to) {
+            if batch.times.chosen == 0 {
+                batch.times.chosen = now_ns;
             }
         }
     }
@@ -143,15 +143,15 @@ impl Group {
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
     /// index.
     pub(crate) fn expect_responses(&mut self, slot: Slot, origin: Ballot, first: u64) {
-        let Some(pending) =
-            self.proposals.in_flight_batches.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
+        let Some(batch) =
+            self.proposals.in_flight_batches.front().filter(|batch| (batch.slot, batch.origin) == (slot, origin))
         else {
             return;
         };
         let mut index = first;
-        for run in &pending.runs {
+        for run in &batch.runs {
             if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
-                (0..u64::from(run.count)).for_each(|next| self.delivery.answers().expect(index + next));
+                (0..u64::from(run.count)).for_each(|next| self.delivery.responses().expect(index + next));
             }
             index += u64::from(run.count);
         }
@@ -212,7 +212,7 @@ impl Writes {
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
     pub(crate) fn proposer_is_open(&mut self, handle: u64, idx: GroupIdx, epoch: Epoch, groups: &Groups) -> bool {
-        let open = groups[idx].epoch_of() == Some(epoch) && !self.proposals.closed_proposers.contains(&handle)
+        let open = groups[idx].epoch() == Some(epoch) && !self.proposals.closed_proposers.contains(&handle)
             || is(Bug::HandlesStayOpen);
         if !open {
             mark(Mark::HandleRefused);
@@ -257,20 +257,20 @@ impl Writes {
     /// batches are rejected.
     pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &mut Groups) {
         self.proposals.rounds.abandon();
-        for pending in std::mem::take(&mut groups[idx].proposals.in_flight_batches) {
+        for batch in std::mem::take(&mut groups[idx].proposals.in_flight_batches) {
             self.proposals.slots -= 1;
-            self.proposals.slot_bytes -= pending.bytes;
+            self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
             let error = if is(Bug::UnknownIsToldRefused) {
                 ProposeError::Rejected(Rejection::Stopping)
             } else {
                 ProposeError::Unknown
             };
-            pending.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, groups));
+            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, groups));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
         let ending = groups[idx].dropping;
-        let leader = groups[idx].leader_of();
+        let leader = groups[idx].leader_node();
         self.reject_open(idx, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } }, groups);
     }
 

@@ -39,14 +39,14 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            let (mut completions, mut tasks) = (completions.into_iter(), PendingWakers::default());
+            let (mut completions, mut wakers) = (completions.into_iter(), PendingWakers::default());
             while let Some((run, idx, outcome)) = completions.next() {
                 PendingWakers::prefetch(completions.as_slice());
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // Forwarded entries are counted by the leader, not by watching replicas.
                 let is_counted = !matches!(run.reply, ProposalReply::Watched(_));
                 if is_counted {
-                    self.cx.measures.count(run.count, outcome.err());
+                    self.cx.counters.count(run.count, outcome.err());
                 }
                 if is_counted && outcome.is_ok() {
                     let total = self.cx.now_ns.saturating_sub(run.submitted_ns);
@@ -67,15 +67,15 @@ impl Shard {
                     ProposalReply::Client(connection, request) => {
                         self.clients.reply_append(connection, request, outcome, &mut self.cx)
                     }
-                    ProposalReply::Awaited(caller) => tasks.complete(caller, outcome),
+                    ProposalReply::Awaited(caller) => wakers.complete(caller, outcome),
                     ProposalReply::Callback(reply) => reply(outcome),
                     ProposalReply::Executed(reply) => reply(outcome.map(|committed| {
-                        let answer = self.groups[idx].delivery.answers().take(committed.first_index);
+                        let answer = self.groups[idx].delivery.responses().take(committed.first_index);
                         Executed { committed, answer }
                     })),
                     ProposalReply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
                         committed,
-                        answers: self.groups[idx].delivery.answers().take_all(committed),
+                        answers: self.groups[idx].delivery.responses().take_all(committed),
                     })),
                     ProposalReply::Forwarded(forwarded) => {
                         self.writes.finish_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
@@ -97,10 +97,7 @@ impl Shard {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
         if !awaits_rewrite_hook(group, &self.cx, &self.groups) {
             self.resume_group(group);
-            debug_assert!(
-                self.writes.deferred.requests_of(group).next().is_none(),
-                "no request overtakes a deferred one"
-            );
+            debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
             return Some(request);
         }
         let group_bytes = self.writes.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
@@ -137,7 +134,7 @@ impl Shard {
     }
 
     /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
-    pub(crate) fn propose_any(
+    pub(crate) fn propose_user_entries(
         &mut self,
         idx: GroupIdx,
         mut entries: Entries,
@@ -152,7 +149,7 @@ impl Shard {
                 return Err((run, rejection));
             }
             match self.groups[idx].rewrite_entries(&entries) {
-                Ok(Some(prepared)) => entries = prepared,
+                Ok(Some(rewritten)) => entries = rewritten,
                 Ok(None) => {}
                 Err(rejection) => {
                     if let (ProposalReply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
@@ -162,7 +159,7 @@ impl Shard {
                 }
             }
         }
-        if self.writes.large.cutting.splits(&entries) {
+        if self.writes.large.split_limits.splits(&entries) {
             self.propose_large(idx, entries, session, run, permit)
         } else {
             self.propose(idx, &entries, session, run)
@@ -179,7 +176,7 @@ impl Shard {
         permit: Option<LargePermit>,
     ) -> Result<(), (ProposalRun, Rejection)> {
         assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
-        let SplitLimits { part_bytes, .. } = self.writes.large.cutting;
+        let SplitLimits { part_bytes, .. } = self.writes.large.split_limits;
         let refused = match self.writes.admit(
             &self.groups[idx],
             part_bytes,
@@ -204,7 +201,7 @@ impl Shard {
             next: 0,
             origin: None,
             _permit: permit,
-            _counted: Rc::clone(&self.writes.large.counted),
+            _counter: Rc::clone(&self.writes.large.counter),
         };
         let weight = large.weight();
         let session = self.groups[idx].convert_session_id(session);
@@ -317,7 +314,7 @@ impl Shard {
         tag: u64,
     ) -> Result<(), Rejection> {
         let now_ns = self.cx.now_ns;
-        let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.cutting;
+        let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.split_limits;
         self.writes.admit(
             &self.groups[idx],
             if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 },
@@ -390,7 +387,7 @@ impl Shard {
 
     fn close_batches(&mut self) {
         let dirty = std::mem::take(&mut self.writes.proposals.dirty);
-        let mut again = Vec::new();
+        let mut requeued = Vec::new();
         let mut parts = 0;
         let has_reserve = self.storage.writer().has_reserve();
         let slots_max = self.writes.proposals.slots + SLOTS_PER_FRAME_MAX;
@@ -446,12 +443,12 @@ impl Shard {
             group.proposals.dirty = !group.proposals.open.is_empty();
             if group.proposals.dirty {
                 // Round-robin: requeue behind the groups that got no slot.
-                again.push(*idx);
+                requeued.push(*idx);
             }
             false
         };
         let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, idx)| *idx).collect();
-        dirty.append(&mut again);
+        dirty.append(&mut requeued);
         dirty.append(&mut self.writes.proposals.dirty);
         self.writes.proposals.dirty = dirty;
         debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
@@ -460,10 +457,11 @@ impl Shard {
     /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
     /// group's sessions do not cost a frame each.
     fn close_neighbours(&mut self, idx: GroupIdx, mut previous: Option<(u64, u64)>) {
-        let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
+        let is_user_session = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
         for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
             let group = &mut self.groups[idx];
-            let Some(next) = group.proposals.open.front().filter(|next| is_users(previous) || is_users(next.session))
+            let Some(next) =
+                group.proposals.open.front().filter(|next| is_user_session(previous) || is_user_session(next.session))
             else {
                 return;
             };
@@ -522,19 +520,20 @@ impl Shard {
     pub(crate) fn propose_session_request(
         &mut self,
         idx: GroupIdx,
-        ask: SessionRequest,
+        request: SessionRequest,
         run: ProposalRun,
     ) -> Result<(), (ProposalRun, Rejection)> {
         let group = &self.groups[idx];
         // At `sessions_max` a new session replaces another.
-        let adds = ask == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
+        let adds =
+            request == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
         if adds
             && group.replica.epoch().is_some()
             && !self.storage.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups)
         {
             return Err((run, Overload::Log.rejection()));
         }
-        let command = match ask {
+        let command = match request {
             SessionRequest::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
             SessionRequest::Close(session) => {
                 Command::Close { session: session ^ self.groups[idx].kind.session_id_prefix() }
@@ -572,7 +571,7 @@ impl Shard {
 
     /// If the command is rejected, or lost in a leader change, it is retried one timeout later.
     fn propose_expiry(&mut self, idx: GroupIdx, command: Command) {
-        if self.groups[idx].epoch_of().is_some() {
+        if self.groups[idx].epoch().is_some() {
             let reply = ProposalReply::Callback(Box::new(|_| ()));
             let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
             let _ =

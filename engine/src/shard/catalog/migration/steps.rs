@@ -172,7 +172,7 @@ impl Shard {
         let has_room = self.storage.writer().out_of_space().is_none()
             && !self.storage.writer().bytes_over_limit()
             && !self.storage.memory_full();
-        if is_here || !has_room || self.cx.stopping || self.storage.is_suspect() || !self.cx.started {
+        if is_here || !has_room || self.cx.stopping || self.storage.has_lost_votes() || !self.cx.started {
             let reason = "its new shard cannot take it now".into();
             let pass = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
             return post_pass(from, pass, &mut self.cx);
@@ -278,7 +278,7 @@ impl Shard {
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|again| *again <= self.cx.now_ns);
         if !may
             || self.cx.stopping
-            || self.storage.is_suspect()
+            || self.storage.has_lost_votes()
             || !self.storage.may_vote(&self.cx, &self.peers)
             || self.storage.writer().out_of_space().is_some()
         {

@@ -388,7 +388,7 @@ impl Shard {
         self.storage.persist_catalog_slot(&self.groups[directory]);
         if stay > 0 {
             let uid = self.cx.config.uid_of_group(id, made);
-            self.storage.record_stay(uid, stay);
+            self.storage.persist_incarnation(uid, stay);
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, stay)]), &self.cx);
         }
         let Some(idx) = self.catalog.add_group(id, made, stay, &mut self.cx, &mut self.groups, &self.storage) else {
@@ -480,7 +480,7 @@ impl Shard {
             return self.report_move_done(idx);
         }
         // The assignment versions that earlier leaders proposed must be applied first.
-        if group.replica.epoch().is_none() || group.delivery.chosen() || group.transfer.is_some() {
+        if group.replica.epoch().is_none() || group.delivery.has_chosen_slots() || group.transfer.is_some() {
             return;
         }
         if ends {
