@@ -5,15 +5,15 @@
 //! entry is lost or duplicated, the history is linearizable, all replicas have the same log, and every group commits
 //! again.
 //!
-//! Invariants: no check depends on timing, except for one generous timeout. System
-//! resources (processes, mounts, namespaces) are released when their owner is dropped, even on a panic.
+//! Invariants: no check depends on timing, except for one generous timeout. System resources (processes, mounts,
+//! namespaces) are released when their owner is dropped, even on a panic.
 
 pub mod child;
 mod cluster;
 mod fault;
 mod full_disk;
+mod host;
 mod io_errors;
-mod judge;
 mod kills;
 mod load;
 mod netns;
@@ -23,7 +23,7 @@ mod process;
 mod proxy;
 mod record;
 mod relay;
-mod room;
+mod verify;
 mod world;
 
 use std::fmt;
@@ -31,11 +31,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::disk::Dice;
-use cluster::{Ground, default_configs};
+use cluster::{Environment, default_configs};
 pub use fault::Faults;
-pub use judge::Judged;
 pub use netns::Namespaces;
-pub use record::Told;
+pub use record::Responses;
+pub use verify::CheckStats;
 use world::World;
 
 /// The number of nodes.
@@ -112,7 +112,7 @@ pub struct Settings {
 
 /// The result of a run that did not fail.
 #[derive(Clone, Debug)]
-pub enum Ended {
+pub enum Verdict {
     /// All checks passed.
     Passed(Box<Report>),
     /// The plan cannot run on this host, for this reason.
@@ -127,9 +127,9 @@ pub struct Report {
     /// The injected faults.
     pub faults: Faults,
     /// The responses that clients received.
-    pub told: Told,
+    pub told: Responses,
     /// What the checkers covered.
-    pub judged: Judged,
+    pub checked: CheckStats,
     /// The peak resident memory of any node.
     pub resident_bytes: u64,
     /// The longest time that a group acknowledged nothing during the faults.
@@ -140,7 +140,7 @@ pub struct Report {
 
 /// Why a run failed. Its directory is kept.
 #[derive(Debug, thiserror::Error)]
-pub enum Trouble {
+pub enum RunError {
     /// A file or directory could not be used.
     #[error("{what}: {error}")]
     Io {
@@ -195,7 +195,7 @@ pub enum Trouble {
 
 /// A failed run.
 #[derive(Debug, thiserror::Error)]
-#[error("plan {plan}, seed {seed}: {trouble}\nlogs and histories are in {}", dir.display())]
+#[error("plan {plan}, seed {seed}: {cause}\nlogs and histories are in {}", dir.display())]
 pub struct Failure {
     /// The plan.
     pub plan: Plan,
@@ -204,58 +204,58 @@ pub struct Failure {
     /// The directory with the nodes' data, their log output and the histories.
     pub dir: PathBuf,
     /// The cause.
-    pub trouble: Trouble,
+    pub cause: RunError,
 }
 
 /// Runs one plan and checks the result.
 ///
 /// # Errors
 /// If a guarantee was violated, or the run could not finish.
-pub fn run(plan: Plan, settings: &Settings) -> Result<Ended, Box<Failure>> {
+pub fn run(plan: Plan, settings: &Settings) -> Result<Verdict, Box<Failure>> {
     let dir = settings.dir.join(format!("{plan}-{}-{}", settings.seed, std::process::id()));
-    let failure = |trouble| Box::new(Failure { plan, seed: settings.seed, dir: dir.clone(), trouble });
+    let failure = |cause| Box::new(Failure { plan, seed: settings.seed, dir: dir.clone(), cause });
     let began = Instant::now();
     let made = std::fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
-    let made = made.map_err(|error| failure(Trouble::Io { what: format!("cannot make {}", dir.display()), error }))?;
-    let ground = match lay_ground(plan, settings, &made) {
-        Ok(Ok(ground)) => ground,
+    let made = made.map_err(|error| failure(RunError::Io { what: format!("cannot make {}", dir.display()), error }))?;
+    let environment = match set_up(plan, settings, &made) {
+        Ok(Ok(environment)) => environment,
         Ok(Err(why)) => {
             remove(&dir);
-            return Ok(Ended::Skipped(why));
+            return Ok(Verdict::Skipped(why));
         }
-        Err(trouble) => return Err(failure(trouble)),
+        Err(cause) => return Err(failure(cause)),
     };
-    let mut world = World::start(settings, made, ground).map_err(failure)?;
+    let mut world = World::start(settings, made, environment).map_err(failure)?;
     let result = go(plan, settings, &mut world);
     let report = match result {
-        Ok(judged) => world.report(plan, judged, began.elapsed()),
-        Err(trouble) => {
+        Ok(checked) => world.report(plan, checked, began.elapsed()),
+        Err(cause) => {
             world.write_histories();
-            return Err(failure(trouble));
+            return Err(failure(cause));
         }
     };
     drop(world);
     if !settings.keep {
         remove(&dir);
     }
-    Ok(Ended::Passed(Box::new(report)))
+    Ok(Verdict::Passed(Box::new(report)))
 }
 
 /// Sets up a plan's environment, or returns why the plan cannot run on this host.
-fn lay_ground(plan: Plan, settings: &Settings, dir: &Path) -> Result<Result<Ground, String>, Trouble> {
+fn set_up(plan: Plan, settings: &Settings, dir: &Path) -> Result<Result<Environment, String>, RunError> {
     let mut configs = default_configs(dir);
     // Odd seeds use UDP heartbeats.
     configs.iter_mut().for_each(|config| config.udp_lane = !settings.seed.is_multiple_of(2));
     match plan {
-        Plan::Kills | Plan::Pauses => Ok(Ok(Ground::plain(configs))),
-        Plan::Partitions => partitions::ground(configs),
-        Plan::Relay => relay::ground(configs, settings.seed).map(Ok),
-        Plan::FullDisk => full_disk::ground(configs, dir),
-        Plan::IoErrors | Plan::SlowDisk => Ok(io_errors::ground(configs)),
+        Plan::Kills | Plan::Pauses => Ok(Ok(Environment::plain(configs))),
+        Plan::Partitions => partitions::environment(configs),
+        Plan::Relay => relay::environment(configs, settings.seed).map(Ok),
+        Plan::FullDisk => full_disk::environment(configs, dir),
+        Plan::IoErrors | Plan::SlowDisk => Ok(io_errors::environment(configs)),
     }
 }
 
-fn go(plan: Plan, settings: &Settings, world: &mut World) -> Result<Judged, Trouble> {
+fn go(plan: Plan, settings: &Settings, world: &mut World) -> Result<CheckStats, RunError> {
     let mut dice = Dice::new(settings.seed);
     world.settle()?;
     match plan {
@@ -267,7 +267,7 @@ fn go(plan: Plan, settings: &Settings, world: &mut World) -> Result<Judged, Trou
         Plan::IoErrors => io_errors::run_errors(world, &mut dice, settings.seconds)?,
         Plan::SlowDisk => io_errors::run_slow(world, &mut dice, settings.seconds)?,
     }
-    world.judge()
+    world.verify()
 }
 
 fn remove(dir: &Path) {
@@ -281,7 +281,7 @@ impl fmt::Display for Report {
         writeln!(f, "plan {}: passed in {:.1} s", self.plan, self.took.as_secs_f64())?;
         writeln!(f, "  faults:  {}", self.faults)?;
         writeln!(f, "  clients: {}", self.told)?;
-        writeln!(f, "  judged:  {}", self.judged)?;
+        writeln!(f, "  judged:  {}", self.checked)?;
         write!(
             f,
             "  longest silence of a group {:.1} s; most memory of a node {} MiB",

@@ -124,9 +124,9 @@ pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
 
 /// The events that a node's event listener has received.
 #[derive(Clone, Debug, Default)]
-pub struct Heard(Arc<Mutex<Vec<Event>>>);
+pub struct EventLog(Arc<Mutex<Vec<Event>>>);
 
-impl Heard {
+impl EventLog {
     /// All events so far, in order.
     ///
     /// # Panics
@@ -195,8 +195,8 @@ impl Cluster {
     }
 
     /// Starts a stopped node, with or without state machines, and records its events.
-    pub fn start_heard(&mut self, node: u64, sums: Option<&sums::Sums>) -> Heard {
-        let heard = Heard::default();
+    pub fn start_with_events(&mut self, node: u64, sums: Option<&sums::Sums>) -> EventLog {
+        let heard = EventLog::default();
         let told = Arc::clone(&heard.0);
         let tell = move |event: &Event| told.lock().expect("no holder panics").push(event.clone());
         let machines = sums.map(|sums| sums.machines(node));

@@ -11,7 +11,7 @@ use synod_transport::frame::Decoder;
 use crate::disk::{Dice, SimDisk};
 use crate::schedules::{Schedule, schedules};
 use crate::shards::Told;
-use crate::sim::machine::{Held, Kind, Machine, hash_behind};
+use crate::sim::machine::{Kind, Machine, MachineState, hash_after};
 
 const MS: u64 = 1_000_000;
 const SHARDS: usize = 2;
@@ -34,7 +34,7 @@ struct Node {
     passes: VecDeque<(usize, SimPass)>,
     /// Messages between its shards are held back.
     holds_passes: bool,
-    held: BTreeMap<u64, Arc<Mutex<Held>>>,
+    held: BTreeMap<u64, Arc<Mutex<MachineState>>>,
     now_ns: u64,
     steps: usize,
     boot: u64,
@@ -315,7 +315,7 @@ fn entry(number: u64) -> Vec<u8> {
 fn is_made_of(state: (u64, u64), before: (u64, u64), proposed: &[(u64, bool)]) -> bool {
     let Some(((number, acknowledged), rest)) = proposed.split_first() else { return state == before };
     let index = before.0 + 1;
-    let with = (index, hash_behind(before.1, index, &entry(*number)));
+    let with = (index, hash_after(before.1, index, &entry(*number)));
     is_made_of(state, with, rest) || !acknowledged && is_made_of(state, before, rest)
 }
 

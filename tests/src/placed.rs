@@ -7,7 +7,7 @@
 
 mod admin;
 mod capacity;
-mod judge;
+mod checker;
 mod random;
 mod schedules;
 
@@ -21,18 +21,18 @@ use synod_core::ReplicaId;
 use crate::shards::{MS, Setup, Shards, answer, member};
 use crate::sim::machine::{Kind, Machine};
 pub use capacity::{Cost, cost};
-use judge::Judge;
+use checker::Checker;
 pub use random::{Counts, run};
 pub(crate) use schedules::SCHEDULES;
 
 const STEP_MS: u64 = 5;
 /// The timeout of every wait, in simulated time.
-const PATIENCE_MS: u64 = 60_000;
+const TIMEOUT_MS: u64 = 60_000;
 
 /// Three initial members and the nodes that joined them. Node n is in zone n modulo 3.
 struct World {
     shards: Shards,
-    judge: Judge,
+    checker: Checker,
     steps: u64,
     /// Nodes whose disks hang.
     hanging: Vec<usize>,
@@ -44,7 +44,7 @@ impl World {
     }
 
     fn with(setup: Setup, nodes: usize, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
-        let (mut shards, judge) = (Shards::new(setup), Judge::default());
+        let (mut shards, checker) = (Shards::new(setup), Checker::default());
         for _ in 3..nodes {
             let at = shards.join();
             shards.nodes[at].config.members.retain(|of| of.node <= 3 || of.node == at as u64 + 1);
@@ -60,14 +60,14 @@ impl World {
             drop(first.known.introduce(&first.config, member(node), first.config.witnesses.contains(&node)))
         });
         if has_machines {
-            let delivered = Arc::clone(&judge.delivered);
+            let delivered = Arc::clone(&checker.delivered);
             shards.machines = Some(Arc::new(move |group| {
                 let (kind, held, delivered) = (Kind::InMemory, Arc::default(), Arc::clone(&delivered));
                 Ok(Some(Box::new(Machine { kind, group, held, delivered, asked: 0 })))
             }));
         }
         (0..nodes).for_each(|at| shards.start(at));
-        let mut world = Self { shards, judge, steps: 0, hanging: Vec::new() };
+        let mut world = Self { shards, checker, steps: 0, hanging: Vec::new() };
         world.wait("a directory", |world| world.layout().is_some_and(|all| all.nodes.iter().all(|of| of.up)));
         world
     }
@@ -97,7 +97,7 @@ impl World {
         if self.steps.is_multiple_of(10) {
             shards.dial();
         }
-        self.judge.look(shards);
+        self.checker.look(shards);
     }
 
     fn run(&mut self, ms: u64) {
@@ -105,7 +105,7 @@ impl World {
     }
 
     fn wait(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
-        for _ in 0..PATIENCE_MS / STEP_MS {
+        for _ in 0..TIMEOUT_MS / STEP_MS {
             if is_done(self) {
                 return;
             }
@@ -218,6 +218,6 @@ impl World {
     fn load(&mut self, group: GroupId, bytes: usize) {
         let leaders: Vec<usize> =
             self.running().filter(|(_, shard)| shard.epoch(group).is_some()).map(|(at, _)| at).collect();
-        leaders.into_iter().for_each(|at| self.judge.ask(&mut self.shards, (at, group), bytes));
+        leaders.into_iter().for_each(|at| self.checker.ask(&mut self.shards, (at, group), bytes));
     }
 }

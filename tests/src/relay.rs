@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The poll interval during a stall.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL: Duration = Duration::from_millis(2);
 
 /// The proxy. Its threads end with their connections, or with the process.
 #[derive(Debug)]
@@ -55,19 +55,19 @@ impl Relay {
 }
 
 fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &AtomicBool) -> std::io::Result<()> {
-    from.set_read_timeout(Some(LOOK))?;
+    from.set_read_timeout(Some(POLL))?;
     to.set_nodelay(true)?;
     let mut buffer = vec![0; 64 << 10];
     loop {
         if still.load(Ordering::SeqCst) {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL);
             continue;
         }
         match from.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(read) => {
                 while still.load(Ordering::SeqCst) {
-                    std::thread::sleep(LOOK);
+                    std::thread::sleep(POLL);
                 }
                 to.write_all(&buffer[..read])?;
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
-use crate::sim::machine::{Held, Kind, Machine};
+use crate::sim::machine::{Kind, Machine, MachineState};
 use synod::client::protocol::GroupInfoV1;
 use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
 use synod::{
@@ -19,7 +19,7 @@ use synod_wal::record::Records;
 mod datagrams;
 mod tls;
 
-pub use datagrams::Post;
+pub use datagrams::InFlightDatagram;
 pub use synod::simulation::member;
 
 /// A millisecond, in nanoseconds.
@@ -116,7 +116,7 @@ pub struct Node {
     pub written: u64,
     /// Bytes that it has sent.
     pub sent: u64,
-    held: BTreeMap<GroupId, Arc<Mutex<Held>>>,
+    held: BTreeMap<GroupId, Arc<Mutex<MachineState>>>,
 }
 
 /// A node's replica id until its data directory is replaced.
@@ -187,7 +187,7 @@ pub struct Shards {
     /// The first this many nodes use UDP heartbeats.
     lanes: usize,
     /// Datagrams in flight.
-    pub datagrams: Vec<Post>,
+    pub datagrams: Vec<InFlightDatagram>,
     /// Directions in which datagrams are held back.
     pub late: Vec<(usize, usize)>,
     /// Directions in which datagrams are lost.
@@ -534,7 +534,7 @@ impl Shards {
         for other in (0..self.nodes.len()).filter(|other| closed.contains(&Self::conn(at, *other))) {
             self.closed(at, other);
         }
-        self.post_datagrams(at);
+        self.send_datagrams(at);
         self.hear(at, &heard);
         let node = &mut self.nodes[at];
         let shard = node.shard.as_mut().expect("it runs");

@@ -7,7 +7,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-mod agenda;
 mod clock;
 mod datagrams;
 mod drills;
@@ -26,6 +25,7 @@ pub mod network;
 pub mod observe;
 pub mod plan;
 mod process;
+mod queue;
 pub mod reads;
 mod stops;
 pub mod world;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use synod_sim::chaos::{Ended, Plan, Settings, child, run};
+use synod_sim::chaos::{Plan, Settings, Verdict, child, run};
 
 const EXAMPLES: &str = "\
 Plans:
@@ -130,8 +130,8 @@ fn run_plans(args: &Run) -> Result<(), String> {
     for plan in args.plan.plans() {
         println!("plan {plan}, seed {seed}");
         match run(plan, &settings) {
-            Ok(Ended::Passed(report)) => println!("{report}"),
-            Ok(Ended::Skipped(why)) => println!("plan {plan}: SKIPPED: {why}"),
+            Ok(Verdict::Passed(report)) => println!("{report}"),
+            Ok(Verdict::Skipped(why)) => println!("plan {plan}: SKIPPED: {why}"),
             Err(failure) => return Err(failure.to_string()),
         }
     }

@@ -87,7 +87,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
                 sum.execs += progress.execs;
                 sum.taken += progress.taken;
             }
-            Err(found) => return tell(args, target, found),
+            Err(found) => return report_results(args, target, found),
         }
     }
     println!("{} inputs tried in {:.1} s, nothing found", sum.execs, began.elapsed().as_secs_f64());
@@ -191,7 +191,7 @@ fn clear_line() {
     }
 }
 
-fn tell(args: &Args, target: &Target, found: Found) -> Result<ExitCode, String> {
+fn report_results(args: &Args, target: &Target, found: Found) -> Result<ExitCode, String> {
     clear_line();
     let found = shorten(target, found, held);
     let file = args.out.join(format!("{}-{}-{}.input", target.name, args.seed, found.exec));

@@ -200,7 +200,7 @@ fn many(args: &Args) -> ExitCode {
         over.store(true, Ordering::Relaxed);
     });
     let sum = sum.into_inner().expect("no holder panics");
-    let told = tell(args, &sum, began.elapsed());
+    let told = report_results(args, &sum, began.elapsed());
     if again.is_empty() { told } else { ExitCode::FAILURE }
 }
 
@@ -243,7 +243,7 @@ fn progress(sum: &Sum, args: &Args, began: Instant) {
     let _ = std::io::stderr().flush();
 }
 
-fn tell(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
+fn report_results(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
     if std::io::stderr().is_terminal() {
         eprintln!();
     }

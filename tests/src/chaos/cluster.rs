@@ -8,12 +8,12 @@ use synod::{Config, Member, Node, new_cluster_id};
 use super::netns::Namespaces;
 use super::process::{NodeProcess, tail};
 use super::proxy::Proxies;
-use super::{GROUPS, NODES, Trouble};
+use super::{GROUPS, NODES, RunError};
 use crate::free_addresses;
 use crate::small_disk::SmallDisk;
 
 /// The configs and system resources that the nodes run on.
-pub(super) struct Ground {
+pub(super) struct Environment {
     /// Indexed by node id - 1. Peer addresses may point to proxies.
     pub(super) configs: Vec<Config>,
     /// Where clients reach the nodes.
@@ -26,7 +26,7 @@ pub(super) struct Ground {
     pub(super) disk: Option<SmallDisk>,
 }
 
-impl Ground {
+impl Environment {
     /// Nodes on loopback.
     pub(super) fn plain(configs: Vec<Config>) -> Self {
         let members = configs[0].members.clone();
@@ -66,34 +66,35 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// Initialises the data directories and config files, without starting a node.
-    pub(super) fn init(program: &Path, dir: &Path, ground: &Ground) -> Result<Self, Trouble> {
+    pub(super) fn init(program: &Path, dir: &Path, environment: &Environment) -> Result<Self, RunError> {
         let mut wrappers = Vec::new();
-        for config in &ground.configs {
-            Node::init(config).map_err(|error| Trouble::Violation(format!("a new node cannot be made: {error}")))?;
+        for config in &environment.configs {
+            Node::init(config).map_err(|error| RunError::Violation(format!("a new node cannot be made: {error}")))?;
             let file = config_file(dir, config.node);
             let text = toml::to_string(config).expect("a configuration is plain data");
-            fs::write(&file, text).map_err(|error| Trouble::Io { what: file.display().to_string(), error })?;
-            wrappers.push(ground.namespaces.as_ref().map(|all| all.enter_words(config.node)).unwrap_or_default());
+            fs::write(&file, text).map_err(|error| RunError::Io { what: file.display().to_string(), error })?;
+            wrappers
+                .push(environment.namespaces.as_ref().map(|all| all.command_prefix(config.node)).unwrap_or_default());
         }
-        let running = ground.configs.iter().map(|_| None).collect();
+        let running = environment.configs.iter().map(|_| None).collect();
         let may_end = vec![false; NODES as usize];
         Ok(Self { program: program.to_owned(), dir: dir.to_owned(), wrappers, running, may_end, resident_bytes: 0 })
     }
 
     /// Spawns a node, without waiting until it is ready.
-    pub(super) fn start(&mut self, node: u64) -> Result<(), Trouble> {
+    pub(super) fn start(&mut self, node: u64) -> Result<(), RunError> {
         let at = at(node);
         assert!(self.running[at].is_none(), "node {node} runs already");
         self.may_end[at] = false;
         let config = config_file(&self.dir, node);
         let started = NodeProcess::start(&self.program, &self.wrappers[at], &config, &self.log(node));
-        self.running[at] = Some(started.map_err(|error| Trouble::Io { what: format!("cannot start {node}"), error })?);
+        self.running[at] = Some(started.map_err(|error| RunError::Io { what: format!("cannot start {node}"), error })?);
         Ok(())
     }
 
     /// SIGKILL. True if it was running.
     pub(super) fn kill(&mut self, node: u64) -> bool {
-        self.weigh();
+        self.sample_memory();
         self.running[at(node)].take().is_some_and(|mut process| process.kill())
     }
 
@@ -113,12 +114,12 @@ impl Nodes {
     }
 
     /// Fails if a node has exited unexpectedly.
-    pub(super) fn check(&mut self) -> Result<(), Trouble> {
+    pub(super) fn check(&mut self) -> Result<(), RunError> {
         for node in 1..=NODES {
             if !self.may_end[at(node)]
                 && let Some(status) = self.take_ended(node)
             {
-                return Err(Trouble::Died { node, status: status.to_string(), tail: tail(&self.log(node)) });
+                return Err(RunError::Died { node, status: status.to_string(), tail: tail(&self.log(node)) });
             }
         }
         Ok(())
@@ -141,19 +142,19 @@ impl Nodes {
     }
 
     /// Samples the nodes' peak memory.
-    pub(super) fn weigh(&mut self) {
+    pub(super) fn sample_memory(&mut self) {
         let most = self.running.iter().flatten().filter_map(NodeProcess::resident_bytes).max();
         self.resident_bytes = self.resident_bytes.max(most.unwrap_or(0));
     }
 
     /// Fails if a node's log output shows a panic on any thread.
-    pub(super) fn panics(&self) -> Result<(), Trouble> {
+    pub(super) fn panics(&self) -> Result<(), RunError> {
         for node in 1..=NODES {
             let log = self.log(node);
-            let text = fs::read(&log).map_err(|error| Trouble::Io { what: log.display().to_string(), error })?;
+            let text = fs::read(&log).map_err(|error| RunError::Io { what: log.display().to_string(), error })?;
             let text = String::from_utf8_lossy(&text);
             if let Some(line) = text.lines().find(|line| line.contains("panicked at") || line.contains("a bug: ")) {
-                return Err(Trouble::Violation(format!("node {node} panicked: {line}")));
+                return Err(RunError::Violation(format!("node {node} panicked: {line}")));
             }
         }
         Ok(())

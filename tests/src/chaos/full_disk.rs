@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use synod::Config;
 
-use super::cluster::Ground;
+use super::cluster::Environment;
+use super::host::lacks_root;
 use super::process::tail;
-use super::room::lacks_root;
 use super::world::World;
-use super::{NODES, Trouble};
+use super::{NODES, RunError};
 use crate::small_disk::SmallDisk;
 
 /// The size of the small disk: a few segments for each shard.
@@ -30,7 +30,7 @@ const FULL: &str = "no room for a further segment";
 const HAS_ROOM: [&str; 2] = ["there is room for the log again", "the log is recovered"];
 
 /// Loopback, with one node on a small disk, if it can be mounted here.
-pub(super) fn ground(mut configs: Vec<Config>, dir: &Path) -> Result<Result<Ground, String>, Trouble> {
+pub(super) fn environment(mut configs: Vec<Config>, dir: &Path) -> Result<Result<Environment, String>, RunError> {
     if let Some(why) = lacks_root() {
         return Ok(Err(format!("{why}: mount a small file system")));
     }
@@ -42,11 +42,11 @@ pub(super) fn ground(mut configs: Vec<Config>, dir: &Path) -> Result<Result<Grou
     config.dir = disk.path().join(format!("node-{NODE}"));
     // The retained log must fit on the small disk.
     (config.segment_mib, config.retain_mib) = (4, 16);
-    Ok(Ok(Ground { disk: Some(disk), ..Ground::plain(configs) }))
+    Ok(Ok(Environment { disk: Some(disk), ..Environment::plain(configs) }))
 }
 
 /// Fills the disk again and again.
-pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), RunError> {
     let rounds = (seconds / 5).max(3);
     world.plan(rounds, Duration::from_secs(seconds));
     for round in 0..rounds {
@@ -60,7 +60,7 @@ pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), Trouble> {
             // The WAL may instead recycle old segments, and so never report a full disk.
             Ok(before < times_full(world)? || !self::segments(world)?.is_subset(&segments))
         })?;
-        go_on(world, "commits while a disk is full")?;
+        await_commits(world, "commits while a disk is full")?;
         match round % 3 {
             0 => world.faults.happened("a full disk", 1),
             1 => {
@@ -69,7 +69,7 @@ pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), Trouble> {
                 world.nodes.kill(1);
                 world.sleep(Duration::from_millis(1500))?;
                 world.start_node(1)?;
-                go_on(world, "commits while a disk is full, when the killed node is back")?;
+                await_commits(world, "commits while a disk is full, when the killed node is back")?;
                 world.faults.happened("a full disk while another node is away", 1);
             }
             _ => restart(world)?,
@@ -83,12 +83,12 @@ pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), Trouble> {
     Ok(())
 }
 
-fn of_disk(error: std::io::Error) -> Trouble {
-    Trouble::Io { what: "the small disk".into(), error }
+fn of_disk(error: std::io::Error) -> RunError {
+    RunError::Io { what: "the small disk".into(), error }
 }
 
 /// The node's WAL segment files.
-fn segments(world: &World) -> Result<BTreeSet<PathBuf>, Trouble> {
+fn segments(world: &World) -> Result<BTreeSet<PathBuf>, RunError> {
     let node = disk(world).path().join(format!("node-{NODE}"));
     let files = ["shard-0", "shard-1"].map(|shard| std::fs::read_dir(node.join(shard)));
     let files: Vec<_> = files.into_iter().collect::<Result<_, _>>().map_err(of_disk)?;
@@ -97,12 +97,12 @@ fn segments(world: &World) -> Result<BTreeSet<PathBuf>, Trouble> {
 }
 
 /// Waits until every group commits again. A full node leads no group while another node has space.
-fn go_on(world: &mut World, what: &str) -> Result<(), Trouble> {
-    go_on_or_end(world, what, &mut None)
+fn await_commits(world: &mut World, what: &str) -> Result<(), RunError> {
+    await_commits_or_exit(world, what, &mut None)
 }
 
-/// Like [`go_on`], but the full node may exit meanwhile.
-fn go_on_or_end(world: &mut World, what: &str, ended: &mut Option<ExitStatus>) -> Result<(), Trouble> {
+/// Like [`await_commits`], but the full node may exit meanwhile.
+fn await_commits_or_exit(world: &mut World, what: &str, ended: &mut Option<ExitStatus>) -> Result<(), RunError> {
     let before = world.records.acknowledged();
     world.wait_for(what, |world| {
         if ended.is_none() {
@@ -114,7 +114,7 @@ fn go_on_or_end(world: &mut World, what: &str, ended: &mut Option<ExitStatus>) -
 }
 
 /// Restarts the node on its full disk. It must either start, or exit with an out-of-space error.
-fn restart(world: &mut World) -> Result<(), Trouble> {
+fn restart(world: &mut World) -> Result<(), RunError> {
     world.nodes.kill(NODE);
     world.start_node(NODE)?;
     world.nodes.may_end(NODE, true);
@@ -124,12 +124,12 @@ fn restart(world: &mut World) -> Result<(), Trouble> {
         Ok(ended.is_some() || world.nodes.is_ready(NODE))
     })?;
     // A ready node may still find a little later that it lacks space.
-    go_on_or_end(world, "commits after a restart on a full disk", &mut ended)?;
+    await_commits_or_exit(world, "commits after a restart on a full disk", &mut ended)?;
     world.nodes.may_end(NODE, false);
     if let Some(status) = ended {
         let tail = tail(&world.nodes.log(NODE));
         if !tail.contains("No space left on device") {
-            return Err(Trouble::Died { node: NODE, status: status.to_string(), tail });
+            return Err(RunError::Died { node: NODE, status: status.to_string(), tail });
         }
         world.faults.happened("a restart that a full disk refuses", 1);
     } else {
@@ -139,23 +139,23 @@ fn restart(world: &mut World) -> Result<(), Trouble> {
 }
 
 fn disk(world: &World) -> &SmallDisk {
-    world.ground.disk.as_ref().expect("the ground of this plan has one")
+    world.environment.disk.as_ref().expect("the ground of this plan has one")
 }
 
 /// The node's log output.
-fn log(world: &World) -> Result<String, Trouble> {
+fn log(world: &World) -> Result<String, RunError> {
     let log = world.nodes.log(NODE);
-    let text = std::fs::read(&log).map_err(|error| Trouble::Io { what: log.display().to_string(), error })?;
+    let text = std::fs::read(&log).map_err(|error| RunError::Io { what: log.display().to_string(), error })?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 /// How often the node has said that its disk is full.
-fn times_full(world: &World) -> Result<usize, Trouble> {
+fn times_full(world: &World) -> Result<usize, RunError> {
     Ok(log(world)?.matches(FULL).count())
 }
 
 /// Whether the node has logged free space or a restart since it last logged a full disk.
-fn has_room(world: &World) -> Result<bool, Trouble> {
+fn has_room(world: &World) -> Result<bool, RunError> {
     let log = log(world)?;
     Ok(HAS_ROOM.iter().filter_map(|text| log.rfind(text)).max() > log.rfind(FULL))
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use synod::{Config, DiskBackend};
 
-use super::cluster::Ground;
+use super::cluster::Environment;
 use super::process::tail;
 use super::world::{World, millis, some_node};
-use super::{GROUPS, Trouble};
+use super::{GROUPS, RunError};
 use crate::disk::Dice;
 
 /// Entries that must be acknowledged between two faults.
@@ -56,7 +56,7 @@ impl Drop for Tracer {
 }
 
 /// Loopback, if strace may attach to other processes here.
-pub(super) fn ground(mut configs: Vec<Config>) -> Result<Ground, String> {
+pub(super) fn environment(mut configs: Vec<Config>) -> Result<Environment, String> {
     let probe = || -> std::io::Result<std::process::Output> {
         let mut traced = Command::new("sleep").arg("0.2").spawn()?;
         let mut strace = Command::new("strace");
@@ -67,7 +67,7 @@ pub(super) fn ground(mut configs: Vec<Config>) -> Result<Ground, String> {
     match probe() {
         Ok(output) if output.status.success() => {
             configs.iter_mut().for_each(|config| config.disk = DiskBackend::Blocking);
-            Ok(Ground::plain(configs))
+            Ok(Environment::plain(configs))
         }
         Ok(output) => Err(format!("strace may not trace here: {}", String::from_utf8_lossy(&output.stderr).trim())),
         Err(error) => Err(format!("strace is missing ({error}): install the package strace")),
@@ -75,7 +75,7 @@ pub(super) fn ground(mut configs: Vec<Config>) -> Result<Ground, String> {
 }
 
 /// Fails one sync of a node. The node must exit with an error message, and recover when restarted.
-pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), RunError> {
     let rounds = (seconds / 3).max(2);
     world.plan(rounds, Duration::from_secs(seconds));
     while world.faults.done < rounds && world.has_time() {
@@ -91,7 +91,7 @@ pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Re
         })?;
         let (status, log) = (ended.expect("it was waited for"), tail(&world.nodes.log(node)));
         if status.success() || !log.contains("cannot go on") {
-            return Err(Trouble::Died { node, status: format!("{status}, without a reason"), tail: log });
+            return Err(RunError::Died { node, status: format!("{status}, without a reason"), tail: log });
         }
         if tracer.has_acted() {
             world.faults.happened("a sync that fails", 1);
@@ -106,7 +106,7 @@ pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Re
 }
 
 /// Delays some of a leader's syncs. Another node must take over, and commits must continue.
-pub(super) fn run_slow(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run_slow(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), RunError> {
     let rounds = (seconds / 5).max(2);
     world.plan(rounds, Duration::from_secs(seconds));
     while world.faults.done < rounds && world.has_time() {
@@ -128,8 +128,8 @@ pub(super) fn run_slow(world: &mut World, dice: &mut Dice, seconds: u64) -> Resu
     Ok(())
 }
 
-fn join(world: &World, node: u64, inject: &str) -> Result<Tracer, Trouble> {
+fn join(world: &World, node: u64, inject: &str) -> Result<Tracer, RunError> {
     let trace = world.nodes.log(node).with_extension("strace");
     let pid = world.nodes.pid(node).expect("all nodes run in these plans");
-    Tracer::join(pid, inject, &trace).map_err(|error| Trouble::Io { what: "strace".into(), error })
+    Tracer::join(pid, inject, &trace).map_err(|error| RunError::Io { what: "strace".into(), error })
 }

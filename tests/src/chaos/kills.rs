@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::world::{World, millis, some_node};
-use super::{NODES, Trouble};
+use super::{NODES, RunError};
 use crate::disk::Dice;
 
 /// Entries that must be acknowledged per kill before the next one.
 pub(super) const ENTRIES_PER_KILL: u64 = 1000;
 
 /// Kills nodes this many times.
-pub(super) fn run(world: &mut World, dice: &mut Dice, kills: u64) -> Result<(), Trouble> {
+pub(super) fn run(world: &mut World, dice: &mut Dice, kills: u64) -> Result<(), RunError> {
     world.plan(kills, Duration::from_millis(600) * kills as u32);
     // Draws without replacement, so that every kind of kill occurs.
     let mut deck: Vec<u8> = Vec::new();
@@ -43,7 +43,7 @@ fn one(
     dice: &mut Dice,
     kind: &'static str,
     victim: impl Fn(&mut World, &mut Dice) -> u64,
-) -> Result<(), Trouble> {
+) -> Result<(), RunError> {
     let node = victim(world, dice);
     kill(world, kind, &[node]);
     match dice.below(4) {
@@ -56,7 +56,12 @@ fn one(
     world.start_all()
 }
 
-fn together(world: &mut World, dice: &mut Dice, kind: &'static str, dies: impl Fn(u64) -> bool) -> Result<(), Trouble> {
+fn together(
+    world: &mut World,
+    dice: &mut Dice,
+    kind: &'static str,
+    dies: impl Fn(u64) -> bool,
+) -> Result<(), RunError> {
     let nodes: Vec<u64> = (1..=NODES).filter(|node| dies(*node)).collect();
     kill(world, kind, &nodes);
     if dice.below(2) == 0 {
@@ -66,7 +71,7 @@ fn together(world: &mut World, dice: &mut Dice, kind: &'static str, dies: impl F
 }
 
 /// Kills a leader, and then its successor.
-fn successor(world: &mut World, dice: &mut Dice) -> Result<(), Trouble> {
+fn successor(world: &mut World, dice: &mut Dice) -> Result<(), RunError> {
     let group = 1 + dice.below(super::GROUPS as usize) as u64;
     let Some(first) = world.leader(group) else { return Ok(()) };
     kill(world, "a leader", &[first]);
@@ -82,7 +87,7 @@ fn successor(world: &mut World, dice: &mut Dice) -> Result<(), Trouble> {
 }
 
 /// Kills a node, and kills it again while it recovers.
-fn recovering(world: &mut World, dice: &mut Dice) -> Result<(), Trouble> {
+fn recovering(world: &mut World, dice: &mut Dice) -> Result<(), RunError> {
     let node = some_node(dice);
     kill(world, "any node", &[node]);
     world.start_node(node)?;

@@ -24,7 +24,7 @@ const WINDOW: usize = 4;
 /// The least time between a client's batches, because the host is shared and the whole log is retained.
 const PACE: Duration = Duration::from_millis(5);
 /// The response timeout.
-const GIVE_UP: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(10);
 
@@ -42,7 +42,7 @@ pub(super) fn entry(payload: u64, sequence: Option<Sequence>) -> [u8; ENTRY_BYTE
 }
 
 /// Decodes an entry; `None` if it has the wrong length.
-pub(super) fn meaning(entry: &[u8]) -> Option<(u64, Option<Sequence>)> {
+pub(super) fn decode_entry(entry: &[u8]) -> Option<(u64, Option<Sequence>)> {
     let bytes: &[u8; ENTRY_BYTES] = entry.try_into().ok()?;
     let mut numbers = bytes.chunks_exact(8).map(|n| u64::from_le_bytes(n.try_into().expect("eight bytes")));
     let (payload, client, sequence) = (numbers.next()?, numbers.next()?, numbers.next()?);
@@ -60,20 +60,20 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::new();
         let mut number = 0;
-        let mut seat = || {
+        let mut context = || {
             number += 1;
             let (cluster, records, stop) = (cluster.clone(), Arc::clone(records), Arc::clone(&stop));
-            Seat { number, cluster, records, stop, payloads: 0 }
+            ClientContext { number, cluster, records, stop, payloads: 0 }
         };
         for group in 1..=GROUPS {
-            let plain = seat();
+            let plain = context();
             threads.push(std::thread::spawn(move || Plain::new(plain, group).run()));
-            let session = seat();
+            let session = context();
             threads.push(std::thread::spawn(move || append_in_session(session, group)));
         }
         for member in &cluster.members {
-            let (seat, node) = (seat(), member.node);
-            threads.push(std::thread::spawn(move || read_all(&seat, node)));
+            let (context, node) = (context(), member.node);
+            threads.push(std::thread::spawn(move || read_all(&context, node)));
         }
         Self { stop, threads }
     }
@@ -97,7 +97,7 @@ impl Drop for Load {
 }
 
 /// The state that every kind of client has.
-struct Seat {
+struct ClientContext {
     number: u32,
     cluster: Cluster,
     records: Arc<Records>,
@@ -105,7 +105,7 @@ struct Seat {
     payloads: u64,
 }
 
-impl Seat {
+impl ClientContext {
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -120,34 +120,34 @@ impl Seat {
 
 /// Proposes independent batches. An unknown outcome stays unknown.
 struct Plain {
-    seat: Seat,
+    context: ClientContext,
     group: u64,
     /// The presumed leader, as an index into the member list.
-    believes: usize,
+    presumed_leader: usize,
     connection: Option<NodeClient>,
     /// The connection is draining: no more requests are sent on it.
     leaving: bool,
-    flying: BTreeMap<u64, (Instant, Vec<AppendId>)>,
+    in_flight: BTreeMap<u64, (Instant, Vec<AppendId>)>,
     last: Instant,
 }
 
 impl Plain {
-    fn new(seat: Seat, group: u64) -> Self {
-        let (believes, last) = (group as usize % seat.cluster.members.len(), Instant::now());
-        Self { seat, group, believes, connection: None, leaving: false, flying: BTreeMap::new(), last }
+    fn new(context: ClientContext, group: u64) -> Self {
+        let (presumed_leader, last) = (group as usize % context.cluster.members.len(), Instant::now());
+        Self { context, group, presumed_leader, connection: None, leaving: false, in_flight: BTreeMap::new(), last }
     }
 
     fn run(mut self) {
-        while !self.seat.stopped() || !self.flying.is_empty() {
+        while !self.context.stopped() || !self.in_flight.is_empty() {
             if self.connection.is_none() {
                 self.connect();
                 continue;
             }
-            if self.leaving && self.flying.is_empty() {
+            if self.leaving && self.in_flight.is_empty() {
                 self.connection = None;
                 continue;
             }
-            let may_send = !self.seat.stopped() && !self.leaving && self.flying.len() < WINDOW;
+            let may_send = !self.context.stopped() && !self.leaving && self.in_flight.len() < WINDOW;
             if may_send && PACE <= self.last.elapsed() {
                 self.send();
             } else {
@@ -158,50 +158,50 @@ impl Plain {
     }
 
     fn connect(&mut self) {
-        let member = self.seat.cluster.members[self.believes];
-        match NodeClient::connect(&self.seat.cluster, member, self.group, CONNECT) {
+        let member = self.context.cluster.members[self.presumed_leader];
+        match NodeClient::connect(&self.context.cluster, member, self.group, CONNECT) {
             Ok(connection) => (self.connection, self.leaving) = (Some(connection), false),
             Err(_) => {
-                self.believe_next();
+                self.try_next_node();
                 std::thread::sleep(RETRY);
             }
         }
     }
 
-    fn believe_next(&mut self) {
-        self.believes = (self.believes + 1) % self.seat.cluster.members.len();
+    fn try_next_node(&mut self) {
+        self.presumed_leader = (self.presumed_leader + 1) % self.context.cluster.members.len();
     }
 
     fn send(&mut self) {
         self.last = Instant::now();
-        let payloads = self.seat.payloads(BATCH);
+        let payloads = self.context.payloads(BATCH);
         let mut entries = Entries::new();
         for payload in &payloads {
             entries.push(&entry(*payload, None)).expect("a small batch fits");
         }
-        let ids = self.seat.records.invoke(self.group, self.seat.number, &payloads);
+        let ids = self.context.records.invoke(self.group, self.context.number, &payloads);
         let request = Request::Append { group: self.group, session: None, entries };
         let connection = self.connection.as_mut().expect("it was just there");
         match connection.send(&[request]) {
-            Ok(request) => drop(self.flying.insert(request, (Instant::now(), ids))),
+            Ok(request) => drop(self.in_flight.insert(request, (Instant::now(), ids))),
             Err(_) => {
-                self.seat.records.returned(self.group, &ids, Outcome::Unknown);
+                self.context.records.returned(self.group, &ids, Outcome::Unknown);
                 self.lose();
             }
         }
     }
 
-    fn receive(&mut self, patience: Duration) {
+    fn receive(&mut self, timeout: Duration) {
         let connection = self.connection.as_mut().expect("it was just there");
-        match connection.receive(patience) {
+        match connection.receive(timeout) {
             Ok(Some((request, reply))) => {
-                if let Some((_, ids)) = self.flying.remove(&request) {
+                if let Some((_, ids)) = self.in_flight.remove(&request) {
                     self.settle(&ids, reply);
                 }
             }
             Ok(None) => {
-                let oldest = self.flying.values().next();
-                if oldest.is_some_and(|(sent, _)| GIVE_UP <= sent.elapsed()) {
+                let oldest = self.in_flight.values().next();
+                if oldest.is_some_and(|(sent, _)| RESPONSE_TIMEOUT <= sent.elapsed()) {
                     self.lose();
                 }
             }
@@ -211,11 +211,11 @@ impl Plain {
 
     /// Drops the connection, and records the requests in flight as unknown.
     fn lose(&mut self) {
-        for (_, ids) in std::mem::take(&mut self.flying).into_values() {
-            self.seat.records.returned(self.group, &ids, Outcome::Unknown);
+        for (_, ids) in std::mem::take(&mut self.in_flight).into_values() {
+            self.context.records.returned(self.group, &ids, Outcome::Unknown);
         }
         self.connection = None;
-        self.believe_next();
+        self.try_next_node();
     }
 
     fn settle(&mut self, ids: &[AppendId], reply: ReplyV1) {
@@ -227,10 +227,10 @@ impl Plain {
             ReplyV1::Unknown => Outcome::Unknown,
             ReplyV1::Rejected { rejection: RejectionV1::NotLeader, leader } => {
                 if !self.leaving {
-                    let hinted = self.seat.cluster.members.iter().position(|member| member.node == leader);
-                    match hinted.filter(|hinted| *hinted != self.believes) {
-                        Some(hinted) => self.believes = hinted,
-                        None => self.believe_next(),
+                    let hinted = self.context.cluster.members.iter().position(|member| member.node == leader);
+                    match hinted.filter(|hinted| *hinted != self.presumed_leader) {
+                        Some(hinted) => self.presumed_leader = hinted,
+                        None => self.try_next_node(),
                     }
                     // Backs off, in case the cluster has no leader.
                     std::thread::sleep(RETRY);
@@ -244,30 +244,30 @@ impl Plain {
             }
             other => {
                 let group = self.group;
-                self.seat.records.wrong(format!("group {group}: an append of {} entries got {other:?}", ids.len()));
+                self.context.records.wrong(format!("group {group}: an append of {} entries got {other:?}", ids.len()));
                 Outcome::Unknown
             }
         };
-        self.seat.records.returned(self.group, ids, outcome);
+        self.context.records.returned(self.group, ids, outcome);
     }
 }
 
 /// Appends in a session, one batch at a time, each until its outcome is known.
-fn append_in_session(mut seat: Seat, group: u64) {
-    let mut client = Client::new(seat.cluster.clone());
+fn append_in_session(mut context: ClientContext, group: u64) {
+    let mut client = Client::new(context.cluster.clone());
     client.set_timeout(Duration::from_secs(2));
     let mut sequence = 1;
     let opened = loop {
         match client.open_session(group) {
             Ok(opened) => break opened,
-            Err(_) if seat.stopped() => return,
+            Err(_) if context.stopped() => return,
             Err(_) => {}
         }
     };
-    while !seat.stopped() {
-        let payloads = seat.payloads(SESSION_BATCH);
-        let ids = seat.records.invoke(group, seat.number, &payloads);
-        let count = append_once(&mut client, &seat, (group, opened), sequence, &payloads, &ids);
+    while !context.stopped() {
+        let payloads = context.payloads(SESSION_BATCH);
+        let ids = context.records.invoke(group, context.number, &payloads);
+        let count = append_once(&mut client, &context, (group, opened), sequence, &payloads, &ids);
         sequence += count;
         std::thread::sleep(PACE);
     }
@@ -276,13 +276,13 @@ fn append_in_session(mut seat: Seat, group: u64) {
 /// Retries one batch until its outcome is known or the run stops. Returns how many sequence numbers it used.
 fn append_once(
     client: &mut Client,
-    seat: &Seat,
+    context: &ClientContext,
     (group, opened): (u64, u64),
     first: u64,
     payloads: &[u64],
     ids: &[AppendId],
 ) -> u64 {
-    let session = u64::from(seat.number);
+    let session = u64::from(context.number);
     let mut entries = Entries::new();
     for (payload, sequence) in payloads.iter().zip(first..) {
         let sequence = Sequence { client: session, sequence };
@@ -292,39 +292,41 @@ fn append_once(
         let outcome = match client.append(group, opened, first, &entries) {
             Ok(Some(committed)) => Outcome::Committed { index: committed.first_index },
             Ok(None) => Outcome::Duplicate,
-            Err(ClientError::NoLeader { .. }) if !seat.stopped() => continue,
+            Err(ClientError::NoLeader { .. }) if !context.stopped() => continue,
             Err(ClientError::NoLeader { .. }) => Outcome::Unknown,
             Err(error) => {
-                seat.records.wrong(format!("group {group}: session {session} at {first} got: {error}"));
+                context.records.wrong(format!("group {group}: session {session} at {first} got: {error}"));
                 Outcome::Unknown
             }
         };
-        seat.records.returned(group, ids, outcome);
+        context.records.returned(group, ids, outcome);
         return payloads.len() as u64;
     }
 }
 
 /// Reads all groups of one node, over and over.
-fn read_all(seat: &Seat, node: NodeId) {
-    let mut client = Client::new(seat.cluster.clone());
+fn read_all(context: &ClientContext, node: NodeId) {
+    let mut client = Client::new(context.cluster.clone());
     let mut next: Vec<u64> = vec![1; GROUPS as usize];
-    while !seat.stopped() {
+    while !context.stopped() {
         for (group, from) in (1..).zip(&mut next) {
-            let Some(id) = seat.records.read(group, seat.number) else { return };
+            let Some(id) = context.records.read(group, context.number) else { return };
             match client.read(node, group, *from, Duration::from_millis(5)) {
                 Ok(read) => {
                     let payloads: Option<Vec<u64>> =
-                        read.entries.iter().map(|entry| meaning(entry).map(|(payload, _)| payload)).collect();
+                        read.entries.iter().map(|entry| decode_entry(entry).map(|(payload, _)| payload)).collect();
                     let Some(payloads) = payloads else {
-                        return seat.records.wrong(format!("group {group}: node {node} has an entry that nobody sent"));
+                        return context
+                            .records
+                            .wrong(format!("group {group}: node {node} has an entry that nobody sent"));
                     };
-                    seat.records.was_read(group, id, read.next_index - 1, read.first_index, &payloads);
+                    context.records.was_read(group, id, read.next_index - 1, read.first_index, &payloads);
                     *from = read.first_index + payloads.len() as u64;
                 }
                 Err(ClientError::Trimmed { first_index, .. }) => *from = first_index,
                 Err(_) => std::thread::sleep(RETRY),
             }
-            if seat.stopped() {
+            if context.stopped() {
                 return;
             }
         }

@@ -12,8 +12,8 @@ use rustix::fd::AsFd;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use synod::NodeId;
 
-use super::room::call;
-use super::{NODES, Trouble};
+use super::host::call;
+use super::{NODES, RunError};
 
 const PREFIX: &str = "synod-chaos-";
 const PORT: u16 = 7400;
@@ -30,14 +30,14 @@ impl Namespaces {
     ///
     /// # Errors
     /// Without root, or without `ip`.
-    pub fn make() -> Result<Self, Trouble> {
+    pub fn make() -> Result<Self, RunError> {
         static RUNS: AtomicU32 = AtomicU32::new(0);
         let run = RUNS.fetch_add(1, Ordering::Relaxed);
         if run == 0 {
             remove_stale()?;
         }
         let home = Path::new("/proc/thread-self/ns/net");
-        let home = File::open(home).map_err(|error| Trouble::Io { what: home.display().to_string(), error })?;
+        let home = File::open(home).map_err(|error| RunError::Io { what: home.display().to_string(), error })?;
         let mut made = Self { names: Vec::new(), home };
         for place in 0..=NODES {
             let name = format!("{PREFIX}{}-{run}-{place}", std::process::id());
@@ -48,7 +48,7 @@ impl Namespaces {
         let hub = Path::new("/var/run/netns").join(&made.names[0]);
         let entered = File::open(&hub)
             .and_then(|hub| Ok(move_into_link_name_space(hub.as_fd(), Some(LinkNameSpaceType::Network))?));
-        entered.map_err(|error| Trouble::Io { what: format!("cannot enter {}", hub.display()), error })?;
+        entered.map_err(|error| RunError::Io { what: format!("cannot enter {}", hub.display()), error })?;
         Ok(made)
     }
 
@@ -58,12 +58,12 @@ impl Namespaces {
     }
 
     /// The command prefix that runs a program in a node's namespace.
-    pub fn enter_words(&self, node: NodeId) -> Vec<String> {
+    pub fn command_prefix(&self, node: NodeId) -> Vec<String> {
         ["ip", "netns", "exec", &self.names[node as usize]].map(String::from).to_vec()
     }
 
     /// Replaces a node's nftables rules: it drops the incoming packets that match `rules`.
-    pub(super) fn drop_at(&self, node: NodeId, rules: &[String]) -> Result<(), Trouble> {
+    pub(super) fn drop_at(&self, node: NodeId, rules: &[String]) -> Result<(), RunError> {
         let rules: String = rules.iter().map(|rule| format!("    {rule} counter drop\n")).collect();
         let hook = "type filter hook input priority 0; policy accept;";
         let text = format!("flush ruleset\ntable inet chaos {{\n  chain input {{\n    {hook}\n{rules}  }}\n}}\n");
@@ -72,13 +72,13 @@ impl Namespaces {
     }
 
     /// How many packets a node has dropped under its current rules.
-    pub(super) fn dropped_at(&self, node: NodeId) -> Result<u64, Trouble> {
+    pub(super) fn dropped_at(&self, node: NodeId) -> Result<u64, RunError> {
         let rules = call(&["ip", "netns", "exec", &self.names[node as usize], "nft", "list", "ruleset"], "")?;
         let counts = rules.split("counter packets ").skip(1);
         Ok(counts.filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok()).sum())
     }
 
-    fn wire(&self) -> Result<(), Trouble> {
+    fn wire(&self) -> Result<(), RunError> {
         let hub = &self.names[0];
         call(&["ip", "-n", hub, "link", "set", "lo", "up"], "")?;
         call(&["ip", "-n", hub, "link", "add", "hub", "type", "bridge"], "")?;
@@ -104,15 +104,15 @@ impl Drop for Namespaces {
             eprintln!("chaos: cannot leave the namespace of this run: {error}");
         }
         for name in &self.names {
-            if let Err(trouble) = call(&["ip", "netns", "delete", name], "") {
-                eprintln!("chaos: {trouble}");
+            if let Err(cause) = call(&["ip", "netns", "delete", name], "") {
+                eprintln!("chaos: {cause}");
             }
         }
     }
 }
 
 /// Removes what killed runs left behind.
-fn remove_stale() -> Result<(), Trouble> {
+fn remove_stale() -> Result<(), RunError> {
     let list = call(&["ip", "netns", "list"], "")?;
     for name in list.lines().filter_map(|line| line.split_whitespace().next()) {
         let Some((pid, _)) = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')) else { continue };

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use synod::{Config, Member, NodeId};
 
-use super::cluster::Ground;
+use super::cluster::Environment;
+use super::host::lacks_root;
 use super::netns::Namespaces;
-use super::room::lacks_root;
 use super::world::{World, millis, some_node};
-use super::{NODES, Trouble};
+use super::{NODES, RunError};
 use crate::disk::Dice;
 
 /// Entries that must be acknowledged between two partitions.
@@ -30,19 +30,19 @@ const KINDS: [(&str, bool); 8] = [
 ];
 
 /// Sets up the namespaces, if this host allows it.
-pub(super) fn ground(mut configs: Vec<Config>) -> Result<Result<Ground, String>, Trouble> {
+pub(super) fn environment(mut configs: Vec<Config>) -> Result<Result<Environment, String>, RunError> {
     if let Some(why) = lacks_root() {
         return Ok(Err(format!("{why}: network namespaces")));
     }
     let namespaces = match Namespaces::make() {
         Ok(namespaces) => namespaces,
-        Err(Trouble::Tool { command, text }) => {
+        Err(RunError::Tool { command, text }) => {
             return Ok(Err(format!("`{command}` says: {text} (needs the packages iproute2 and nftables)")));
         }
-        Err(trouble) => return Err(trouble),
+        Err(cause) => return Err(cause),
     };
-    if let Err(trouble) = namespaces.drop_at(1, &[format!("numgen random mod 100 < {LOSS_PERCENT}")]) {
-        return Ok(Err(format!("{trouble} (needs the package nftables)")));
+    if let Err(cause) = namespaces.drop_at(1, &[format!("numgen random mod 100 < {LOSS_PERCENT}")]) {
+        return Ok(Err(format!("{cause} (needs the package nftables)")));
     }
     namespaces.drop_at(1, &[])?;
     let members: Vec<Member> = (1..=NODES).map(|node| Member { node, address: Namespaces::address(node) }).collect();
@@ -50,11 +50,11 @@ pub(super) fn ground(mut configs: Vec<Config>) -> Result<Result<Ground, String>,
         config.members.clone_from(&members);
         config.allow_plaintext = true;
     }
-    Ok(Ok(Ground { namespaces: Some(namespaces), ..Ground::plain(configs) }))
+    Ok(Ok(Environment { namespaces: Some(namespaces), ..Environment::plain(configs) }))
 }
 
 /// Partitions the cluster for about this long altogether, each kind at least once.
-pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), RunError> {
     let time = Duration::from_secs(seconds);
     let (mut total, mut lengths) = (Duration::ZERO, Vec::new());
     while total < time || lengths.len() < KINDS.len() {
@@ -68,8 +68,8 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
             break;
         }
         let (kind, goes_on) = KINDS[at % KINDS.len()];
-        let unheard = draw(world, dice, kind);
-        apply(world, &unheard)?;
+        let partition = draw(world, dice, kind);
+        apply(world, &partition)?;
         world.sleep(length)?;
         if goes_on {
             world.await_progress(&format!("commits by the others: {kind}"), 0)?;
@@ -77,9 +77,9 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
         // A partition counts only once a rule has matched a packet: the link may still be down from the last one.
         world.wait_for("a packet to be dropped", |world| {
             let dropped = (1..=NODES).map(|node| namespaces(world).dropped_at(node));
-            Ok(0 < dropped.sum::<Result<u64, Trouble>>()?)
+            Ok(0 < dropped.sum::<Result<u64, RunError>>()?)
         })?;
-        apply(world, &Unheard::default())?;
+        apply(world, &Partition::default())?;
         world.faults.happened(kind, 1);
         world.await_progress(&format!("commits after a partition: {kind}"), ENTRIES_BETWEEN)?;
     }
@@ -88,38 +88,38 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
 
 /// The packets to drop.
 #[derive(Default)]
-struct Unheard {
+struct Partition {
     /// (receiver, sender)
     pairs: Vec<(NodeId, NodeId)>,
     /// Random packet loss at every node.
     loss: bool,
 }
 
-fn draw(world: &mut World, dice: &mut Dice, kind: &str) -> Unheard {
+fn draw(world: &mut World, dice: &mut Dice, kind: &str) -> Partition {
     let leads = kind.contains("leader");
     let one = if leads { world.some_leader(dice) } else { some_node(dice) };
     let others: Vec<NodeId> = (1..=NODES).filter(|node| *node != one).collect();
     let other = others[dice.below(others.len())];
     let hears_none = |one: NodeId| (1..=NODES).filter(move |other| *other != one).map(move |other| (one, other));
-    let unheard = others.iter().map(|other| (*other, one));
+    let partition = others.iter().map(|other| (*other, one));
     let pairs = match kind {
-        "a leader cut off" | "any node cut off" => hears_none(one).chain(unheard).collect(),
+        "a leader cut off" | "any node cut off" => hears_none(one).chain(partition).collect(),
         "a leader that hears nobody" => hears_none(one).collect(),
-        "a leader that nobody hears" => unheard.collect(),
+        "a leader that nobody hears" => partition.collect(),
         "two that do not hear each other" => vec![(one, other), (other, one)],
         "one that does not hear another" => vec![(one, other)],
         "all cut off" => (1..=NODES).flat_map(hears_none).collect(),
         _ => Vec::new(),
     };
-    Unheard { loss: pairs.is_empty(), pairs }
+    Partition { loss: pairs.is_empty(), pairs }
 }
 
-fn apply(world: &World, unheard: &Unheard) -> Result<(), Trouble> {
+fn apply(world: &World, partition: &Partition) -> Result<(), RunError> {
     for node in 1..=NODES {
         let of = |pair: &&(NodeId, NodeId)| pair.0 == node;
         let from = |pair: &(NodeId, NodeId)| format!("ip saddr {}", Namespaces::address(pair.1).ip());
-        let mut rules: Vec<String> = unheard.pairs.iter().filter(of).map(from).collect();
-        if unheard.loss {
+        let mut rules: Vec<String> = partition.pairs.iter().filter(of).map(from).collect();
+        if partition.loss {
             rules.push(format!("numgen random mod 100 < {LOSS_PERCENT}"));
         }
         namespaces(world).drop_at(node, &rules)?;
@@ -128,5 +128,5 @@ fn apply(world: &World, unheard: &Unheard) -> Result<(), Trouble> {
 }
 
 fn namespaces(world: &World) -> &Namespaces {
-    world.ground.namespaces.as_ref().expect("the ground of this plan has them")
+    world.environment.namespaces.as_ref().expect("the ground of this plan has them")
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::world::{World, millis, some_node};
-use super::{NODES, Trouble};
+use super::{NODES, RunError};
 use crate::disk::Dice;
 
 /// Entries that must be acknowledged between two pauses.
 const ENTRIES_BETWEEN: u64 = 300;
 
 /// Pauses nodes for about this long altogether.
-pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), RunError> {
     let pauses = draw(dice, Duration::from_secs(seconds));
     world.plan(pauses.len() as u64, Duration::from_secs(seconds));
     for (kind, length) in pauses {
@@ -39,7 +39,7 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
     Ok(())
 }
 
-fn stand_still(world: &mut World, nodes: usize, length: Duration) -> Result<(), Trouble> {
+fn stand_still(world: &mut World, nodes: usize, length: Duration) -> Result<(), RunError> {
     world.sleep(length)?;
     // Long enough for the others to notice.
     if nodes == 1 && Duration::from_secs(1) < length {

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use socket2::SockRef;
 
-use super::Trouble;
+use super::RunError;
 use crate::disk::Dice;
 
-const LOOK: Duration = Duration::from_millis(20);
+const POLL: Duration = Duration::from_millis(20);
 const CONNECT: Duration = Duration::from_secs(1);
 const CHUNK: usize = 64 << 10;
 
@@ -61,7 +61,7 @@ struct Pair {
 
 impl Proxies {
     /// Starts a proxy to each of these addresses.
-    pub(super) fn start(targets: &[SocketAddr], seed: u64) -> Result<Self, Trouble> {
+    pub(super) fn start(targets: &[SocketAddr], seed: u64) -> Result<Self, RunError> {
         let stop = Arc::new(AtomicBool::new(false));
         let mut links = Vec::new();
         for target in targets {
@@ -71,7 +71,7 @@ impl Proxies {
                 let address = listener.local_addr()?;
                 Ok((listener, address))
             };
-            let (listener, address) = listen().map_err(|error| Trouble::Io { what: "a relay".into(), error })?;
+            let (listener, address) = listen().map_err(|error| RunError::Io { what: "a relay".into(), error })?;
             let link = Link {
                 address,
                 target: *target,
@@ -131,7 +131,7 @@ fn accept(listener: &TcpListener, link: &Arc<Link>, stop: &Arc<AtomicBool>) {
                     });
                 }
             }
-            Err(_) => std::thread::sleep(LOOK),
+            Err(_) => std::thread::sleep(POLL),
         }
     }
 }
@@ -140,7 +140,7 @@ fn accept(listener: &TcpListener, link: &Arc<Link>, stop: &Arc<AtomicBool>) {
 fn pump(pair: &Pair, from: usize, link: &Link, dice: &mut Dice, stop: &AtomicBool) -> std::io::Result<()> {
     let (mut reader, mut writer) = (&pair.ends[from], &pair.ends[1 - from]);
     reader.set_nonblocking(false)?;
-    reader.set_read_timeout(Some(LOOK))?;
+    reader.set_read_timeout(Some(POLL))?;
     // A node that does not read must not block this thread forever.
     writer.set_write_timeout(Some(CONNECT))?;
     writer.set_nodelay(true)?;
@@ -151,8 +151,8 @@ fn pump(pair: &Pair, from: usize, link: &Link, dice: &mut Dice, stop: &AtomicBoo
         if broken && fault == Fault::None {
             break;
         }
-        let room = if fault == Fault::Slow { 512 } else { CHUNK };
-        let read = match reader.read(&mut buffer[..room]) {
+        let limit = if fault == Fault::Slow { 512 } else { CHUNK };
+        let read = match reader.read(&mut buffer[..limit]) {
             Ok(0) => break,
             Ok(read) => read,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
@@ -167,7 +167,7 @@ fn pump(pair: &Pair, from: usize, link: &Link, dice: &mut Dice, stop: &AtomicBoo
                 writer.write_all(piece)?;
             }
             Fault::Slow => {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL);
                 writer.write_all(piece)?;
             }
             Fault::Cut | Fault::Reset => {

@@ -14,21 +14,21 @@ use crate::check::history::{AppendId, Freshness, Full, History, Limits, Outcome,
 
 /// Counts of client responses.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct Responses {
     /// Appended entries, by outcome.
     pub appends: BTreeMap<&'static str, u64>,
     /// Reads that were answered.
     pub reads: u64,
 }
 
-impl Told {
+impl Responses {
     /// Entries that were acknowledged.
     pub fn acknowledged(&self) -> u64 {
         ["committed", "duplicate"].iter().filter_map(|kind| self.appends.get(kind)).sum()
     }
 }
 
-impl fmt::Display for Told {
+impl fmt::Display for Responses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} entries acknowledged (", self.acknowledged())?;
         for (at, (kind, count)) in self.appends.iter().enumerate() {
@@ -42,7 +42,7 @@ impl fmt::Display for Told {
 pub(super) struct Records {
     began: Instant,
     groups: Vec<Group>,
-    told: Mutex<Told>,
+    told: Mutex<Responses>,
     /// Responses that violate a guarantee.
     wrong: Mutex<Vec<String>>,
 }
@@ -166,7 +166,7 @@ impl Records {
         self.groups.iter().for_each(|group| group.silence_ms.store(0, Ordering::Relaxed));
     }
 
-    pub(super) fn told(&self) -> Told {
+    pub(super) fn told(&self) -> Responses {
         self.told.lock().expect("no holder panics").clone()
     }
 

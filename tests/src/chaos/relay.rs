@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use synod::Config;
 
-use super::Trouble;
-use super::cluster::Ground;
+use super::RunError;
+use super::cluster::Environment;
 use super::proxy::{Fault, Proxies};
 use super::world::{World, millis};
 use crate::disk::Dice;
@@ -24,7 +24,7 @@ const KINDS: [(&str, Fault); 7] = [
 ];
 
 /// Loopback, with a proxy between any two nodes.
-pub(super) fn ground(mut configs: Vec<Config>, seed: u64) -> Result<Ground, Trouble> {
+pub(super) fn environment(mut configs: Vec<Config>, seed: u64) -> Result<Environment, RunError> {
     let members = configs[0].members.clone();
     // Either node of a pair may dial. The first half of the proxies leads to the lower node id, the second half to the
     // higher.
@@ -35,11 +35,11 @@ pub(super) fn ground(mut configs: Vec<Config>, seed: u64) -> Result<Ground, Trou
     for (link, (from, to)) in links.into_iter().enumerate() {
         configs[from].members[to].address = proxies.address(link);
     }
-    Ok(Ground { members, proxies: Some(proxies), ..Ground::plain(configs) })
+    Ok(Environment { members, proxies: Some(proxies), ..Environment::plain(configs) })
 }
 
 /// Injects faults for about this long, each kind at least once, on one link or (one time in three) on all.
-pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
+pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), RunError> {
     let time = Duration::from_secs(seconds);
     let (mut total, mut lengths) = (Duration::ZERO, Vec::new());
     while total < time || lengths.len() < KINDS.len() {
@@ -75,5 +75,5 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
 }
 
 fn proxies(world: &World) -> &Proxies {
-    world.ground.proxies.as_ref().expect("the ground of this plan has them")
+    world.environment.proxies.as_ref().expect("the ground of this plan has them")
 }

@@ -9,18 +9,18 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use synod::client::Client;
 use synod::{Cluster, GroupId, NodeId};
 
-use super::cluster::{Ground, Nodes};
+use super::cluster::{Environment, Nodes};
 use super::fault::Faults;
 use super::load::Load;
 use super::record::Records;
-use super::{GROUPS, Judged, NODES, Plan, Report, Settings, Trouble, judge};
+use super::{CheckStats, GROUPS, NODES, Plan, Report, RunError, Settings, verify};
 use crate::PATIENCE;
 use crate::disk::Dice;
 
 /// The poll interval.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL: Duration = Duration::from_millis(5);
 /// The timeout of a leader query. Short, because the node may be paused.
-const ASK: Duration = Duration::from_millis(150);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(150);
 const PROGRESS: Duration = Duration::from_secs(1);
 /// The entries that every group must commit to count as making progress.
 const ENTRIES_MIN: u64 = 8;
@@ -29,7 +29,7 @@ const ENTRIES_MIN: u64 = 8;
 pub(super) struct World {
     load: Load,
     pub(super) nodes: Nodes,
-    pub(super) ground: Ground,
+    pub(super) environment: Environment,
     pub(super) records: Arc<Records>,
     pub(super) faults: Faults,
     pub(super) cluster: Cluster,
@@ -43,18 +43,18 @@ pub(super) struct World {
 
 impl World {
     /// Starts nodes and clients.
-    pub(super) fn start(settings: &Settings, dir: PathBuf, ground: Ground) -> Result<Self, Trouble> {
-        let mut nodes = Nodes::init(&settings.program, &dir, &ground)?;
+    pub(super) fn start(settings: &Settings, dir: PathBuf, environment: Environment) -> Result<Self, RunError> {
+        let mut nodes = Nodes::init(&settings.program, &dir, &environment)?;
         for node in 1..=NODES {
             nodes.start(node)?;
         }
-        let cluster = Cluster { members: ground.members.clone(), ..ground.configs[0].cluster() };
+        let cluster = Cluster { members: environment.members.clone(), ..environment.configs[0].cluster() };
         let records = Arc::new(Records::new());
         let began = Instant::now();
         Ok(Self {
             load: Load::start(&cluster, &records),
             nodes,
-            ground,
+            environment,
             records,
             faults: Faults::default(),
             asks: Client::new(cluster.clone()),
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Waits until all nodes serve and every group commits.
-    pub(super) fn settle(&mut self) -> Result<(), Trouble> {
+    pub(super) fn settle(&mut self) -> Result<(), RunError> {
         self.await_nodes()?;
         self.await_progress("a first commit in every group", 0)?;
         self.records.listen();
@@ -86,7 +86,7 @@ impl World {
     }
 
     /// Sleeps, while checking for failures.
-    pub(super) fn sleep(&mut self, time: Duration) -> Result<(), Trouble> {
+    pub(super) fn sleep(&mut self, time: Duration) -> Result<(), RunError> {
         let end = Instant::now() + time;
         loop {
             self.look()?;
@@ -94,7 +94,7 @@ impl World {
             if left.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(LOOK));
+            std::thread::sleep(left.min(POLL));
         }
     }
 
@@ -102,22 +102,22 @@ impl World {
     pub(super) fn wait_for(
         &mut self,
         what: &str,
-        mut ready: impl FnMut(&mut Self) -> Result<bool, Trouble>,
-    ) -> Result<(), Trouble> {
+        mut ready: impl FnMut(&mut Self) -> Result<bool, RunError>,
+    ) -> Result<(), RunError> {
         let began = Instant::now();
         while !ready(self)? {
             if PATIENCE < began.elapsed() {
                 let evidence = self.evidence();
-                return Err(Trouble::Stalled { what: what.into(), waited: began.elapsed(), evidence });
+                return Err(RunError::Stalled { what: what.into(), waited: began.elapsed(), evidence });
             }
             self.look()?;
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL);
         }
         Ok(())
     }
 
     /// Waits until every group has made progress, and all groups together have committed `entries` more entries.
-    pub(super) fn await_progress(&mut self, what: &str, entries: u64) -> Result<(), Trouble> {
+    pub(super) fn await_progress(&mut self, what: &str, entries: u64) -> Result<(), RunError> {
         let before = self.records.acknowledged();
         self.wait_for(what, |world| {
             let now = world.records.acknowledged();
@@ -127,20 +127,20 @@ impl World {
     }
 
     /// Waits until every running node is ready.
-    pub(super) fn await_nodes(&mut self) -> Result<(), Trouble> {
+    pub(super) fn await_nodes(&mut self) -> Result<(), RunError> {
         self.wait_for("all nodes to be ready", |world| {
             Ok(world.nodes.running().into_iter().all(|node| world.nodes.is_ready(node)))
         })
     }
 
     /// Starts the nodes that do not run.
-    pub(super) fn start_all(&mut self) -> Result<(), Trouble> {
+    pub(super) fn start_all(&mut self) -> Result<(), RunError> {
         let running = self.nodes.running();
         (1..=NODES).filter(|node| !running.contains(node)).try_for_each(|node| self.start_node(node))
     }
 
     /// Starts a node that does not run.
-    pub(super) fn start_node(&mut self, node: NodeId) -> Result<(), Trouble> {
+    pub(super) fn start_node(&mut self, node: NodeId) -> Result<(), RunError> {
         self.nodes.start(node)
     }
 
@@ -149,7 +149,7 @@ impl World {
         let asks = &mut self.asks;
         self.nodes.running().into_iter().find(|node| {
             // The first call may fail because its connection belongs to the previous process.
-            let info = asks.info(*node, ASK).or_else(|_| asks.info(*node, ASK));
+            let info = asks.info(*node, QUERY_TIMEOUT).or_else(|_| asks.info(*node, QUERY_TIMEOUT));
             let groups = info.map(|info| info.groups).unwrap_or_default();
             groups.iter().any(|g| g.group == group && g.leader == *node && 0 < g.epoch)
         })
@@ -162,12 +162,12 @@ impl World {
     }
 
     /// Checks for a signal, an invalid response or a dead node, and prints progress.
-    fn look(&mut self) -> Result<(), Trouble> {
+    fn look(&mut self) -> Result<(), RunError> {
         if interrupted().load(Ordering::Relaxed) {
-            return Err(Trouble::Interrupted);
+            return Err(RunError::Interrupted);
         }
         if let Some(wrong) = self.records.first_wrong() {
-            return Err(Trouble::Violation(wrong));
+            return Err(RunError::Violation(wrong));
         }
         if self.told.is_some_and(|told| PROGRESS < told.elapsed()) {
             self.told = Some(Instant::now());
@@ -197,14 +197,14 @@ impl World {
     }
 
     /// Runs the final check, after all faults have ended.
-    pub(super) fn judge(&mut self) -> Result<Judged, Trouble> {
+    pub(super) fn verify(&mut self) -> Result<CheckStats, RunError> {
         if self.faults.done * 100 < self.faults.planned * super::FAULTS_PERCENT_MIN {
-            return Err(Trouble::TooFewFaults { done: self.faults.done, planned: self.faults.planned });
+            return Err(RunError::TooFewFaults { done: self.faults.done, planned: self.faults.planned });
         }
         self.await_nodes()?;
         self.await_progress("every group to commit when all is whole again", 0)?;
         // Kills all nodes once more, to verify that acknowledged entries are on disk.
-        self.nodes.weigh();
+        self.nodes.sample_memory();
         for node in 1..=NODES {
             self.nodes.kill(node);
         }
@@ -214,20 +214,20 @@ impl World {
         self.load.finish();
         self.look()?;
         self.nodes.panics()?;
-        self.nodes.weigh();
+        self.nodes.sample_memory();
         let resident = self.nodes.resident_bytes;
         if super::RESIDENT_BYTES_MAX < resident {
-            return Err(Trouble::Violation(format!("a node had {} MiB of memory", resident >> 20)));
+            return Err(RunError::Violation(format!("a node had {} MiB of memory", resident >> 20)));
         }
-        judge::judge(self)
+        verify::verify(self)
     }
 
-    pub(super) fn report(&self, plan: Plan, judged: Judged, took: Duration) -> Report {
+    pub(super) fn report(&self, plan: Plan, checked: CheckStats, took: Duration) -> Report {
         Report {
             plan,
             faults: self.faults.clone(),
             told: self.records.told(),
-            judged,
+            checked,
             resident_bytes: self.nodes.resident_bytes,
             silence: self.records.silence(),
             took,
@@ -238,7 +238,7 @@ impl World {
     pub(super) fn write_histories(&self) {
         for group in 1..=GROUPS {
             let history = self.records.history(group);
-            let text = crate::check::porcupine::export(&history, &judge::seen(&history));
+            let text = crate::check::porcupine::export(&history, &verify::seen(&history));
             let file = self.dir.join(format!("history-{group}.txt"));
             if let Err(error) = std::fs::write(&file, text) {
                 eprintln!("chaos: {}: {error}", file.display());

@@ -25,14 +25,14 @@ pub struct Checked {
 /// Checks a history against the agreed log: the payloads from index 1 on. The log must be final: an entry that is missing
 /// here counts as never having taken effect.
 pub fn check(history: &History, log: &[u64]) -> Result<Checked, Box<Violation>> {
-    let places = Places::find(history, log)?;
-    check_outcomes(history, &places)?;
-    check_handles(history, &places)?;
+    let indexes = Indexes::find(history, log)?;
+    check_outcomes(history, &indexes)?;
+    check_handles(history, &indexes)?;
     check_reads(history, log)?;
     check_monotonic(history)?;
-    check_order(history, &places)?;
+    check_order(history, &indexes)?;
     let mut checked = Checked::default();
-    for (append, place) in history.appends().iter().zip(&places.of_append) {
+    for (append, place) in history.appends().iter().zip(&indexes.of_append) {
         match (append.outcome, place) {
             (_, 0) => checked.absent += 1,
             (Outcome::Unknown, _) => checked.recovered += 1,
@@ -44,14 +44,14 @@ pub fn check(history: &History, log: &[u64]) -> Result<Checked, Box<Violation>> 
 }
 
 /// The mapping between appends and log indexes.
-struct Places {
+struct Indexes {
     /// By append: its index, or 0.
     of_append: Vec<u64>,
     /// By index - 1: the append's number.
     at_index: Vec<u32>,
 }
 
-impl Places {
+impl Indexes {
     /// Joins appends and log by payload; neither side may have duplicates, nor the log phantoms.
     fn find(history: &History, log: &[u64]) -> Result<Self, Box<Violation>> {
         let appends = history.appends();
@@ -64,7 +64,7 @@ impl Places {
         if let Some(two) = asked.windows(2).find(|two| two[0].0 == two[1].0) {
             return Err(Box::new(Violation::PayloadReused(appends[two[0].1 as usize], appends[two[1].1 as usize])));
         }
-        let mut places = Self { of_append: vec![0; appends.len()], at_index: vec![0; log.len()] };
+        let mut indexes = Self { of_append: vec![0; appends.len()], at_index: vec![0; log.len()] };
         let mut asked = asked.into_iter().peekable();
         for (payload, index) in agreed {
             while asked.peek().is_some_and(|other| other.0 < payload) {
@@ -73,20 +73,20 @@ impl Places {
             let Some((_, number)) = asked.peek().copied().filter(|other| other.0 == payload) else {
                 return Err(Box::new(Violation::Phantom { payload, index }));
             };
-            let place = &mut places.of_append[number as usize];
+            let place = &mut indexes.of_append[number as usize];
             if *place != 0 {
                 let append = appends[number as usize];
                 return Err(Box::new(Violation::Doubled { append, first: *place, second: index }));
             }
             *place = index;
-            places.at_index[index as usize - 1] = number;
+            indexes.at_index[index as usize - 1] = number;
         }
-        Ok(places)
+        Ok(indexes)
     }
 }
 
-fn check_outcomes(history: &History, places: &Places) -> Result<(), Box<Violation>> {
-    for (&append, &index) in history.appends().iter().zip(&places.of_append) {
+fn check_outcomes(history: &History, indexes: &Indexes) -> Result<(), Box<Violation>> {
+    for (&append, &index) in history.appends().iter().zip(&indexes.of_append) {
         let violation = match append.outcome {
             Outcome::Committed { .. } | Outcome::Duplicate if index == 0 => Violation::Lost(append),
             Outcome::Committed { index: told } if told != index => Violation::Moved { append, index },
@@ -100,7 +100,7 @@ fn check_outcomes(history: &History, places: &Places) -> Result<(), Box<Violatio
 
 /// Checks that each handle's appends in the log are a prefix of those it invoked, with increasing indexes. A handle
 /// guarantees "in order or not at all", even for unknown outcomes.
-fn check_handles(history: &History, places: &Places) -> Result<(), Box<Violation>> {
+fn check_handles(history: &History, indexes: &Indexes) -> Result<(), Box<Violation>> {
     let appends = history.appends();
     let numbered = appends.iter().zip(0_usize..).filter(|(append, _)| append.handle != 0);
     let mut by_handle: Vec<(u32, usize)> = numbered.map(|(append, number)| (append.handle, number)).collect();
@@ -109,7 +109,7 @@ fn check_handles(history: &History, places: &Places) -> Result<(), Box<Violation
         let mut last: Option<(u64, Append)> = None;
         let mut absent: Option<Append> = None;
         for &(_, number) in handle {
-            let (append, index) = (appends[number], places.of_append[number]);
+            let (append, index) = (appends[number], indexes.of_append[number]);
             if index == 0 {
                 absent.get_or_insert(append);
                 continue;
@@ -185,15 +185,15 @@ impl Latest {
 }
 
 /// The sweep in log order: append 1, reads that saw 1, append 2, and so on.
-fn check_order(history: &History, places: &Places) -> Result<(), Box<Violation>> {
+fn check_order(history: &History, indexes: &Indexes) -> Result<(), Box<Violation>> {
     let told = |read: &&Read| read.has_returned() && (read.tail.is_some() || read.last() != 0);
     let mut reads: Vec<&Read> = history.reads().iter().filter(told).collect();
     reads.sort_by_key(|read| read.seen());
     let mut reads = reads.chunk_by(|a, b| a.seen() == b.seen()).peekable();
     let mut latest: Option<Latest> = None;
-    for index in 0..=places.at_index.len() as u64 {
+    for index in 0..=indexes.at_index.len() as u64 {
         if index != 0 {
-            let append = history.appends()[places.at_index[index as usize - 1] as usize];
+            let append = history.appends()[indexes.at_index[index as usize - 1] as usize];
             let broken = latest.filter(|low| append.end() < low.call());
             if let Some(low) = broken {
                 return Err(Box::new(match low {

@@ -158,7 +158,7 @@ pub struct Restarted<'a> {
 #[derive(Debug)]
 pub struct Oracle {
     /// The initial voters and quorum size.
-    founders: Electorate,
+    founders: Configuration,
     /// Per-group overrides of the initial quorum size.
     begin_with: BTreeMap<u64, usize>,
     witnesses: BTreeSet<Member>,
@@ -172,13 +172,13 @@ pub fn quorum_of(voters: usize, phase_2: u16) -> usize {
 
 /// The voters and the phase 2 quorum size.
 #[derive(Clone, Debug)]
-struct Electorate {
+struct Configuration {
     /// `None`: anyone may vote.
     voters: Option<Vec<Member>>,
     quorum: usize,
 }
 
-impl Electorate {
+impl Configuration {
     fn choose(&self, voters: &[Member], quorum: usize) -> bool {
         let votes = match &self.voters {
             Some(electorate) => electorate.iter().filter(|m| voters.contains(m)).count(),
@@ -194,9 +194,9 @@ struct Group {
     slots: BTreeMap<u64, Slot>,
     promised: BTreeMap<Member, u64>,
     /// Proposed configurations, by slot and value.
-    proposed: BTreeMap<(u64, u64), Electorate>,
+    proposed: BTreeMap<(u64, u64), Configuration>,
     /// Chosen configurations, by slot. Each governs the slots after its own.
-    governing: BTreeMap<u64, Electorate>,
+    governing: BTreeMap<u64, Configuration>,
     last_chosen: u64,
 }
 
@@ -213,14 +213,14 @@ impl Oracle {
     /// An oracle for groups in which any `quorum` votes at one ballot choose a value.
     pub fn new(quorum: usize) -> Self {
         assert!(1 <= quorum);
-        let founders = Electorate { voters: None, quorum };
+        let founders = Configuration { voters: None, quorum };
         Self { founders, begin_with: BTreeMap::new(), witnesses: BTreeSet::new(), groups: BTreeMap::new() }
     }
 
     /// An oracle for groups with these initial voters and a majority quorum.
     pub fn among(founders: Vec<Member>) -> Self {
         let quorum = quorum_of(founders.len(), 0);
-        let founders = Electorate { voters: Some(founders), quorum };
+        let founders = Configuration { voters: Some(founders), quorum };
         Self { founders, begin_with: BTreeMap::new(), witnesses: BTreeSet::new(), groups: BTreeMap::new() }
     }
 
@@ -243,7 +243,7 @@ impl Oracle {
     /// Records that a value is a configuration. Once it is chosen in `slot`, later slots use these voters and this
     /// quorum size.
     pub fn configuration(&mut self, group: u64, slot: u64, value: u64, voters: Vec<Member>, quorum: usize) {
-        let electorate = Electorate { voters: Some(voters), quorum };
+        let electorate = Configuration { voters: Some(voters), quorum };
         self.groups.entry(group).or_default().proposed.insert((slot, value), electorate);
     }
 
@@ -312,7 +312,7 @@ impl Oracle {
         let was_chosen = slot.chosen.is_some();
         slot.check(group, vote, is_chosen)?;
         if is_chosen && !was_chosen {
-            state.note_chosen(group, vote.slot, vote.value)?;
+            state.record_chosen(group, vote.slot, vote.value)?;
         }
         Ok(())
     }
@@ -392,7 +392,7 @@ impl Oracle {
 
 impl Group {
     /// Records a chosen value. A configuration governs the slots after it.
-    fn note_chosen(&mut self, group: u64, slot: u64, value: u64) -> Result<(), OracleViolation> {
+    fn record_chosen(&mut self, group: u64, slot: u64, value: u64) -> Result<(), OracleViolation> {
         self.last_chosen = self.last_chosen.max(slot);
         let Some(electorate) = self.proposed.get(&(slot, value)) else { return Ok(()) };
         self.governing.insert(slot, electorate.clone());

@@ -11,7 +11,7 @@ use todc_utils::linearizability::history::{Action, History as Actions};
 use todc_utils::specifications::Specification;
 
 use super::history::History;
-use super::window::{What, Window, cut};
+use super::window::{Op, Window, cut};
 
 /// Larger windows make the search slow.
 pub const OPERATIONS_MAX: usize = 1_000;
@@ -53,16 +53,16 @@ fn is_explained(history: &History, agreed: &Arc<[u64]>, window: &Window) -> bool
     if (agreed.len() as u64) < window.end || window.end < window.base {
         return false;
     }
-    let operation = |what: &What| match what {
-        What::Append(append, index) => Operation::Append { payload: append.payload, index: *index },
-        What::Read(read) => Operation::Read {
+    let operation = |op: &Op| match op {
+        Op::Append(append, index) => Operation::Append { payload: append.payload, index: *index },
+        Op::Read(read) => Operation::Read {
             exact: read.exact(),
             seen: read.seen(),
             first: read.first,
             entries: history.entries(read).into(),
         },
     };
-    let operations: Vec<Operation> = window.items.iter().map(|item| operation(&item.what)).collect();
+    let operations: Vec<Operation> = window.items.iter().map(|item| operation(&item.op)).collect();
     let start = Operation::Start { agreed: Agreed(agreed.clone()), base: window.base };
     let finish = Operation::Finish { end: window.end };
     // Each operation is a process of its own; the first and the last two numbers bracket them.

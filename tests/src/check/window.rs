@@ -12,14 +12,14 @@ use super::history::{Append, History, OPEN, Outcome, Read};
 /// An operation of a window.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Item {
-    pub(super) what: What,
+    pub(super) op: Op,
     pub(super) call: u32,
     /// [`OPEN`] if no event shows that it has taken effect.
     pub(super) end: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum What {
+pub(super) enum Op {
     /// An append and its index, from the response or else from the log.
     Append(Append, u64),
     Read(Read),
@@ -51,17 +51,17 @@ impl Item {
     /// Whether it must have taken effect before a cut at which the log has this length.
     fn is_before(&self, cut: u32, length: u64) -> bool {
         self.end < cut
-            || match self.what {
-                What::Append(_, index) => index <= length,
-                What::Read(read) => read.exact().is_some_and(|tail| tail < length),
+            || match self.op {
+                Op::Append(_, index) => index <= length,
+                Op::Read(read) => read.exact().is_some_and(|tail| tail < length),
             }
     }
 
     /// The lower bound on the log's length that the operation proves.
     fn shows(&self) -> u64 {
-        match self.what {
-            What::Append(_, index) => index,
-            What::Read(read) => read.seen(),
+        match self.op {
+            Op::Append(_, index) => index,
+            Op::Read(read) => read.seen(),
         }
     }
 }
@@ -92,16 +92,16 @@ pub(super) fn cut(history: &History, log: &[u64], operations_max: usize) -> Vec<
 fn items(history: &History, log: &[u64]) -> Vec<Item> {
     let places: HashMap<u64, u64> = log.iter().copied().zip(1..).collect();
     let append = |append: &Append| {
-        let what = match append.outcome {
-            Outcome::Committed { index } => What::Append(*append, index),
-            Outcome::Duplicate => What::Append(*append, places.get(&append.payload).copied().unwrap_or(u64::MAX)),
+        let op = match append.outcome {
+            Outcome::Committed { index } => Op::Append(*append, index),
+            Outcome::Duplicate => Op::Append(*append, places.get(&append.payload).copied().unwrap_or(u64::MAX)),
             // An append that is not in the final log never took effect.
-            Outcome::Unknown => What::Append(*append, *places.get(&append.payload)?),
+            Outcome::Unknown => Op::Append(*append, *places.get(&append.payload)?),
             Outcome::Rejected | Outcome::Superseded => return None,
         };
-        Some(Item { what, call: append.span.call, end: append.end() })
+        Some(Item { op, call: append.span.call, end: append.end() })
     };
-    let read = |read: &Read| Item { what: What::Read(*read), call: read.span.call, end: read.span.end };
+    let read = |read: &Read| Item { op: Op::Read(*read), call: read.span.call, end: read.span.end };
     let reads = history.reads().iter().filter(|read| read.has_returned()).map(read);
     let mut items: Vec<Item> = history.appends().iter().filter_map(append).chain(reads).collect();
     items.sort_unstable_by_key(|item| item.call);

@@ -10,9 +10,9 @@ use super::{Check, Scope};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Search {
     /// Breadth first, until a property fails.
-    Wide,
+    BreadthFirst,
     /// Depth first, until a property fails.
-    Deep,
+    DepthFirst,
 }
 
 /// The result of a search.
@@ -38,8 +38,8 @@ impl Search {
         let end = HasDiscoveries::AnyFailures;
         let check = Check::new(scope.clone()).checker().threads(2).target_state_count(states).finish_when(end);
         let (states, depth, mut paths) = match self {
-            Self::Deep => results(check.spawn_dfs()),
-            Self::Wide => results(check.spawn_bfs()),
+            Self::DepthFirst => results(check.spawn_dfs()),
+            Self::BreadthFirst => results(check.spawn_bfs()),
         };
         let violations = named(Expectation::Always).filter_map(|name| paths.remove_entry(name)).collect();
         let missing = named(Expectation::Sometimes).filter(|name| !paths.contains_key(name)).collect();

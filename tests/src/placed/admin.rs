@@ -19,7 +19,7 @@ impl World {
     }
 
     /// Retries a request until it has an outcome, at node `at` or else at the catalog's leader.
-    fn insist(&mut self, at: Option<usize>, request: &AdminRequest) -> AdminReply {
+    fn retry(&mut self, at: Option<usize>, request: &AdminRequest) -> AdminReply {
         let (mut told, mut outcome) = (None::<Told<_>>, None);
         self.wait("an outcome", |world| {
             match told.as_ref().map(|told| told.lock().unwrap().take().map(Result::unwrap)) {
@@ -36,7 +36,7 @@ impl World {
 
     fn fence(&mut self, nodes: impl Iterator<Item = usize>, node: NodeId, hold_ms: u32) {
         for at in nodes {
-            assert_eq!(self.insist(Some(at), &AdminRequest::Fence { node, token: TOKEN, hold_ms }), AdminReply::Done);
+            assert_eq!(self.retry(Some(at), &AdminRequest::Fence { node, token: TOKEN, hold_ms }), AdminReply::Done);
         }
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn one_of_two_creates_wins_whenever_the_leader_dies() {
         world.wait("another leader", |world| world.leader(DIRECTORIES).is_some());
         world.shards.start(leader);
         world.wait("all nodes", |world| world.layout().is_some_and(|all| all.nodes.iter().all(|of| of.up)));
-        let [second, first] = [2, 1].map(|token| world.insist(None, &create(token)));
+        let [second, first] = [2, 1].map(|token| world.retry(None, &create(token)));
         match (first, second) {
             (AdminReply::Created { .. }, AdminReply::Exists { is_foreign: true }) => wins[0] += 1,
             (AdminReply::Exists { is_foreign: true }, AdminReply::Created { .. }) => wins[1] += 1,
@@ -100,7 +100,7 @@ pub(super) fn a_fenced_node_gets_no_vote() {
 /// Only node 1 gets the command, while node 5 is down.
 pub(super) fn a_forgotten_node_stays_so_after_power_cuts() {
     let (mut world, mut dice) = (World::new(6, 1, true, |_| ()), Dice::new(1));
-    world.judge.watch(1);
+    world.checker.watch(1);
     for nodes in [[3, 4, 5], [1, 2, 5]] {
         world.place(1, &nodes);
         world.settle();
@@ -115,7 +115,7 @@ pub(super) fn a_forgotten_node_stays_so_after_power_cuts() {
     world.shards.cut_power(4, &mut dice);
     for node in [3, 4] {
         world.fence(0..1, node, 5000);
-        assert_eq!(world.insist(Some(0), &AdminRequest::Forget { node, token: TOKEN }), AdminReply::Done);
+        assert_eq!(world.retry(Some(0), &AdminRequest::Forget { node, token: TOKEN }), AdminReply::Done);
         world.shards.kill(node as usize - 1);
     }
     world.shards.start(4);

@@ -39,7 +39,7 @@ pub fn run(seed: u64) -> Counts {
     });
     let (faults_every, bytes) = (30 + dice.below(300), if trims { 16 << 10 } else { 8 });
     let mut run = Run { world, dice, counts: Counts::new() };
-    (1..=GROUPS).for_each(|group| run.world.judge.watch(group));
+    (1..=GROUPS).for_each(|group| run.world.checker.watch(group));
     for _ in 0..STEPS {
         if run.dice.below(25) == 0 {
             run.order();
@@ -62,7 +62,7 @@ pub fn run(seed: u64) -> Counts {
     run.lose_a_node();
     run.check_end();
     run.counts
-        .extend([("entries committed", run.world.judge.committed), ("voters moved away", run.world.judge.deleted)]);
+        .extend([("entries committed", run.world.checker.committed), ("voters moved away", run.world.checker.deleted)]);
     run.counts
 }
 
@@ -92,10 +92,10 @@ impl Run {
         let (Some(leader), Some(layout)) = (self.world.leader(DIRECTORIES), self.world.layout()) else { return };
         let (group, node, replicas) = (self.group(), self.node(), self.replicas());
         let orders = match self.dice.below(60) {
-            _ if self.world.judge.dropped.contains(&group) => return,
+            _ if self.world.checker.dropped.contains(&group) => return,
             _ if layout.group(group).is_none() => vec![Order::Create { group, replicas, phase_2: 0 }],
             0 => {
-                self.world.judge.dropped.insert(group);
+                self.world.checker.dropped.insert(group);
                 return self.world.shards.shard(leader).change_groups(group, None, ORDER_NS, Box::new(drop));
             }
             1..6 => vec![Order::Drain { directory: 0, node, drained: self.dice.below(3) == 0 }],
@@ -182,15 +182,15 @@ impl Run {
         self.world.settle();
         let layout = self.world.layout().expect("it has settled");
         for group in 1..=GROUPS {
-            let before = self.world.judge.acknowledged(group);
+            let before = self.world.checker.acknowledged(group);
             if layout.group(group).is_none_or(|of| of.is_dropped()) {
-                assert!(before == 0 || self.world.judge.dropped.contains(&group), "group {group} is lost");
+                assert!(before == 0 || self.world.checker.dropped.contains(&group), "group {group} is lost");
                 self.world.wait("the end of a group", |world| world.holders(group).is_empty());
                 continue;
             }
             self.world.wait("a commit", |world| {
                 world.load(group, 8);
-                world.judge.acknowledged(group) > before
+                world.checker.acknowledged(group) > before
             });
         }
         self.world.settle();

@@ -38,18 +38,18 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
 
 fn begin() -> World {
     let mut world = World::new(7, 1, true, |config| config.retain_mib = 1);
-    world.judge.watch(GROUP);
+    world.checker.watch(GROUP);
     world.order(Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 }).unwrap();
     commit(&mut world);
     world
 }
 
 fn commit(world: &mut World) {
-    let before = world.judge.acknowledged(GROUP);
+    let before = world.checker.acknowledged(GROUP);
     world.wait("a commit", |world| {
         // Enough that a new replica needs several catch-up responses.
         world.load(GROUP, 20_000);
-        world.judge.acknowledged(GROUP) > before
+        world.checker.acknowledged(GROUP) > before
     });
     world.settle();
 }
@@ -138,7 +138,7 @@ fn the_successor_of_an_only_voter_leads_above_it() {
 /// Node 7 has applied every entry of group 1, in memory. It misses an election, which the others trim.
 fn a_log_is_given_up_only_for_what_a_restart_finds() {
     let mut world = World::new(7, 1, true, |config| (config.retain_mib, config.groups) = (1, 2));
-    [1, 2].into_iter().for_each(|group| world.judge.watch(group));
+    [1, 2].into_iter().for_each(|group| world.checker.watch(group));
     world.settle();
     world.load(1, 8);
     world.run(2000);

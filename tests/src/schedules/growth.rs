@@ -22,7 +22,7 @@ fn committed(told: &Told<Outcome>) -> bool {
     matches!(*told.lock().unwrap(), Some(Ok(_)))
 }
 
-/// A node's applied position in group 1.
+/// A node's applied slot in group 1.
 fn applied(world: &Shards, at: usize) -> u64 {
     world.info(at).applied_slot
 }

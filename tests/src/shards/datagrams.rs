@@ -5,7 +5,7 @@ use synod::simulation::SimDatagram;
 use super::Shards;
 
 /// A datagram in flight: sender, receiver and bytes.
-pub type Post = (usize, usize, Vec<u8>);
+pub type InFlightDatagram = (usize, usize, Vec<u8>);
 
 impl Shards {
     /// Enables UDP heartbeats on the first `nodes` nodes. Call before starting them.
@@ -23,7 +23,7 @@ impl Shards {
     }
 
     /// Puts the datagrams that a node has sent in flight.
-    pub(super) fn post_datagrams(&mut self, at: usize) {
+    pub(super) fn send_datagrams(&mut self, at: usize) {
         for SimDatagram { connection, bytes, .. } in self.shard(at).take_datagrams() {
             let to = (0..self.setup.nodes).find(|other| *other != at && Self::conn(at, *other) == connection);
             let to = to.expect("the connection is to one of the nodes");
@@ -35,7 +35,7 @@ impl Shards {
 
     /// Delivers the first datagram that may arrive; false when there is none.
     pub(super) fn deliver_datagram(&mut self) -> bool {
-        let may = |(from, to, _): &Post| !self.late.contains(&(*from, *to)) && !self.nodes[*to].paused;
+        let may = |(from, to, _): &InFlightDatagram| !self.late.contains(&(*from, *to)) && !self.nodes[*to].paused;
         let Some(at) = self.datagrams.iter().position(may) else { return false };
         let (_, to, bytes) = self.datagrams.remove(at);
         self.receive_datagram(to, &bytes);

@@ -45,7 +45,7 @@ impl Clock {
         self.local_ns += by_ns;
     }
 
-    pub(super) fn run_off(&mut self, now_ns: u64, dice: &mut Dice, drift_ppm: u64) {
+    pub(super) fn redraw_drift(&mut self, now_ns: u64, dice: &mut Dice, drift_ppm: u64) {
         self.rebase(now_ns);
         self.ppm = drift(dice, drift_ppm);
     }

@@ -11,7 +11,7 @@ const CALM_NS: u64 = 6 * S;
 /// The write latency of the slow disk. Constant, so that the WAL never counts as stuck.
 const SLOW_NS: u64 = 200 * MS;
 /// A leader with a slow disk must transfer leadership within this time, and then stay a follower for as long again.
-const HAND_OVER_NS: u64 = 8 * S;
+const TRANSFER_NS: u64 = 8 * S;
 /// The deadline for a graceful shutdown in a healthy cluster.
 const STOP_NS: u64 = 4 * S;
 
@@ -44,13 +44,13 @@ impl World {
             self.run_for(S)?;
         }
         // A lagging direction may still hold messages for seconds. `CALM_NS` covers the fraction of a second.
-        let lag_ns = self.agenda.last_delivery_ns().saturating_sub(self.now_ns) / S * S;
+        let lag_ns = self.queue.last_delivery_ns().saturating_sub(self.now_ns) / S * S;
         self.run_for(lag_ns + CALM_NS)?;
         if self.plan.drill == 1 && self.plan.part_bytes > 0 {
             // A leadership transfer waits for a multi-part entry, and each part costs a write on the slow disk.
             (self.plan.large_percent, self.plan.entry_bytes_max) =
                 (0, self.plan.entry_bytes_max.min(self.plan.part_bytes));
-            self.load.forget_settled();
+            self.load.forget_committed();
         }
         self.load_on = true;
         self.plan.transfer_permille = 0;
@@ -89,13 +89,13 @@ impl World {
             if self.plan.part_bytes == 0 || !self.load.has_entry_over(2 * self.plan.part_bytes.max(8)) {
                 break;
             }
-            self.load.forget_settled();
+            self.load.forget_committed();
             self.run_for(100 * MS)?;
         }
         self.mark("drill: slow leader");
         self.drills.slow_node = Some(node);
-        self.run_for(HAND_OVER_NS)?;
-        for _ in 0..HAND_OVER_NS / (100 * MS) {
+        self.run_for(TRANSFER_NS)?;
+        for _ in 0..TRANSFER_NS / (100 * MS) {
             if self.has_successors() && self.groups_led_by(node) > 0 {
                 return Err(format!("node {} leads with a slow disk", node + 1));
             }

@@ -97,7 +97,7 @@ impl World {
                 let to = self.dice.below(self.plan.nodes);
                 if to != node {
                     self.mark("datagrams drowned");
-                    self.network.set_drowned(node, to, true);
+                    self.network.set_udp_blocked(node, to, true);
                     self.after(stall, Event::Undrown { from: node, to });
                 }
             }
@@ -122,7 +122,7 @@ impl World {
             "rollback" => self.remember_log(node),
             "members" => self.change_voters()?,
             "groups" => self.change_groups()?,
-            "moves" => self.place_a_group(),
+            "moves" => self.migrate_a_group(),
             "disk-error" => self.nodes[node].fail_next = true,
             "full" => {
                 self.nodes[node].full = true;
@@ -221,7 +221,7 @@ impl World {
             }
             _ => {
                 self.mark("clock runs off otherwise");
-                self.nodes[node].clock.run_off(now_ns, &mut self.dice, DRIFT_PPM_MAX);
+                self.nodes[node].clock.redraw_drift(now_ns, &mut self.dice, DRIFT_PPM_MAX);
             }
         }
     }
@@ -238,7 +238,7 @@ impl World {
     pub(super) fn give_up_a_minority(&mut self) -> Result<(), String> {
         self.faults_on = false;
         self.take_changes()?;
-        self.replace_spoilt_logs();
+        self.replace_corrupted_logs();
         self.heal_nodes();
         let mut order: Vec<usize> = (0..self.plan.nodes).collect();
         for at in (1..order.len()).rev() {
@@ -250,7 +250,7 @@ impl World {
         let pins = self.plan.wal_mib_max > 0 && Kind::of(self.plan.machines) == Kind::WithoutCheckpoints;
         let most = if pins { 0 } else { minority.saturating_sub(self.without_votes()) };
         for node in order.into_iter().take(self.dice.below(most + 1)) {
-            if !self.is_borne_without(node) {
+            if !self.payloads_survive_without(node) {
                 self.mark("only copy");
                 continue;
             }
@@ -263,7 +263,7 @@ impl World {
                 4 if self.plan.full_ns == 0 && (self.plan.read_percent == 0 || !self.plan.leases()) => {
                     // With a frozen clock the node would never time out a dead connection, and its peer would lag
                     // forever.
-                    self.bury_connections(node);
+                    self.close_dead_connections(node);
                     self.nodes[node].clock.freeze(self.now_ns, true);
                 }
                 5 if self.plan.full_ns == 0 => self.nodes[node].hung = true,
@@ -284,14 +284,16 @@ impl World {
     }
 
     /// Whether every payload that a witness has voted for survives the loss of this node and of those already given up.
-    fn is_borne_without(&self, node: usize) -> bool {
+    fn payloads_survive_without(&self, node: usize) -> bool {
         let stays = |at: &usize| *at != node && !self.nodes[*at].given_up;
         let (witnesses, others): (Vec<usize>, Vec<usize>) =
             (0..self.plan.nodes).filter(stays).partition(|at| self.plan.is_witness(*at));
         (1..=self.plan.groups).all(|group| {
             let held = |at: &usize| self.shard(*at, group).and_then(|shard| shard.held(group));
             let others: Vec<HeldVotes> = others.iter().filter_map(held).collect();
-            witnesses.iter().all(|witness| held(witness).is_some_and(|of| self.observer.is_borne(group, &of, &others)))
+            witnesses
+                .iter()
+                .all(|witness| held(witness).is_some_and(|of| self.observer.payloads_survive(group, &of, &others)))
         })
     }
 
@@ -310,7 +312,7 @@ impl World {
                 self.network.set_lag(node, other, 0);
             }
             self.nodes[node].hung = false;
-            self.quicken(node);
+            self.end_slow_disk(node);
             self.after(1, Event::Resume { node });
             self.after(1, Event::Room { node });
         }

@@ -15,7 +15,7 @@ use super::world::World;
 use crate::check::oracle::quorum_of;
 
 /// The timeout of an admin command.
-const PATIENCE_NS: u64 = 10 * S;
+const TIMEOUT_NS: u64 = 10 * S;
 /// The base of the synthetic group ids.
 const NAMES: GroupId = 1 << 40;
 /// Divisible by every one-digit shard count.
@@ -24,14 +24,14 @@ const SHARDS_MULTIPLE: u64 = 2520;
 pub(super) const NUMBERS: usize = 4;
 
 /// The result of an admin command: the group, whether the command was a create, and the outcome.
-type Told = (GroupId, bool, GroupOutcome);
+type CommandResult = (GroupId, bool, GroupOutcome);
 /// The outcome of an entry: the group's uid, whether the group was dropped before the entry was proposed, and the payload.
 type Appended = (u128, bool, u64, Outcome);
 
 /// The expected state of the dynamic groups.
 #[derive(Default)]
 pub(super) struct Groups {
-    told: Arc<Mutex<Vec<Told>>>,
+    results: Arc<Mutex<Vec<CommandResult>>>,
     appended: Arc<Mutex<Vec<Appended>>>,
     /// The uids whose creation was acknowledged.
     made: BTreeSet<u128>,
@@ -79,9 +79,9 @@ impl World {
                 let uids = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.uid(group));
                 let uids: Vec<u128> = uids.collect();
                 self.groups.ending.extend(uids);
-                self.order(node, group, false);
+                self.send_command(node, group, false);
             }
-            (_, None) => self.order(node, group, true),
+            (_, None) => self.send_command(node, group, true),
             (_, Some(_)) => {
                 for node in 0..self.plan.nodes {
                     if !self.nodes[node].paused {
@@ -93,20 +93,20 @@ impl World {
         Ok(())
     }
 
-    fn order(&mut self, asked: usize, group: GroupId, create: bool) {
+    fn send_command(&mut self, asked: usize, group: GroupId, create: bool) {
         // Sends the command to every node instead of following redirects to the leader.
         let nodes = self.plan.nodes;
         for node in (0..nodes).map(|at| (asked + at) % nodes) {
             if self.nodes[node].paused {
                 continue;
             }
-            let told = Arc::clone(&self.groups.told);
+            let results = Arc::clone(&self.groups.results);
             let reply = Box::new(move |outcome| {
-                told.lock().expect("no holder panics").push((group, create, outcome));
+                results.lock().expect("no holder panics").push((group, create, outcome));
             });
             let shard = self.nodes[node].moves.directory_shard(group);
             let create = create.then_some(self.plan.phase_2);
-            self.with_shard(node, shard, |sim: &mut SimShard| sim.change_groups(group, create, PATIENCE_NS, reply));
+            self.with_shard(node, shard, |sim: &mut SimShard| sim.change_groups(group, create, TIMEOUT_NS, reply));
         }
     }
 
@@ -143,8 +143,8 @@ impl World {
                 Err(_) => {}
             }
         }
-        let told = std::mem::take(&mut *self.groups.told.lock().expect("no holder panics"));
-        for (group, create, outcome) in told {
+        let results = std::mem::take(&mut *self.groups.results.lock().expect("no holder panics"));
+        for (group, create, outcome) in results {
             match (create, outcome) {
                 (true, Ok(made)) => {
                     self.mark("group made");
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// Checks after a restart that the node still has every group it has voted in, unless a drop was requested.
-    pub(super) fn check_made_groups(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
+    pub(super) fn check_dynamic_groups(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let here: BTreeSet<u128> = sim.made_groups().iter().map(|made| made.uid).collect();
         let (shards, config) = (self.plan.shards_of(node) as u64, &self.nodes[node].config);
         for (uid, name) in &self.uids {
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Compares the recovered state of dynamic groups and catalogs with their durable votes.
-    pub(super) fn made_groups_restarted(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
+    pub(super) fn dynamic_groups_restarted(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let moves = &self.nodes[node].moves;
         // After a migration, a group and its catalog may be on different shards.
         let listed = sim.made_groups().into_iter().map(|made| made.group);

@@ -9,7 +9,7 @@ use super::plan::MS;
 use super::world::{Event, World};
 
 /// The node that is registered at run time, in plans that have one. It is never a witness.
-pub(super) const STRANGER: usize = 0;
+pub(super) const UNREGISTERED: usize = 0;
 
 /// The id and address of the node with this index.
 pub(super) fn member(at: usize) -> Member {
@@ -48,7 +48,7 @@ impl World {
 
     fn introduce_to(&mut self, at: usize) {
         let state = &mut self.nodes[at];
-        state.known.introduce(&state.config, member(STRANGER), false).expect("it is no other's number or address");
+        state.known.introduce(&state.config, member(UNREGISTERED), false).expect("it is no other's number or address");
         self.follow_introductions(at);
     }
 

@@ -16,7 +16,7 @@ impl World {
             assert!(process.jobs.insert(group, job).is_none(), "a group has one job at a time");
             // Caps the delay, so that a job that starts late in the safety phase does not stall the liveness phase.
             let calm_ns = self.plan.safety_ns.max(self.now_ns + 20 * self.plan.apply_ns);
-            self.agenda.put(calm_ns.min(self.now_ns + after), Event::Job { node, shard, life, group });
+            self.queue.put(calm_ns.min(self.now_ns + after), Event::Job { node, shard, life, group });
         }
     }
 

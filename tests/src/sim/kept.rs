@@ -33,13 +33,13 @@ impl Plan {
 
 impl World {
     /// Records that a trim of the group's log below `before` was requested.
-    pub(super) fn note_trim(&mut self, group: GroupId, before: u64) {
+    pub(super) fn record_trim(&mut self, group: GroupId, before: u64) {
         let trimmed = &mut self.trimmed[group as usize - 1];
         *trimmed = before.max(*trimmed);
     }
 
     /// Checks the first index of each group on a shard against the retention guarantee.
-    pub(super) fn check_kept(&self, node: usize, shard: usize) -> Result<(), String> {
+    pub(super) fn check_retention(&self, node: usize, shard: usize) -> Result<(), String> {
         let Some(promise) = self.plan.promise().filter(|_| !self.plan.is_witness(node)) else { return Ok(()) };
         for group in (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard) {
             let Some(info) = self.shard(node, group).and_then(|shard| shard.info(group)) else { continue };

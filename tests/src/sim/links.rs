@@ -137,12 +137,12 @@ impl World {
             }
             let state = self.network.conns.get_mut(&conn).expect("it is there");
             let (_, bytes) = state.directions[end].pieces.pop_front().expect("it has arrived");
-            self.hand_over(conn, end, &bytes)?;
+            self.deliver_chunk(conn, end, &bytes)?;
         }
         Ok(())
     }
 
-    fn hand_over(&mut self, conn: ConnId, end: usize, bytes: &[u8]) -> Result<(), String> {
+    fn deliver_chunk(&mut self, conn: ConnId, end: usize, bytes: &[u8]) -> Result<(), String> {
         let state = self.network.conns.get_mut(&conn).expect("the caller has seen it");
         state.directions[end].bytes -= bytes.len();
         let link = state.link;
@@ -224,7 +224,7 @@ impl World {
     }
 
     /// Closes this node's dead connections at both ends.
-    pub(super) fn bury_connections(&mut self, node: usize) {
+    pub(super) fn close_dead_connections(&mut self, node: usize) {
         let of_node = |link: usize| self.network.links[link].nodes.contains(&node);
         // A direction that has lagged may hold messages back for minutes.
         let is_dead = |direction: &Direction| direction.dead || direction.last_ns > self.now_ns + S;
@@ -265,9 +265,9 @@ impl World {
                 if (nodes[end], nodes[1 - end]) != (from, to) {
                     continue;
                 }
-                self.agenda.put(self.now_ns, Event::Deliver { conn, end });
+                self.queue.put(self.now_ns, Event::Deliver { conn, end });
                 if std::mem::take(&mut state.close_held[1 - end]) {
-                    self.agenda.put(self.now_ns + 1, Event::Closed { conn, end });
+                    self.queue.put(self.now_ns + 1, Event::Closed { conn, end });
                 }
             }
         }

@@ -14,18 +14,18 @@ use crate::check::history::{self, AppendId};
 use crate::disk::Dice;
 
 /// How many committed session batches a client keeps for retries: more than a group remembers positions for.
-const SETTLED_MAX: usize = 10;
+const COMMITTED_MAX: usize = 10;
 /// The approximate maximum number of parts of a large entry.
 pub(super) const PARTS: usize = 12;
 /// The client's request timeout.
-const PATIENCE_NS: u64 = 3 * S;
+const TIMEOUT_NS: u64 = 3 * S;
 
 /// How long a client retries a request id: much shorter than the group's deduplication window.
-const REPEATS_NS: u64 = 10 * S;
+const RETRY_NS: u64 = 10 * S;
 
 /// How a client proposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Way {
+enum Mode {
     /// Each proposal is independent.
     Plain,
     /// In a session, one at a time, each retried until its outcome is known.
@@ -38,9 +38,9 @@ enum Way {
 
 /// A proposal in flight.
 #[derive(Clone, Debug)]
-struct Flying {
+struct Proposal {
     ticket: u64,
-    way: Way,
+    mode: Mode,
     group: GroupId,
     /// Its operation in the history; `None` for a retry of a proposal that is already committed.
     append: Option<AppendId>,
@@ -51,14 +51,14 @@ struct Flying {
     /// Its sequence number, in a session.
     sequence: u64,
     /// Set for a retry of a committed proposal: the original index.
-    settled_at: Option<u64>,
+    committed_at: Option<u64>,
     /// Set if it has a request id: the time of the first attempt.
     identified_ns: Option<u64>,
 }
 
 /// The state of a client's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Seat {
+enum SessionState {
     None,
     /// An open request is in flight.
     Opening {
@@ -72,16 +72,16 @@ enum Seat {
 
 #[derive(Debug)]
 struct Client {
-    way: Way,
+    mode: Mode,
     /// The group of its session or ordered handle. Other clients pick a random group each time.
     group: GroupId,
     /// The presumed leader of each group.
-    believes: Vec<usize>,
-    flying: Vec<Flying>,
+    leaders: Vec<usize>,
+    in_flight: Vec<Proposal>,
     /// A session proposal with an unknown outcome, to be retried.
-    again: Option<Flying>,
+    retry: Option<Proposal>,
     sequence: u64,
-    seat: Seat,
+    session: SessionState,
     /// The tickets of session proposals that have timed out.
     overdue: Vec<u64>,
     /// A late response to an overdue ticket has reported that the session expired.
@@ -93,17 +93,17 @@ struct Client {
     /// Groups that the client also appends to at random, outside its session or handle.
     probes: Vec<GroupId>,
     /// Requests with ids that are due for a retry.
-    requests: Vec<Flying>,
+    requests: Vec<Proposal>,
 }
 
 /// A ticket and the outcome that a shard reported for it.
-pub type Told = (u64, Outcome);
+pub type Response = (u64, Outcome);
 
 /// All clients.
 #[derive(Debug)]
 pub struct Load {
     clients: Vec<Client>,
-    told: Arc<Mutex<Vec<Told>>>,
+    responses: Arc<Mutex<Vec<Response>>>,
     next_ticket: u64,
     next_payload: u64,
     next_handle: u64,
@@ -128,15 +128,15 @@ pub enum Step {
 impl Load {
     /// The clients of a plan.
     pub fn new(plan: &Plan, dice: &mut Dice) -> Self {
-        let ways = [Way::Plain, Way::Plain, Way::Session, Way::Ordered];
+        let ways = [Mode::Plain, Mode::Plain, Mode::Session, Mode::Ordered];
         let client = |_| Client {
-            way: ways[dice.below(ways.len())],
+            mode: ways[dice.below(ways.len())],
             group: 1 + dice.below(plan.groups as usize) as u64,
-            believes: (0..plan.groups).map(|_| dice.below(plan.nodes)).collect(),
-            flying: Vec::new(),
-            again: None,
+            leaders: (0..plan.groups).map(|_| dice.below(plan.nodes)).collect(),
+            in_flight: Vec::new(),
+            retry: None,
             sequence: 0,
-            seat: Seat::None,
+            session: SessionState::None,
             overdue: Vec::new(),
             has_heard_expiry: false,
             settled: Vec::new(),
@@ -146,7 +146,7 @@ impl Load {
         };
         Self {
             clients: (0..plan.clients).map(client).collect(),
-            told: Arc::default(),
+            responses: Arc::default(),
             next_ticket: 1,
             next_payload: 1,
             next_handle: 1,
@@ -170,14 +170,14 @@ impl Load {
     }
 
     /// Stops retrying the batches that are committed so far.
-    pub fn forget_settled(&mut self) {
+    pub fn forget_committed(&mut self) {
         self.clients.iter_mut().for_each(|client| client.settled.clear());
     }
 
     /// Whether a client has an entry of more than `bytes` in flight, or may retry one.
     pub fn has_entry_over(&self, bytes: usize) -> bool {
         self.clients.iter().any(|client| {
-            client.flying.iter().chain(&client.again).any(|flying| flying.entry.len() > bytes)
+            client.in_flight.iter().chain(&client.retry).any(|proposal| proposal.entry.len() > bytes)
                 || client.settled.iter().any(|(.., entry)| entry.len() > bytes)
         })
     }
@@ -199,125 +199,136 @@ impl Load {
         } else {
             Some(client.probes[dice.below(client.probes.len())])
         };
-        let way = if probe.is_some() { Way::Plain } else { client.way };
+        let mode = if probe.is_some() { Mode::Plain } else { client.mode };
         // Probes are not submitted: at a node that was given up they would wait for the timeout, and too few would
         // commit.
-        let may_submit = way == Way::Plain && probe.is_none() && plan.submit_percent > 0;
+        let may_submit = mode == Mode::Plain && probe.is_none() && plan.submit_percent > 0;
         let submits = may_submit && (dice.below(100) as u64) < plan.submit_percent;
-        let way = if submits { Way::Submitted } else { way };
-        let window = if way == Way::Session { 1 } else { plan.window };
-        if client.flying.iter().filter(|flying| flying.way == way).count() >= window {
-            let oldest = client.flying.iter().min_by_key(|flying| flying.since_ns).expect("the window is not 0");
-            if oldest.since_ns + PATIENCE_NS < now_ns {
+        let mode = if submits { Mode::Submitted } else { mode };
+        let window = if mode == Mode::Session { 1 } else { plan.window };
+        if client.in_flight.iter().filter(|proposal| proposal.mode == mode).count() >= window {
+            let oldest = client.in_flight.iter().min_by_key(|proposal| proposal.since_ns).expect("the window is not 0");
+            if oldest.since_ns + TIMEOUT_NS < now_ns {
                 // The response may never come: time out with an unknown outcome.
                 let ticket = oldest.ticket;
-                client.overdue.extend((oldest.way == Way::Session).then_some(ticket));
+                client.overdue.extend((oldest.mode == Mode::Session).then_some(ticket));
                 self.resolve(ticket, Err(ProposeError::Unknown), None, now_ns, plan, dice, observer);
             }
             return Ok(Step::Waits);
         }
-        for late in client.requests.extract_if(.., |of| of.identified_ns.is_some_and(|ns| ns + REPEATS_NS < now_ns)) {
+        for late in client.requests.extract_if(.., |of| of.identified_ns.is_some_and(|ns| ns + RETRY_NS < now_ns)) {
             late.append.into_iter().for_each(|of| observer.appended(late.group, now_ns, of, history::Outcome::Unknown));
         }
         let repeated_in = client.requests.last().filter(|_| submits).map(|request| request.group);
-        let group = match (probe.or(repeated_in), way) {
+        let group = match (probe.or(repeated_in), mode) {
             (Some(group), _) => group,
-            (None, Way::Plain | Way::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
-            (None, Way::Session | Way::Ordered) => client.group,
+            (None, Mode::Plain | Mode::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
+            (None, Mode::Session | Mode::Ordered) => client.group,
         };
         // Occasionally tries a random node instead of the presumed leader.
-        let believes = &mut client.believes[group as usize - 1];
+        let presumed_leader = &mut client.leaders[group as usize - 1];
         if dice.below(16) == 0 {
-            *believes = dice.below(plan.nodes);
+            *presumed_leader = dice.below(plan.nodes);
         }
-        let handle = client.handle.filter(|_| way == Way::Ordered);
-        let node = if submits { dice.below(plan.nodes) } else { handle.map_or(*believes, |(.., node)| node) };
+        let handle = client.handle.filter(|_| mode == Mode::Ordered);
+        let node = if submits { dice.below(plan.nodes) } else { handle.map_or(*presumed_leader, |(.., node)| node) };
         let Some(shard) = shard(node, group) else {
-            *believes = dice.below(plan.nodes);
+            *presumed_leader = dice.below(plan.nodes);
             client.handle = None;
             return Ok(Step::Waits);
         };
         let mut session = None;
-        if way == Way::Session {
-            match client.seat {
-                Seat::Open(id) => session = Some(id),
-                Seat::Opening { since_ns, .. } if now_ns <= since_ns + PATIENCE_NS => return Ok(Step::Waits),
-                Seat::None | Seat::Opening { .. } => {
-                    let (ticket, told) = (self.next_ticket, Arc::clone(&self.told));
+        if mode == Mode::Session {
+            match client.session {
+                SessionState::Open(id) => session = Some(id),
+                SessionState::Opening { since_ns, .. } if now_ns <= since_ns + TIMEOUT_NS => return Ok(Step::Waits),
+                SessionState::None | SessionState::Opening { .. } => {
+                    let (ticket, responses) = (self.next_ticket, Arc::clone(&self.responses));
                     self.next_ticket += 1;
-                    client.seat = Seat::Opening { ticket, node, since_ns: now_ns };
+                    client.session = SessionState::Opening { ticket, node, since_ns: now_ns };
                     shard.open_session(group, move |outcome| {
-                        told.lock().expect("no holder panics").push((ticket, outcome));
+                        responses.lock().expect("no holder panics").push((ticket, outcome));
                     });
                     return Ok(Step::Proposed(node, group));
                 }
             }
         }
-        if way == Way::Ordered && client.handle.is_none() {
+        if mode == Mode::Ordered && client.handle.is_none() {
             let Some(epoch) = shard.epoch(group) else {
-                *believes = dice.below(plan.nodes);
+                *presumed_leader = dice.below(plan.nodes);
                 return Ok(Step::Waits);
             };
             client.handle = Some((self.next_handle, epoch, node));
             self.next_handle += 1;
         }
-        let handle = client.handle.filter(|_| way == Way::Ordered).map(|(handle, epoch, _)| (handle, epoch));
+        let handle = client.handle.filter(|_| mode == Mode::Ordered).map(|(handle, epoch, _)| (handle, epoch));
         let repeats =
-            way == Way::Session && client.again.is_none() && !client.settled.is_empty() && dice.below(12) == 0;
-        let flying = match client.again.take_if(|_| way == Way::Session).or_else(|| client.requests.pop_if(|_| submits))
-        {
-            Some(flying) => Flying { node, ticket: self.next_ticket, since_ns: now_ns, ..flying },
-            None if repeats => {
-                let (sequence, index, entry) = client.settled[dice.below(client.settled.len())].clone();
-                let (ticket, settled_at) = (self.next_ticket, Some(index));
-                Flying {
-                    ticket,
-                    way,
-                    group,
-                    append: None,
-                    node,
-                    entry,
-                    since_ns: now_ns,
-                    sequence,
-                    settled_at,
-                    identified_ns: None,
+            mode == Mode::Session && client.retry.is_none() && !client.settled.is_empty() && dice.below(12) == 0;
+        let proposal =
+            match client.retry.take_if(|_| mode == Mode::Session).or_else(|| client.requests.pop_if(|_| submits)) {
+                Some(proposal) => Proposal { node, ticket: self.next_ticket, since_ns: now_ns, ..proposal },
+                None if repeats => {
+                    let (sequence, index, entry) = client.settled[dice.below(client.settled.len())].clone();
+                    let (ticket, committed_at) = (self.next_ticket, Some(index));
+                    Proposal {
+                        ticket,
+                        mode,
+                        group,
+                        append: None,
+                        node,
+                        entry,
+                        since_ns: now_ns,
+                        sequence,
+                        committed_at,
+                        identified_ns: None,
+                    }
                 }
-            }
-            None => {
-                let payload = self.next_payload;
-                self.next_payload += 1;
-                // `submit` does not accept multi-part entries.
-                let is_large = plan.part_bytes > 0 && (dice.below(100) as u64) < plan.large_percent && !submits;
-                let bytes = if is_large {
-                    2 * plan.part_bytes + 1 + dice.below(PARTS * plan.part_bytes)
-                } else {
-                    8 + dice.below(plan.entry_bytes_max)
-                };
-                let entry = entry_of(payload, bytes);
-                let named = handle.map(|(handle, _)| handle as u32);
-                let append = observer.history(group).append(now_ns, at as u32, named, payload);
-                let append = Some(append.map_err(|full| full.to_string())?);
-                client.sequence += u64::from(way == Way::Session);
-                let (ticket, sequence) = (self.next_ticket, client.sequence);
-                let has_id = submits && plan.id_percent > 0 && (dice.below(100) as u64) < plan.id_percent;
-                let (since_ns, identified_ns) = (now_ns, has_id.then_some(now_ns));
-                Flying { ticket, way, group, append, node, entry, since_ns, sequence, settled_at: None, identified_ns }
-            }
-        };
+                None => {
+                    let payload = self.next_payload;
+                    self.next_payload += 1;
+                    // `submit` does not accept multi-part entries.
+                    let is_large = plan.part_bytes > 0 && (dice.below(100) as u64) < plan.large_percent && !submits;
+                    let bytes = if is_large {
+                        2 * plan.part_bytes + 1 + dice.below(PARTS * plan.part_bytes)
+                    } else {
+                        8 + dice.below(plan.entry_bytes_max)
+                    };
+                    let entry = entry_of(payload, bytes);
+                    let named = handle.map(|(handle, _)| handle as u32);
+                    let append = observer.history(group).append(now_ns, at as u32, named, payload);
+                    let append = Some(append.map_err(|full| full.to_string())?);
+                    client.sequence += u64::from(mode == Mode::Session);
+                    let (ticket, sequence) = (self.next_ticket, client.sequence);
+                    let has_id = submits && plan.id_percent > 0 && (dice.below(100) as u64) < plan.id_percent;
+                    let (since_ns, identified_ns) = (now_ns, has_id.then_some(now_ns));
+                    Proposal {
+                        ticket,
+                        mode,
+                        group,
+                        append,
+                        node,
+                        entry,
+                        since_ns,
+                        sequence,
+                        committed_at: None,
+                        identified_ns,
+                    }
+                }
+            };
         self.next_ticket += 1;
-        let (ticket, told) = (flying.ticket, Arc::clone(&self.told));
-        let session = session.map(|id| (id, flying.sequence));
+        let (ticket, responses) = (proposal.ticket, Arc::clone(&self.responses));
+        let session = session.map(|id| (id, proposal.sequence));
         self.session_batches.extend(session.map(|_| (group, observer.log_len(group))));
-        let entries = Entries::one(&flying.entry).expect("it is small");
-        let tell = move |outcome| told.lock().expect("no holder panics").push((ticket, outcome));
+        let entries = Entries::one(&proposal.entry).expect("it is small");
+        let respond = move |outcome| responses.lock().expect("no holder panics").push((ticket, outcome));
         if submits {
-            let (entry, timeout_ns) = (flying.entry.clone(), pick(dice, &[20 * MS, S, 2 * S]));
-            let id = flying.identified_ns.map(|_| RequestId { client: payload(&entry).into(), sequence: 0 });
-            shard.submit(group, id, entries, timeout_ns, move |submitted| tell(as_outcome(&entry, submitted)));
+            let (entry, timeout_ns) = (proposal.entry.clone(), pick(dice, &[20 * MS, S, 2 * S]));
+            let id = proposal.identified_ns.map(|_| RequestId { client: payload(&entry).into(), sequence: 0 });
+            shard.submit(group, id, entries, timeout_ns, move |submitted| respond(as_outcome(&entry, submitted)));
         } else {
-            shard.propose(group, entries, session, handle, tell);
+            shard.propose(group, entries, session, handle, respond);
         }
-        client.flying.push(flying);
+        client.in_flight.push(proposal);
         Ok(Step::Proposed(node, group))
     }
 
@@ -347,13 +358,13 @@ impl Load {
         observer: &mut Observer,
         applied: impl Fn(GroupId) -> u64,
     ) {
-        let told = std::mem::take(&mut *self.told.lock().expect("no holder panics"));
-        for (ticket, outcome) in told {
+        let responses = std::mem::take(&mut *self.responses.lock().expect("no holder panics"));
+        for (ticket, outcome) in responses {
             self.unknown += u64::from(outcome == Err(ProposeError::Unknown));
             if outcome == Err(ProposeError::SessionExpired)
-                && let Some(flying) = self.flying(ticket)
+                && let Some(proposal) = self.in_flight(ticket)
             {
-                observer.expired(flying.group, payload(&flying.entry), applied(flying.group));
+                observer.expired(proposal.group, payload(&proposal.entry), applied(proposal.group));
             }
             if outcome == Err(ProposeError::SessionExpired) {
                 self.clients.iter_mut().for_each(|client| client.has_heard_expiry |= client.overdue.contains(&ticket));
@@ -366,17 +377,17 @@ impl Load {
         }
     }
 
-    fn flying(&self, ticket: u64) -> Option<&Flying> {
-        self.clients.iter().flat_map(|client| &client.flying).find(|flying| flying.ticket == ticket)
+    fn in_flight(&self, ticket: u64) -> Option<&Proposal> {
+        self.clients.iter().flat_map(|client| &client.in_flight).find(|proposal| proposal.ticket == ticket)
     }
 
     /// Resolves the requests in flight at an exited node as unknown.
     pub fn node_ended(&mut self, node: usize, now_ns: u64, plan: &Plan, dice: &mut Dice, observer: &mut Observer) {
         self.reads.node_ended(node);
         // The callbacks of a shard that is gone are never called.
-        self.told.lock().expect("no holder panics").clear();
+        self.responses.lock().expect("no holder panics").clear();
         let of_node = |client: &Client| -> Vec<u64> {
-            client.flying.iter().filter(|flying| flying.node == node).map(|flying| flying.ticket).collect()
+            client.in_flight.iter().filter(|proposal| proposal.node == node).map(|proposal| proposal.ticket).collect()
         };
         let tickets: Vec<u64> = self.clients.iter().flat_map(of_node).collect();
         self.unknown += tickets.len() as u64;
@@ -384,29 +395,37 @@ impl Load {
             self.resolve(ticket, Err(ProposeError::Unknown), None, now_ns, plan, dice, observer);
         }
         for client in &mut self.clients {
-            if matches!(client.seat, Seat::Opening { node: of, .. } if of == node) {
-                client.seat = Seat::None;
+            if matches!(client.session, SessionState::Opening { node: of, .. } if of == node) {
+                client.session = SessionState::None;
             }
         }
     }
 
     /// Handles the response to a request to open a session.
-    fn seated(&mut self, ticket: u64, outcome: Outcome, leader: Option<NodeId>, plan: &Plan, dice: &mut Dice) {
-        let is_asking = |client: &&mut Client| matches!(client.seat, Seat::Opening { ticket: of, .. } if of == ticket);
+    fn on_session_opened(
+        &mut self,
+        ticket: u64,
+        outcome: Outcome,
+        leader: Option<NodeId>,
+        plan: &Plan,
+        dice: &mut Dice,
+    ) {
+        let is_asking =
+            |client: &&mut Client| matches!(client.session, SessionState::Opening { ticket: of, .. } if of == ticket);
         let Some(client) = self.clients.iter_mut().find(is_asking) else { return };
-        client.seat = match outcome {
+        client.session = match outcome {
             Ok(opened) => {
                 *self.outcomes.entry("session opened").or_default() += 1;
                 (client.sequence, client.settled) = (0, Vec::new());
                 (client.overdue, client.has_heard_expiry) = (Vec::new(), false);
-                Seat::Open(opened.slot)
+                SessionState::Open(opened.slot)
             }
             Err(_) => {
-                client.believes[client.group as usize - 1] = match leader {
+                client.leaders[client.group as usize - 1] = match leader {
                     Some(node) => node as usize - 1,
                     None => dice.below(plan.nodes),
                 };
-                Seat::None
+                SessionState::None
             }
         };
     }
@@ -420,19 +439,21 @@ impl Load {
         shard: impl FnOnce(usize, GroupId) -> Option<&'a mut SimShard>,
     ) -> Option<(usize, GroupId)> {
         let client = &mut self.clients[at];
-        let Seat::Open(id) = client.seat else { return None };
-        if client.again.is_some() || client.flying.iter().any(|flying| flying.way == Way::Session) || dice.below(20) > 0
+        let SessionState::Open(id) = client.session else { return None };
+        if client.retry.is_some()
+            || client.in_flight.iter().any(|proposal| proposal.mode == Mode::Session)
+            || dice.below(20) > 0
         {
             return None;
         }
         let (group, choice) = (client.group, dice.below(3));
         if choice < 2 {
-            client.seat = Seat::None;
+            client.session = SessionState::None;
         }
         if choice == 0 {
             return None;
         }
-        let node = client.believes[group as usize - 1];
+        let node = client.leaders[group as usize - 1];
         shard(node, group)?.close_session(group, id, |_| ());
         *self.outcomes.entry("session closed").or_default() += 1;
         Some((node, group))
@@ -450,11 +471,13 @@ impl Load {
         observer: &mut Observer,
     ) {
         let found = self.clients.iter_mut().find_map(|client| {
-            let at = client.flying.iter().position(|flying| flying.ticket == ticket)?;
-            let flying = client.flying.remove(at);
-            Some((client, flying))
+            let at = client.in_flight.iter().position(|proposal| proposal.ticket == ticket)?;
+            let proposal = client.in_flight.remove(at);
+            Some((client, proposal))
         });
-        let Some((client, flying)) = found else { return self.seated(ticket, outcome, leader, plan, dice) };
+        let Some((client, proposal)) = found else {
+            return self.on_session_opened(ticket, outcome, leader, plan, dice);
+        };
         let (name, noted) = match outcome {
             Ok(committed) => ("committed", history::Outcome::Committed { index: committed.first_index }),
             Err(ProposeError::Duplicate) => ("duplicate", history::Outcome::Duplicate),
@@ -465,52 +488,56 @@ impl Load {
             Err(ProposeError::SessionExpired) => ("session expired", history::Outcome::Unknown),
             Err(ProposeError::Unknown) => ("unknown", history::Outcome::Unknown),
         };
-        let name = if flying.settled_at.is_some() { "said again" } else { name };
-        if flying.way == Way::Submitted {
+        let name = if proposal.committed_at.is_some() { "said again" } else { name };
+        if proposal.mode == Mode::Submitted {
             let name = if name == "duplicate" { "submitted, answer lost" } else { "submitted" };
             *self.outcomes.entry(name).or_default() += 1;
         }
         *self.outcomes.entry(name).or_default() += 1;
-        let Flying { node, group, way, since_ns, .. } = flying;
-        tracing::trace!(node = node + 1, group, ?way, since_ns, now_ns, ?outcome, "a proposal has ended");
-        if let Some(wrong) = client.wrong(&flying, outcome) {
-            let (group, entry) = (flying.group, payload(&flying.entry));
-            let flying = Flying { entry: Vec::new(), ..flying.clone() };
-            observer.wrong(format!("group {group}: payload {entry}, {flying:?} in {:?}: {wrong}", client.seat));
+        let Proposal { node, group, mode, since_ns, .. } = proposal;
+        tracing::trace!(node = node + 1, group, ?mode, since_ns, now_ns, ?outcome, "a proposal has ended");
+        if let Some(wrong) = client.wrong(&proposal, outcome) {
+            let (group, entry) = (proposal.group, payload(&proposal.entry));
+            let proposal = Proposal { entry: Vec::new(), ..proposal.clone() };
+            observer.wrong(format!("group {group}: payload {entry}, {proposal:?} in {:?}: {wrong}", client.session));
         }
         if let Ok(committed) = outcome {
-            self.reads.acknowledged(flying.group, committed.first_index);
-            let is_applied = observer.position(flying.node, flying.group) >= committed.first_index;
-            if plan.apply_ns > 0 && !plan.is_witness(flying.node) && !is_applied {
-                observer.wrong(format!("group {}: {committed:?} is reported before it is applied", flying.group));
+            self.reads.acknowledged(proposal.group, committed.first_index);
+            let is_applied = observer.position(proposal.node, proposal.group) >= committed.first_index;
+            if plan.apply_ns > 0 && !plan.is_witness(proposal.node) && !is_applied {
+                observer.wrong(format!("group {}: {committed:?} is reported before it is applied", proposal.group));
             }
         }
         if outcome.is_err() {
             // A client may send more through an ordered handle before it sees the rejection.
-            if flying.way == Way::Ordered && dice.below(3) > 0 {
+            if proposal.mode == Mode::Ordered && dice.below(3) > 0 {
                 client.handle = None;
             }
-            client.believes[flying.group as usize - 1] = match leader {
+            client.leaders[proposal.group as usize - 1] = match leader {
                 Some(node) => node as usize - 1,
                 None => dice.below(plan.nodes),
             };
         }
         let expired = outcome == Err(ProposeError::SessionExpired);
         let is_open = !matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
-        let is_repeated = flying.identified_ns.is_some_and(|first_ns| first_ns < flying.since_ns);
-        if flying.identified_ns.is_some() && flying.append.is_some() && is_open {
+        let is_repeated = proposal.identified_ns.is_some_and(|first_ns| first_ns < proposal.since_ns);
+        if proposal.identified_ns.is_some() && proposal.append.is_some() && is_open {
             // A rejection applies to one attempt only, so it is final only for the first attempt.
             if is_repeated || outcome == Err(ProposeError::Unknown) {
-                return client.requests.push(flying);
+                return client.requests.push(proposal);
             }
-        } else if let (Some(_), Ok(committed)) = (flying.identified_ns, outcome)
+        } else if let (Some(_), Ok(committed)) = (proposal.identified_ns, outcome)
             && dice.below(4) == 0
         {
-            client.requests.push(Flying { append: None, settled_at: Some(committed.first_index), ..flying.clone() });
+            client.requests.push(Proposal {
+                append: None,
+                committed_at: Some(committed.first_index),
+                ..proposal.clone()
+            });
         }
-        let Some(append) = flying.append else {
+        let Some(append) = proposal.append else {
             if expired {
-                client.seat = Seat::None;
+                client.session = SessionState::None;
             }
             return;
         };
@@ -519,18 +546,19 @@ impl Load {
         let gives_up = expired && dice.below(3) == 0;
         // An entry may always take longer than the client's timeout. Retrying it forever would starve the group's other
         // clients.
-        let is_in_vain = flying.way == Way::Session && client.has_heard_expiry && outcome == Err(ProposeError::Unknown);
+        let is_in_vain =
+            proposal.mode == Mode::Session && client.has_heard_expiry && outcome == Err(ProposeError::Unknown);
         let gives_up = gives_up || is_in_vain;
-        if flying.way == Way::Session && !settled && !gives_up {
-            client.again = Some(flying);
+        if proposal.mode == Mode::Session && !settled && !gives_up {
+            client.retry = Some(proposal);
             return;
         }
-        observer.appended(flying.group, now_ns, append, noted);
+        observer.appended(proposal.group, now_ns, append, noted);
         if gives_up {
-            client.seat = Seat::None;
-        } else if let (Way::Session, Ok(committed)) = (flying.way, outcome) {
-            client.settled.push((flying.sequence, committed.first_index, flying.entry));
-            if client.settled.len() > SETTLED_MAX {
+            client.session = SessionState::None;
+        } else if let (Mode::Session, Ok(committed)) = (proposal.mode, outcome) {
+            client.settled.push((proposal.sequence, committed.first_index, proposal.entry));
+            if client.settled.len() > COMMITTED_MAX {
                 client.settled.remove(0);
             }
         }
@@ -556,14 +584,14 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
 
 impl Client {
     /// Checks the outcome of a session batch or a retried request, and describes any violation.
-    fn wrong(&self, flying: &Flying, outcome: Outcome) -> Option<String> {
-        let behind = self.sequence - flying.sequence.min(self.sequence);
+    fn wrong(&self, proposal: &Proposal, outcome: Outcome) -> Option<String> {
+        let behind = self.sequence - proposal.sequence.min(self.sequence);
         let known = behind < POSITIONS_MAX as u64;
-        match (outcome, flying.settled_at) {
+        match (outcome, proposal.committed_at) {
             (Ok(committed), Some(index)) if committed.first_index != index => {
                 Some(format!("it was committed at index {index}, not at {}", committed.first_index))
             }
-            _ if flying.way != Way::Session => None,
+            _ if proposal.mode != Mode::Session => None,
             (Err(ProposeError::OutOfSession), _) => Some("it follows what was committed".into()),
             (Ok(_), Some(_)) if !known => Some("so old a position is not remembered".into()),
             (Err(ProposeError::Duplicate), _) if known => Some("its position is remembered".into()),

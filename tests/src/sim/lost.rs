@@ -26,7 +26,7 @@ const NOTICED_NS: u64 = 2500 * MS;
 
 /// The fault that was injected into a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Spoilt {
+pub(super) enum Corruption {
     /// Corrupt: recovery must reject the WAL.
     Damaged,
     /// Rolled back: the WAL ends with this frame, although later frames were durable.
@@ -38,7 +38,7 @@ pub(super) enum Spoilt {
 /// The simulator's knowledge of one shard's WAL.
 #[derive(Clone, Default)]
 pub(super) struct LogState {
-    pub(super) spoilt: Option<Spoilt>,
+    pub(super) corruption: Option<Corruption>,
     /// The deadline for detecting the rollback, once a process has started with this WAL.
     notice_by_ns: Option<u64>,
     /// The shard does not know the groups' initial members.
@@ -94,7 +94,7 @@ impl World {
     /// Whether the fault budget allows this node to lose a WAL now.
     fn may_lose(&self, node: usize) -> bool {
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
-        let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.spoilt.is_none());
+        let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.corruption.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
         self.nodes[node].process.is_some() && !self.lost.checkpoint
             // A new replica needs the log or a checkpoint to rebuild its state machine.
@@ -129,7 +129,7 @@ impl World {
             if is(Bug::WipedReplicaVotes) {
                 self.nodes[node].disks[shard] = SimDisk::new(self.plan.segment_bytes);
                 self.nodes[node].acknowledged[shard] = 0;
-                self.nodes[node].logs[shard].spoilt = Some(Spoilt::Gone);
+                self.nodes[node].logs[shard].corruption = Some(Corruption::Gone);
                 continue;
             }
             self.renew(node, shard);
@@ -180,7 +180,7 @@ impl World {
                 rotten.flip_bit(place.generation, bit);
             }
         }
-        self.spoil(node, shard, rotten);
+        self.corrupt(node, shard, rotten);
     }
 
     /// The only node whose checkpoints are corrupted.
@@ -225,12 +225,12 @@ impl World {
         self.start_later(node);
         let mut dice = Dice::new(self.dice.roll());
         if dice.below(2) == 0 {
-            return self.spoil(node, shard, earlier);
+            return self.corrupt(node, shard, earlier);
         }
         self.mark("syncs ignored");
         let mut in_part = self.nodes[node].disks[shard].clone();
         in_part.lose_ignored_syncs(&earlier, &mut dice);
-        self.spoil(node, shard, in_part);
+        self.corrupt(node, shard, in_part);
     }
 
     fn start_later(&mut self, node: usize) {
@@ -239,23 +239,25 @@ impl World {
     }
 
     /// Installs a corrupted WAL on a node, unless the corruption would be undetectable.
-    fn spoil(&mut self, node: usize, shard: usize, mut disk: SimDisk) {
-        let spoilt = match recover(&mut disk.clone(), self.expect(node, shard), &mut |_, _, _, _| ()) {
+    fn corrupt(&mut self, node: usize, shard: usize, mut disk: SimDisk) {
+        let corruption = match recover(&mut disk.clone(), self.expect(node, shard), &mut |_, _, _, _| ()) {
             Ok(found) if self.nodes[node].acknowledged[shard] < found.next_sequence => None,
-            Ok(found) => Some(Spoilt::EndsAt(found.next_sequence - 1)),
-            Err(RecoverError::Damaged { .. }) => Some(Spoilt::Damaged),
+            Ok(found) => Some(Corruption::EndsAt(found.next_sequence - 1)),
+            Err(RecoverError::Damaged { .. }) => Some(Corruption::Damaged),
             // The node must report this error itself.
             Err(_) => None,
         };
-        match spoilt {
-            Some(Spoilt::EndsAt(end)) if !self.is_known(node, shard, end) => return self.mark("nobody knows better"),
-            Some(Spoilt::EndsAt(_)) => self.mark("log ends too early"),
+        match corruption {
+            Some(Corruption::EndsAt(end)) if !self.is_known(node, shard, end) => {
+                return self.mark("nobody knows better");
+            }
+            Some(Corruption::EndsAt(_)) => self.mark("log ends too early"),
             Some(_) => self.mark("log damaged"),
             None => self.mark("log unharmed"),
         }
         disk.limit_bytes(u64::MAX);
         self.nodes[node].disks[shard] = disk;
-        self.nodes[node].logs[shard].spoilt = spoilt;
+        self.nodes[node].logs[shard].corruption = corruption;
     }
 
     /// Whether a running peer remembers votes that depend on more than a log's first `end` frames.
@@ -290,7 +292,7 @@ impl World {
         let mut waits = false;
         for shard in 0..self.plan.shards_of(node) {
             let log = &self.nodes[node].logs[shard];
-            let Some(Spoilt::EndsAt(end)) = log.spoilt else { continue };
+            let Some(Corruption::EndsAt(end)) = log.corruption else { continue };
             if log.notice_by_ns.is_some() || !self.is_known(node, shard, end) {
                 // No peer can detect the rollback any more.
                 self.mark("older log taken away");
@@ -331,13 +333,13 @@ impl World {
     }
 
     /// Whether a shard is starting with a wiped or rolled-back WAL, whose last frame is `last`.
-    pub(super) fn begins_spoilt(&mut self, node: usize, shard: usize, last: u64) -> bool {
+    pub(super) fn starts_corrupted(&mut self, node: usize, shard: usize, last: u64) -> bool {
         let by_ns = self.now_ns + NOTICED_NS;
         let log = &mut self.nodes[node].logs[shard];
-        match log.spoilt {
-            Some(Spoilt::Gone) => log.spoilt = None,
-            Some(spoilt) => {
-                assert_eq!(spoilt, Spoilt::EndsAt(last), "node {} starts with a damaged log", node + 1);
+        match log.corruption {
+            Some(Corruption::Gone) => log.corruption = None,
+            Some(corruption) => {
+                assert_eq!(corruption, Corruption::EndsAt(last), "node {} starts with a damaged log", node + 1);
                 log.notice_by_ns = Some(by_ns);
             }
             None => return false,
@@ -356,10 +358,10 @@ impl World {
     }
 
     /// Replaces all corrupted WALs that have not been detected yet.
-    pub(super) fn replace_spoilt_logs(&mut self) {
+    pub(super) fn replace_corrupted_logs(&mut self) {
         for node in 0..self.plan.nodes {
             for shard in 0..self.plan.shards_of(node) {
-                if self.nodes[node].logs[shard].spoilt.is_some() {
+                if self.nodes[node].logs[shard].corruption.is_some() {
                     self.crash(node, true);
                     self.renew(node, shard);
                 }

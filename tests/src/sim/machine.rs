@@ -42,7 +42,7 @@ impl Kind {
 }
 
 /// The hash of a state after one more entry.
-pub fn hash_behind(hash: u64, index: u64, entry: &[u8]) -> u64 {
+pub fn hash_after(hash: u64, index: u64, entry: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     (hash, index, entry).hash(&mut hasher);
     hasher.finish()
@@ -50,17 +50,17 @@ pub fn hash_behind(hash: u64, index: u64, entry: &[u8]) -> u64 {
 
 /// The state machine's response to an entry.
 pub fn answer_to(index: u64, entry: &[u8]) -> Vec<u8> {
-    hash_behind(0, index, entry).to_le_bytes().to_vec()
+    hash_after(0, index, entry).to_le_bytes().to_vec()
 }
 
 /// A state machine's data. An on-disk state machine keeps it across restarts.
 #[derive(Debug, Default)]
-pub struct Held {
+pub struct MachineState {
     /// The applied index and hash after each batch since the last sync. The first element is the synced state.
     boundaries: Vec<(u64, u64)>,
 }
 
-impl Held {
+impl MachineState {
     /// The durable applied index.
     pub fn durable(&self) -> u64 {
         self.boundaries.first().map_or(0, |(index, _)| *index)
@@ -89,7 +89,7 @@ impl Held {
 
 /// An input to a state machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Given {
+pub enum Delivery {
     /// An applied entry: group, index and bytes.
     Entry(u64, u64, Vec<u8>),
     /// A restored checkpoint: group, index and hash.
@@ -97,13 +97,13 @@ pub enum Given {
 }
 
 /// The inputs to a node's state machines that the observer has not checked yet.
-pub type Delivered = Arc<Mutex<Vec<Given>>>;
+pub type Delivered = Arc<Mutex<Vec<Delivery>>>;
 
 /// A replica's state machine.
 pub struct Machine {
     pub(crate) kind: Kind,
     pub(crate) group: u64,
-    pub(crate) held: Arc<Mutex<Held>>,
+    pub(crate) held: Arc<Mutex<MachineState>>,
     pub(crate) delivered: Delivered,
     /// The number of `before_propose` calls.
     pub(crate) asked: u64,
@@ -130,8 +130,8 @@ impl StateMachine for Machine {
         let mut index = batch.first_index;
         let mut delivered = self.delivered.lock().expect("no holder panics");
         for entry in batch.entries.iter() {
-            hash = hash_behind(hash, index, entry);
-            delivered.push(Given::Entry(self.group, index, entry.to_vec()));
+            hash = hash_after(hash, index, entry);
+            delivered.push(Delivery::Entry(self.group, index, entry.to_vec()));
             batch.answer(index, || answer_to(index, entry));
             index += 1;
         }
@@ -180,7 +180,7 @@ impl StateMachine for Machine {
             return Err(format!("a checkpoint of index {index} has another state: index {stated}").into());
         }
         self.held.lock().expect("no holder panics").boundaries = vec![(index, hash)];
-        self.delivered.lock().expect("no holder panics").push(Given::Restored(self.group, index, hash));
+        self.delivered.lock().expect("no holder panics").push(Delivery::Restored(self.group, index, hash));
         Ok(())
     }
 }

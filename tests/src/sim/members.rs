@@ -16,15 +16,15 @@ use super::world::World;
 use crate::check::oracle::quorum_of;
 
 /// The timeout of a membership change.
-const PATIENCE_NS: u64 = 20 * S;
+const TIMEOUT_NS: u64 = 20 * S;
 
 /// A membership change with its group, expected configuration version and outcome.
-type Told = (GroupId, u64, MembershipChange, MembershipOutcome);
+type ChangeResult = (GroupId, u64, MembershipChange, MembershipOutcome);
 
 /// The membership changes requested so far.
 #[derive(Default)]
 pub(super) struct Members {
-    told: Arc<Mutex<Vec<Told>>>,
+    results: Arc<Mutex<Vec<ChangeResult>>>,
     /// The number of changes with an unknown outcome, by group and configuration version.
     open: BTreeMap<(GroupId, u64), usize>,
 }
@@ -61,7 +61,7 @@ impl World {
         // Usually the leader is asked.
         let asked = if self.dice.below(4) == 0 { Some(anyone) } else { self.leader(group) };
         if let Some(asked) = asked {
-            self.ask_for(asked, group, change);
+            self.request_change(asked, group, change);
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl World {
             if let Some(missing) = (0..self.plan.nodes).find(lacks)
                 && let Some(leader) = self.leader(group)
             {
-                self.ask_for(leader, group, self.addition(missing));
+                self.request_change(leader, group, self.addition(missing));
             }
         }
         Ok(())
@@ -105,13 +105,13 @@ impl World {
         })
     }
 
-    fn ask_for(&mut self, node: usize, group: GroupId, change: MembershipChange) {
+    fn request_change(&mut self, node: usize, group: GroupId, change: MembershipChange) {
         let Some((version, _)) = self.shard(node, group).and_then(|shard| shard.configuration(group)) else { return };
-        let told = Arc::clone(&self.members.told);
+        let results = Arc::clone(&self.members.results);
         let reply = Box::new(move |outcome| {
-            told.lock().expect("no holder panics").push((group, version, change, outcome));
+            results.lock().expect("no holder panics").push((group, version, change, outcome));
         });
-        let ask = |shard: &mut SimShard| shard.change_membership(group, version, change, PATIENCE_NS, reply);
+        let ask = |shard: &mut SimShard| shard.change_membership(group, version, change, TIMEOUT_NS, reply);
         if !self.nodes[node].paused && self.with_shard(node, self.shard_of(node, group), ask).is_some() {
             *self.members.open.entry((group, version)).or_default() += 1;
         }
@@ -119,8 +119,8 @@ impl World {
 
     /// Checks the outcomes of the changes received so far.
     pub(super) fn take_changes(&mut self) -> Result<(), String> {
-        let told = std::mem::take(&mut *self.members.told.lock().expect("no holder panics"));
-        for (group, version, change, outcome) in told {
+        let results = std::mem::take(&mut *self.members.results.lock().expect("no holder panics"));
+        for (group, version, change, outcome) in results {
             tracing::trace!(group, version, ?change, ?outcome, "a change of voters has ended");
             match outcome {
                 // The change may still take effect at any time.

@@ -8,11 +8,11 @@ use super::plan::{S, US};
 use super::world::{Event, World};
 
 /// The timeout of an admin command.
-const PATIENCE_NS: u64 = 10 * S;
+const TIMEOUT_NS: u64 = 10 * S;
 
 impl World {
     /// Migrates a random group to a random shard. All nodes get the command; the catalog's leader accepts it.
-    pub(super) fn place_a_group(&mut self) {
+    pub(super) fn migrate_a_group(&mut self) {
         let made = if self.plan.groups_ns > 0 { NUMBERS } else { 0 };
         let group = 1 + self.dice.below(self.plan.groups as usize + made) as GroupId;
         let to = self.dice.below(self.plan.shards);
@@ -20,7 +20,7 @@ impl World {
         for node in 0..self.plan.nodes {
             if !self.nodes[node].paused {
                 let shard = self.nodes[node].moves.directory_shard(group);
-                let place = |sim: &mut SimShard| sim.place_group(group, to, PATIENCE_NS, Box::new(drop));
+                let place = |sim: &mut SimShard| sim.place_group(group, to, TIMEOUT_NS, Box::new(drop));
                 self.with_shard(node, shard, place);
             }
         }
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Checks that healthy nodes with equal shard counts have each group on the same shard.
-    pub(super) fn places_agree(&self) -> Result<(), String> {
+    pub(super) fn shards_agree(&self) -> Result<(), String> {
         let nodes = || (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
         let places = |group: GroupId| nodes().map(move |node| self.shard_of(node, group)).collect::<Vec<_>>();
         let differ = |group, one, other| {

@@ -61,7 +61,7 @@ pub struct Network {
     /// Partitioned directions, as (from, to).
     blocked: BTreeSet<(usize, usize)>,
     /// Directions that lose all datagrams.
-    drowned: BTreeSet<(usize, usize)>,
+    udp_blocked: BTreeSet<(usize, usize)>,
     /// The extra latency of each direction.
     lag_ns: BTreeMap<(usize, usize), u64>,
     next: ConnId,
@@ -93,7 +93,7 @@ impl Network {
             links,
             conns: BTreeMap::new(),
             blocked: BTreeSet::new(),
-            drowned: BTreeSet::new(),
+            udp_blocked: BTreeSet::new(),
             lag_ns: BTreeMap::new(),
             next: 1,
             ends,
@@ -127,15 +127,15 @@ impl Network {
 
     /// Whether a datagram may get from one node to another.
     pub fn passes_datagrams(&self, from: usize, to: usize) -> bool {
-        self.passes(from, to) && !self.drowned.contains(&(from, to))
+        self.passes(from, to) && !self.udp_blocked.contains(&(from, to))
     }
 
     /// Loses all datagrams of one direction from now on, or stops losing them.
-    pub fn set_drowned(&mut self, from: usize, to: usize, drowned: bool) {
-        if drowned {
-            self.drowned.insert((from, to));
+    pub fn set_udp_blocked(&mut self, from: usize, to: usize, udp_blocked: bool) {
+        if udp_blocked {
+            self.udp_blocked.insert((from, to));
         } else {
-            self.drowned.remove(&(from, to));
+            self.udp_blocked.remove(&(from, to));
         }
     }
 

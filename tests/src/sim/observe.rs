@@ -7,7 +7,7 @@ use synod::MachineFactory;
 use synod::simulation::{HeldVotes, ProposedConfiguration, Voted};
 use synod_core::ReplicaId;
 
-use super::machine::{Delivered, Given, Held, Kind, Machine, hash_behind};
+use super::machine::{Delivered, Delivery, Kind, Machine, MachineState, hash_after};
 use crate::check::history::{AppendId, History, Limits, Outcome};
 use crate::check::log;
 use crate::check::oracle::{Member, Oracle, Restarted, Vote, quorum_of};
@@ -24,7 +24,7 @@ pub struct Observer {
     /// The hash of the state after each entry of the agreed log, from index 0 on.
     hashes: Vec<Vec<u64>>,
     kind: Kind,
-    held: BTreeMap<(usize, u64), Arc<Mutex<Held>>>,
+    held: BTreeMap<(usize, u64), Arc<Mutex<MachineState>>>,
     delivered: Vec<Delivered>,
     /// The shard count of each node.
     shards: Vec<usize>,
@@ -107,7 +107,7 @@ impl Observer {
         })
     }
 
-    fn held(&mut self, node: usize, group: u64) -> Arc<Mutex<Held>> {
+    fn held(&mut self, node: usize, group: u64) -> Arc<Mutex<MachineState>> {
         Arc::clone(self.held.entry((node, group)).or_default())
     }
 
@@ -168,7 +168,7 @@ impl Observer {
 
     /// Discards a state machine's data.
     pub fn machine_lost(&mut self, node: usize, group: u64) {
-        *self.held(node, group).lock().expect("no holder panics") = Held::default();
+        *self.held(node, group).lock().expect("no holder panics") = MachineState::default();
     }
 
     /// Records and checks a vote that has become durable.
@@ -207,7 +207,7 @@ impl Observer {
     }
 
     /// Whether `others` have the payload of every value that a witness has accepted or knows as chosen.
-    pub fn is_borne(&self, group: u64, witness: &HeldVotes, others: &[HeldVotes]) -> bool {
+    pub fn payloads_survive(&self, group: u64, witness: &HeldVotes, others: &[HeldVotes]) -> bool {
         let has = |of: &HeldVotes, slot: u64, named: u64| {
             let held = of.values.iter().find(|(at, ..)| *at == slot);
             slot <= of.chosen || held.is_some_and(|(_, _, origin, crc)| value(*origin, *crc) == named)
@@ -245,7 +245,7 @@ impl Observer {
         for ((_, _), held) in self.held.range((node, 0)..(node + 1, 0)) {
             let mut held = held.lock().expect("no holder panics");
             match self.kind {
-                Kind::InMemory => *held = Held::default(),
+                Kind::InMemory => *held = MachineState::default(),
                 Kind::OnDisk | Kind::WithoutCheckpoints | Kind::OnDemand => held.crash(&mut choose),
             }
         }
@@ -258,9 +258,9 @@ impl Observer {
     }
 
     /// Records that a shard recreates these groups' state machines. Only their on-disk state survives.
-    pub fn made_again(&mut self, node: usize, groups: &[u64]) {
+    pub fn machines_recreated(&mut self, node: usize, groups: &[u64]) {
         self.delivered[node].lock().expect("no holder panics").retain(|given| match given {
-            Given::Entry(group, ..) | Given::Restored(group, ..) => !groups.contains(group),
+            Delivery::Entry(group, ..) | Delivery::Restored(group, ..) => !groups.contains(group),
         });
         if self.kind == Kind::InMemory {
             groups.iter().for_each(|group| self.machine_lost(node, *group));
@@ -276,7 +276,7 @@ impl Observer {
         for given in delivered.drain(..) {
             let node = node as u64;
             match given {
-                Given::Entry(group, index, entry) => {
+                Delivery::Entry(group, index, entry) => {
                     if entry != entry_of(payload(&entry), entry.len()) {
                         return Err(format!("group {group}: index {index} is not the entry that was proposed"));
                     }
@@ -285,10 +285,10 @@ impl Observer {
                     let (log, hashes) = (&mut self.logs[group as usize - 1], &mut self.hashes[group as usize - 1]);
                     if index > log.len() as u64 {
                         log.push(payload(&entry));
-                        hashes.push(hash_behind(hashes[hashes.len() - 1], index, &entry));
+                        hashes.push(hash_after(hashes[hashes.len() - 1], index, &entry));
                     }
                 }
-                Given::Restored(group, index, hash) => {
+                Delivery::Restored(group, index, hash) => {
                     let agreed = self.hashes[group as usize - 1].get(index as usize).copied();
                     if agreed != Some(hash) {
                         return Err(format!(
@@ -353,7 +353,7 @@ impl Observer {
     }
 
     /// Checks all client histories against the final logs. Returns the number of acknowledged appends.
-    pub fn judge(&self) -> Result<u64, String> {
+    pub fn check_histories(&self) -> Result<u64, String> {
         self.check_expired()?;
         let mut committed = 0;
         for (history, log) in self.histories.iter().zip(&self.logs) {

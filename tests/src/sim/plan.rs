@@ -317,21 +317,21 @@ impl Plan {
             ..Self::default()
         }
         .with_lost_logs(large)
-        .with_changes_of_voters()
+        .with_membership_changes()
         .with_short_queues()
         .with_sessions(false)
         .with_reads(large)
         .with_machines()
         .with_groups()
-        .with_moves()
+        .with_migrations()
         .with_mixed_shards()
         .with_quorums()
         .with_large_entries(large)
         .with_witnesses(4)
-        .with_lanes()
-        .with_introduction()
-        .with_pace()
-        .with_promises(6)
+        .with_udp_heartbeats()
+        .with_registration()
+        .with_catch_up_limit()
+        .with_retention(6)
         .with_stops()
         .with_drill()
         .with_embedding()
@@ -383,7 +383,7 @@ impl Plan {
     }
 
     /// 1 plan in 4 uses UDP heartbeats, on all nodes or all but one, with a loss rate of up to 100 %.
-    fn with_lanes(mut self) -> Self {
+    fn with_udp_heartbeats(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x00d9_7a9e);
         if self.nodes > 1 && dice.below(4) == 0 {
             let d = &mut dice;
@@ -455,7 +455,7 @@ impl Plan {
     }
 
     /// 1 in 4 of the plans that lose no WAL has membership changes.
-    fn with_changes_of_voters(mut self) -> Self {
+    fn with_membership_changes(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0070_7e55);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
         if self.nodes > 2 && !loses && self.wal_mib_max == 0 && dice.below(4) == 0 {
@@ -477,7 +477,7 @@ impl Plan {
     }
 
     /// 1 in 3 of the plans with several shards has migrations.
-    fn with_moves(mut self) -> Self {
+    fn with_migrations(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0b0c_e551);
         if self.shards > 1 && dice.below(3) == 0 {
             self.moves_ns = self.safety_ns / pick(&mut dice, &[4, 10, 40]);
@@ -559,17 +559,17 @@ impl Plan {
             ..Self::default()
         }
         .with_lost_logs(false)
-        .with_changes_of_voters()
+        .with_membership_changes()
         .with_sessions(true)
         .with_reads(false)
         .with_machines()
         .with_groups()
-        .with_moves()
+        .with_migrations()
         .with_quorums()
         .with_large_entries(false)
         .with_witnesses(3)
-        .with_lanes()
-        .with_promises(4)
+        .with_udp_heartbeats()
+        .with_retention(4)
     }
 
     /// 1 plan in `of` has witnesses, fewer than a quorum. Not if WALs are lost: the lost WAL may hold the only copy of
@@ -590,7 +590,7 @@ impl Plan {
     }
 
     /// 1 in 4 of the plans without lost WALs or witnesses registers a node in the first half of the safety phase.
-    fn with_introduction(mut self) -> Self {
+    fn with_registration(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1274_0d0c);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
         if self.nodes > 2 && !loses && self.witnesses == 0 && dice.below(4) == 0 {
@@ -600,14 +600,14 @@ impl Plan {
     }
 
     /// Half of the plans limit the catch-up rate.
-    fn with_pace(mut self) -> Self {
+    fn with_catch_up_limit(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x00b0_77ed);
         self.learn_mib = pick(&mut dice, &[0, 0, 32, 1]);
         self
     }
 
     /// 1 in `of` of the plans that lose no WAL has a retention guarantee and small segments.
-    fn with_promises(mut self, of: usize) -> Self {
+    fn with_retention(mut self, of: usize) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0bee_9a11);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
         let is_plain = self.members_ns + self.groups_ns == 0 && self.wal_mib_max == 0 && self.entry_bytes_max <= 1000;

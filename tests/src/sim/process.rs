@@ -54,7 +54,7 @@ impl World {
         process.shards[shard].set_now(now_ns);
         let turned = process.shards[shard].turn();
         if let Err(reason) = turned {
-            if process.shards[shard].is_suspect() && self.nodes[node].logs[shard].spoilt.is_some() {
+            if process.shards[shard].is_suspect() && self.nodes[node].logs[shard].corruption.is_some() {
                 self.mark("older log noticed by a peer");
                 self.crash(node, false);
                 self.renew(node, shard);
@@ -115,7 +115,7 @@ impl World {
     fn check_votes(&self, node: usize, shard: usize) -> Result<(), String> {
         let state = &self.nodes[node];
         let group = 1 + self.now_ns / self.plan.tick_ns % self.plan.groups;
-        let judged = state.moves.shard(group) == shard && state.logs[shard].spoilt.is_none();
+        let judged = state.moves.shard(group) == shard && state.logs[shard].corruption.is_none();
         match state.process.as_ref().and_then(|process| process.shards[shard].held(group)) {
             Some(held) if judged => self.observer.holds(node, group, &held),
             _ => Ok(()),
@@ -130,7 +130,7 @@ impl World {
             info.map_or(0, |info| info.next_index - 1)
         };
         self.load.take_outcomes(self.now_ns, &self.plan, &mut self.dice, &mut self.observer, applied);
-        for name in self.load.reads.take_answers(&self.observer)? {
+        for name in self.load.reads.check_responses(&self.observer)? {
             self.mark(name);
         }
         Ok(())
@@ -155,12 +155,12 @@ impl World {
             let mut recovered =
                 SimShard::recover(&state.config, place, &mut state.disks[shard], &mut store, Some(&machines));
             if let Err(NoShard::Damaged(_)) = &recovered
-                && state.logs[shard].spoilt.is_some()
+                && state.logs[shard].corruption.is_some()
             {
                 self.mark("damaged log set aside");
                 let here = (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard);
                 let here: Vec<GroupId> = here.collect();
-                self.observer.made_again(node, &here);
+                self.observer.machines_recreated(node, &here);
                 self.renew(node, shard);
                 let place = self.place(node, shard, seed);
                 store = self.open_store(node, shard)?;
@@ -179,7 +179,7 @@ impl World {
                 self.mark("torn tail");
             }
             let last = recovery.next_sequence - 1;
-            if !self.begins_spoilt(node, shard, last) {
+            if !self.starts_corrupted(node, shard, last) {
                 self.restarted(node, shard, &sim, last)?;
             }
             self.nodes[node].acknowledged[shard] = recovery.next_sequence - 1;
@@ -201,7 +201,7 @@ impl World {
             state.crash_again = left;
             let soon = self.dice.below(40) as u64 * MS;
             let power = (self.dice.below(100) as u64) < self.plan.power_percent;
-            self.agenda.put(self.now_ns + soon, Event::CrashAgain { node, life, power });
+            self.queue.put(self.now_ns + soon, Event::CrashAgain { node, life, power });
         }
         let state = &mut self.nodes[node];
         state.process = Some(Process {
@@ -239,7 +239,7 @@ impl World {
         let names: BTreeMap<u128, GroupId> =
             groups.map(|group| (sim.uid(group).expect("it is there"), group)).collect();
         self.uids.extend(&names);
-        self.check_made_groups(node, shard, sim)?;
+        self.check_dynamic_groups(node, shard, sim)?;
         // Writes that were in flight at the crash may have become durable.
         let state = &mut self.nodes[node];
         let expect =
@@ -265,7 +265,7 @@ impl World {
             let group = self.name_of(uid);
             self.observer.voted(node, group, vote)?;
         }
-        self.made_groups_restarted(node, shard, sim)?;
+        self.dynamic_groups_restarted(node, shard, sim)?;
         for group in names.into_values() {
             let held = sim.held(group).expect("it is there");
             self.observer.restarted(node, group, held.promised, held.chosen, &held.values)?;
@@ -328,7 +328,7 @@ impl World {
             let header = FrameHeader::decode(data.bytes(), *generation).expect("it is sealed");
             let records = &data.bytes()[FRAME_HEADER_BYTES..];
             // Votes written to a corrupted WAL do not count.
-            let judged = self.nodes[node].logs[shard].spoilt.is_none();
+            let judged = self.nodes[node].logs[shard].corruption.is_none();
             // The votes that a migrating group brings along were already reported on its old shard.
             let is_here = |uid: u128| judged && self.is_on(node, uid, shard);
             let votes = votes(records).filter(|(uid, _)| is_here(*uid)).collect();
@@ -366,7 +366,7 @@ impl World {
     }
 
     /// Ends a slow-disk fault, and reschedules the operations in flight with the normal latency.
-    pub(super) fn quicken(&mut self, node: usize) {
+    pub(super) fn end_slow_disk(&mut self, node: usize) {
         self.nodes[node].slow_ns = 0;
         for shard in 0..self.plan.shards_of(node) {
             if let Some(process) = &mut self.nodes[node].process {

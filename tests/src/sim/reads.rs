@@ -15,14 +15,14 @@ use super::plan::{MS, Plan, S, pick};
 use crate::disk::Dice;
 
 /// Responses from the shards, by ticket.
-type Told = Arc<Mutex<Vec<(u64, Result<ReadPoint, ReadError>)>>>;
+type Responses = Arc<Mutex<Vec<(u64, Result<ReadPoint, ReadError>)>>>;
 
 /// Log reads: the group, the requested index, and the response.
 type Logs = Arc<Mutex<Vec<(GroupId, u64, Result<CommittedEntries, ReadError>)>>>;
 
 /// A read in flight.
 #[derive(Clone, Debug)]
-struct Flying {
+struct PendingRead {
     ticket: u64,
     node: usize,
     group: GroupId,
@@ -34,35 +34,35 @@ struct Flying {
 /// All reads of a run.
 #[derive(Debug)]
 pub struct Reads {
-    flying: Vec<Flying>,
-    told: Told,
+    in_flight: Vec<PendingRead>,
+    told: Responses,
     logs: Logs,
     next_ticket: u64,
     /// By group, the highest index that any client has seen.
-    told_to: Vec<u64>,
+    seen_index: Vec<u64>,
 }
 
 impl Reads {
     /// No reads yet.
     pub fn new(groups: u64) -> Self {
         Self {
-            flying: Vec::new(),
-            told: Told::default(),
+            in_flight: Vec::new(),
+            told: Responses::default(),
             logs: Logs::default(),
             next_ticket: 1,
-            told_to: vec![0; groups as usize],
+            seen_index: vec![0; groups as usize],
         }
     }
 
     /// Records that a client has seen this index committed.
     pub fn acknowledged(&mut self, group: GroupId, index: u64) {
-        let told = &mut self.told_to[group as usize - 1];
+        let told = &mut self.seen_index[group as usize - 1];
         *told = (*told).max(index);
     }
 
     /// Begins a read on a shard of a node.
     pub fn begin(&mut self, node: usize, group: GroupId, plan: &Plan, dice: &mut Dice, shard: &mut SimShard) {
-        let told = self.told_to[group as usize - 1];
+        let told = self.seen_index[group as usize - 1];
         let consistency = match dice.below(10) {
             0..5 if plan.leases() => Consistency::Linearizable,
             0..8 => Consistency::Quorum,
@@ -76,12 +76,12 @@ impl Reads {
         };
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        self.flying.push(Flying { ticket, node, group, consistency, floor });
+        self.in_flight.push(PendingRead { ticket, node, group, consistency, floor });
         let told = Arc::clone(&self.told);
         let wait_ns = pick(dice, &[5 * MS, 100 * MS, S, 3 * S]);
-        let tell = move |answer| told.lock().expect("no holder panics").push((ticket, answer));
+        let respond = move |answer| told.lock().expect("no holder panics").push((ticket, answer));
         if plan.apply_ns == 0 {
-            return shard.read_index(group, consistency, wait_ns, tell);
+            return shard.read_index(group, consistency, wait_ns, respond);
         }
         let in_machine = |(point, machine): (ReadPoint, Option<&dyn StateMachine>)| {
             let machine = machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<Machine>());
@@ -89,9 +89,9 @@ impl Reads {
             Ok(ReadPoint { index: point.index.min(index), ..point })
         };
         if ticket.is_multiple_of(2) {
-            shard.read_index(group, consistency, wait_ns, tell);
+            shard.read_index(group, consistency, wait_ns, respond);
         } else {
-            shard.query_point(group, consistency, wait_ns, move |answer| tell(answer.and_then(in_machine)));
+            shard.query_point(group, consistency, wait_ns, move |answer| respond(answer.and_then(in_machine)));
         }
     }
 
@@ -134,16 +134,16 @@ impl Reads {
     /// Forgets the reads in flight at an exited node.
     pub fn node_ended(&mut self, node: usize) {
         self.told.lock().expect("no holder panics").clear();
-        self.flying.retain(|read| read.node != node);
+        self.in_flight.retain(|read| read.node != node);
     }
 
     /// Checks the responses since the last call, and returns a coverage mark for each.
-    pub fn take_answers(&mut self, observer: &Observer) -> Result<Vec<&'static str>, String> {
+    pub fn check_responses(&mut self, observer: &Observer) -> Result<Vec<&'static str>, String> {
         let mut names: Vec<&'static str> = self.check_logs(observer)?.into_iter().collect();
         let told = std::mem::take(&mut *self.told.lock().expect("no holder panics"));
         for (ticket, answer) in told {
-            let Some(at) = self.flying.iter().position(|read| read.ticket == ticket) else { continue };
-            let read = self.flying.swap_remove(at);
+            let Some(at) = self.in_flight.iter().position(|read| read.ticket == ticket) else { continue };
+            let read = self.in_flight.swap_remove(at);
             let ReadPoint { index, epoch } = match answer {
                 Ok(point) => point,
                 Err(ReadError::TimedOut | ReadError::NotLeader { .. } | ReadError::Moving) => {

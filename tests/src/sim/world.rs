@@ -9,12 +9,11 @@ use synod::simulation::{Introductions, SimFiles, SimMoves, SimPass, SimShard, Si
 use synod::{Config, GroupId};
 use synod_core::ReplicaId;
 
-use super::agenda::Agenda;
 use super::clock::Clock;
 use super::datagrams::Datagram;
 use super::drills::Drills;
 use super::groups::Groups;
-use super::growth::{STRANGER, member};
+use super::growth::{UNREGISTERED, member};
 use super::load::{Load, Step};
 use super::lost::{LogState, Lost};
 use super::machine::Kind;
@@ -22,6 +21,7 @@ use super::members::Members;
 use super::network::{ConnId, Network};
 use super::observe::Observer;
 use super::plan::{MS, Plan, S, around, pick};
+use super::queue::EventQueue;
 use super::stops::Stop;
 use crate::disk::{Dice, OpId, SimDisk};
 
@@ -30,7 +30,7 @@ const PLANNED_MIN: u64 = 40;
 /// The percentage of that target that must be acknowledged.
 const TRAFFIC_PERCENT_MIN: u64 = 80;
 /// The largest mean think time in the liveness phase, which keeps that phase short.
-const THINK_WELL_NS: u64 = 10 * MS;
+const LIVENESS_THINK_NS: u64 = 10 * MS;
 /// The interval, in events, at which the oracle forgets slots that all replicas know as chosen.
 const SETTLE_EVENTS: u64 = 4096;
 /// With witnesses: how long all nodes are healthy before the liveness phase, so that full replicas can catch up.
@@ -152,7 +152,7 @@ pub struct World {
     pub(super) plan: Plan,
     pub(super) dice: Dice,
     pub(super) now_ns: u64,
-    pub(super) agenda: Agenda,
+    pub(super) queue: EventQueue,
     pub(super) nodes: Vec<Node>,
     /// The observer's group ids, by uid. Filled as nodes start.
     pub(super) uids: HashMap<u128, GroupId>,
@@ -179,7 +179,7 @@ impl World {
         let mut dice = Dice::new(plan.seed ^ 0x5eed);
         let cluster = u128::from(dice.roll()) << 64 | u128::from(dice.roll() | 1);
         let nodes = (0..plan.nodes).map(|at| {
-            let named = |of: &usize| *of != STRANGER || at == STRANGER || plan.introduce_ns == 0;
+            let named = |of: &usize| *of != UNREGISTERED || at == UNREGISTERED || plan.introduce_ns == 0;
             let members = (0..plan.nodes).filter(named).map(member).collect();
             let mut config = Config::new(cluster, at as u64 + 1, "", members);
             config.groups = plan.groups;
@@ -249,7 +249,7 @@ impl World {
             plan,
             dice,
             now_ns: 1,
-            agenda: Agenda::default(),
+            queue: EventQueue::default(),
             nodes,
             uids: HashMap::new(),
             load,
@@ -349,7 +349,7 @@ impl World {
             self.drill()?;
             self.converge()?;
         }
-        self.report.committed = self.observer.judge()?;
+        self.report.committed = self.observer.check_histories()?;
         Ok(())
     }
 
@@ -366,7 +366,7 @@ impl World {
             }
         }
         self.settle_groups(end)?;
-        while let Err(why) = self.places_agree() {
+        while let Err(why) = self.shards_agree() {
             if self.now_ns > end {
                 return Err(why);
             }
@@ -455,7 +455,7 @@ impl World {
     // ---- the clock ----
 
     pub(super) fn after(&mut self, ns: u64, event: Event) {
-        self.agenda.put(self.now_ns + ns, event);
+        self.queue.put(self.now_ns + ns, event);
     }
 
     /// Runs for `ns`, then lets the oracle forget the slots that all replicas know as chosen.
@@ -482,7 +482,7 @@ impl World {
     }
 
     pub(super) fn run_until(&mut self, end_ns: u64) -> Result<(), String> {
-        while let Some((at_ns, event)) = self.agenda.next_by(end_ns) {
+        while let Some((at_ns, event)) = self.queue.next_by(end_ns) {
             self.now_ns = at_ns;
             if self.report.events.is_multiple_of(SETTLE_EVENTS) {
                 self.settle()?;
@@ -522,7 +522,7 @@ impl World {
             Event::Pass { node, .. } => (23, *node, 0),
             Event::Datagram { from, to, .. } => (24, *from, *to),
             Event::Undrown { from, to } => (25, *from, *to),
-            Event::Introduce => (26, STRANGER, 0),
+            Event::Introduce => (26, UNREGISTERED, 0),
             Event::Job { node, group, .. } => (27, *node, *group as usize),
         };
         for number in [self.now_ns, kind, a as u64, b as u64] {
@@ -563,7 +563,7 @@ impl World {
             Event::Turn { node, shard, .. } => self.turn(node, shard),
             Event::Tick { node, shard, life } => {
                 self.check_noticed(node, shard)?;
-                self.check_kept(node, shard)?;
+                self.check_retention(node, shard)?;
                 self.with_shard(node, shard, SimShard::tick);
                 self.pin(node, shard);
                 self.read_log(node, shard);
@@ -636,7 +636,7 @@ impl World {
                 Ok(())
             }
             Event::Undrown { from, to } => {
-                self.network.set_drowned(from, to, false);
+                self.network.set_udp_blocked(from, to, false);
                 Ok(())
             }
             // A node that was given up stays as it is.
@@ -646,7 +646,7 @@ impl World {
                 Ok(())
             }
             Event::Quicken { node } => {
-                self.quicken(node);
+                self.end_slow_disk(node);
                 Ok(())
             }
             Event::Resume { node } => self.resume(node),
@@ -688,7 +688,7 @@ impl World {
             // Only a pin on trimmed entries may be rejected.
             Some(sim.pin(group, "reader", (!lets_go).then_some((index, age_ns))).is_ok())
         });
-        self.note_trim(group, trimmed);
+        self.record_trim(group, trimmed);
         if let Some(Some(pinned)) = pinned {
             assert!(pinned, "a reader is refused");
             self.mark(if lets_go { "reader gone" } else { "log pinned" });
@@ -778,13 +778,13 @@ impl World {
             // An outcome that is reported before a turn is never `SessionExpired`, so the applied index is unused.
             self.load.take_outcomes(self.now_ns, &self.plan, &mut self.dice, &mut self.observer, |_| 0);
         }
-        let mean = if self.faults_on { self.plan.think_ns } else { self.plan.think_ns.min(THINK_WELL_NS) };
+        let mean = if self.faults_on { self.plan.think_ns } else { self.plan.think_ns.min(LIVENESS_THINK_NS) };
         let pause = around(&mut self.dice, mean);
         let quiet = self.plan.safety_ns / 4..self.plan.safety_ns / 4 + self.plan.quiet_ns;
         let next = if quiet.contains(&self.now_ns) { quiet.end - self.now_ns + pause } else { pause };
         // No client may sleep through the liveness phase.
         let warm_up_ns = if self.plan.witnesses > 0 { WARM_UP_NS } else { 0 };
-        let well_in_ns = (self.plan.safety_ns + warm_up_ns).saturating_sub(self.now_ns) + THINK_WELL_NS;
+        let well_in_ns = (self.plan.safety_ns + warm_up_ns).saturating_sub(self.now_ns) + LIVENESS_THINK_NS;
         let next = if self.faults_on { next.min(well_in_ns) } else { next };
         self.after(next, Event::Client { at });
         Ok(())

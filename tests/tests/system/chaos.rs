@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use synod_sim::chaos::{Ended, Plan, Report, Settings, run};
+use synod_sim::chaos::{Plan, Report, Settings, Verdict, run};
 
 /// One cluster at a time: three nodes and their clients have enough to do.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -23,14 +23,14 @@ fn check(plan: Plan) -> Option<Report> {
         progress: false,
     };
     match run(plan, &settings) {
-        Ok(Ended::Passed(report)) => {
+        Ok(Verdict::Passed(report)) => {
             assert!(report.faults.planned * 80 <= report.faults.done * 100, "{report}");
             // Everything that was judged as acknowledged had been acknowledged to a client, and the other way round.
-            assert_eq!(report.judged.acknowledged, report.told.acknowledged(), "{report}");
-            assert_eq!(report.judged.reads, report.told.reads, "{report}");
+            assert_eq!(report.checked.acknowledged, report.told.acknowledged(), "{report}");
+            assert_eq!(report.checked.reads, report.told.reads, "{report}");
             Some(*report)
         }
-        Ok(Ended::Skipped(why)) => {
+        Ok(Verdict::Skipped(why)) => {
             eprintln!("plan {plan}: SKIPPED: {why}");
             None
         }

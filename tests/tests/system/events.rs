@@ -18,7 +18,7 @@ fn listeners_hear_of_peers_and_checkpoints() {
         cluster.start_summing(node, &sums);
     }
     cluster.stop_node(3);
-    let heard = cluster.start_heard(3, Some(&sums));
+    let heard = cluster.start_with_events(3, Some(&sums));
     let connected = |node| move |event: &Event| *event == Event::PeerConnected { shard: 0, node };
     heard.wait(1, connected(1));
     heard.wait(1, connected(2));
@@ -50,14 +50,14 @@ fn listeners_hear_of_peers_and_checkpoints() {
         write(&cluster, 50);
         std::thread::sleep(Duration::from_millis(5));
     }
-    let heard = cluster.start_heard(3, Some(&sums));
+    let heard = cluster.start_with_events(3, Some(&sums));
     heard.wait(1, |event| matches!(event, Event::CheckpointInstalled { group: 1, .. }));
 }
 
 #[test]
 fn listeners_hear_who_votes() {
     let mut cluster = Cluster::prepare(3, |_| {});
-    let heard = cluster.start_heard(3, None);
+    let heard = cluster.start_with_events(3, None);
     (1..=2).for_each(|node| cluster.start_node(node));
     wait_until("node 2 has no vote any more", || {
         let leader = cluster.leader(1);

@@ -176,7 +176,7 @@ fn an_introduced_node_moves() {
     cluster.start_node(4);
     assert_eq!(cluster.node(1).introduce(fourth).wait(), Ok(introduction(fourth, 1)));
     assert_eq!(cluster.node(2).introduce(fifth).wait(), Ok(introduction(fifth, 1)));
-    let heard = cluster.start_heard(5, None);
+    let heard = cluster.start_with_events(5, None);
     let met = |event: &Event| *event == Event::PeerConnected { shard: 0, node: 4 };
     heard.wait(1, met);
     let known = [introduction(fourth, 1), introduction(fifth, 1)];
@@ -195,7 +195,7 @@ fn an_introduced_node_moves() {
     (1..=5).for_each(|node| wait_known(&cluster.node(node), &known));
     // Other nodes dial it there after a restart, too.
     cluster.stop_node(5);
-    let heard = cluster.start_heard(5, None);
+    let heard = cluster.start_with_events(5, None);
     heard.wait(1, met);
 }
 

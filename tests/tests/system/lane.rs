@@ -96,7 +96,7 @@ fn a_leader_stays_while_tcp_stands_still() {
     let (mut cluster, relays) = through_relays(None, |c| c.udp_lane = true);
     let heard = [1, 2, 3].map(|node| {
         cluster.stop_node(node);
-        cluster.start_heard(node, None)
+        cluster.start_with_events(node, None)
     });
     let lost = || heard.iter().flat_map(|heard| heard.all()).filter(|e| matches!(e, Event::PeerLost { .. })).count();
     let end = Instant::now() + PATIENCE;

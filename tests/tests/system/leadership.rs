@@ -98,7 +98,7 @@ fn a_query_sees_its_machine_at_the_point() {
 fn leadership_goes_where_it_is_sent_and_listeners_hear_of_it() {
     let mut cluster = Cluster::start(3, |c| c.preferred_leader = Some(1));
     cluster.stop_node(3);
-    let heard = cluster.start_heard(3, None);
+    let heard = cluster.start_with_events(3, None);
     cluster.commit(1, 1, 1, &Entries::one(b"before").unwrap());
     hand_over(&cluster, 1, 3);
     cluster.commit(1, 1, 2, &Entries::one(b"after").unwrap());

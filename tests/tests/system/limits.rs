@@ -146,7 +146,7 @@ fn segments_are_recycled_under_load_and_a_restart_finds_the_rest() {
 #[test]
 fn a_log_at_its_limit_refuses_and_takes_proposals_again_when_it_may_be_trimmed() {
     let mut cluster = Cluster::prepare(3, small);
-    let heard = cluster.start_heard(1, None);
+    let heard = cluster.start_with_events(1, None);
     (2..=3).for_each(|node| cluster.start_node(node));
     commit_when_there_is_room(&cluster, 1);
     // A reader needs the log.
@@ -193,7 +193,7 @@ fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
     assert_eq!(tail(&cluster, 1, committed), (1..=committed).collect::<Vec<_>>());
     // A restart on the full disk works too.
     cluster.stop_node(1);
-    let heard = cluster.start_heard(1, None);
+    let heard = cluster.start_with_events(1, None);
     // The pause of trimming ends with its process, so the log is trimmed without freeing any room by hand.
     cluster.start_node(3);
     for sequence in committed + 1..committed + 200 {

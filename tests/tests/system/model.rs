@@ -26,7 +26,7 @@ fn check(search: Search, scope: Scope, states: usize) -> Found {
 fn the_core_holds_in_a_small_scope() {
     let asked = std::env::var("SYNOD_MODEL_STATES").ok();
     let states = asked.map_or(STATES, |states| states.parse().expect("SYNOD_MODEL_STATES is a number"));
-    let [wide, deep] = [Search::Wide, Search::Deep].map(|search| check(search, SCOPE, states));
+    let [wide, deep] = [Search::BreadthFirst, Search::DepthFirst].map(|search| check(search, SCOPE, states));
     assert!(
         wide.states + deep.states > states / 4,
         "{} and {} distinct states of {states} each",
@@ -40,7 +40,7 @@ fn the_core_holds_in_a_small_scope() {
 #[test]
 fn one_ballot_is_checked_whole() {
     let scope = Scope { proposers: 1, ballots: 1, proposals: 1, crashes: 0, retries: 0, heartbeats: false, bug: None };
-    let states = check(Search::Wide, scope, 0).states;
+    let states = check(Search::BreadthFirst, scope, 0).states;
     assert!(states > 1000, "{states}");
 }
 
@@ -48,6 +48,6 @@ fn one_ballot_is_checked_whole() {
 fn planted_bugs_are_found() {
     for bug in [Bug::EarlyVotes, Bug::ForgottenPromise, Bug::ForgottenAccepts, Bug::EmptyReports] {
         let scope = Scope { ballots: 1, proposals: 1, retries: 0, heartbeats: false, bug: Some(bug), ..SCOPE };
-        assert!(!Search::Wide.run(scope, STATES).violations.is_empty(), "{bug:?} is not found");
+        assert!(!Search::BreadthFirst.run(scope, STATES).violations.is_empty(), "{bug:?} is not found");
     }
 }

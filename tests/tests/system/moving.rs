@@ -219,7 +219,7 @@ fn a_group_made_at_run_time_moves_and_ends_where_it_is() {
 fn listeners_hear_of_a_move_and_bad_orders_are_refused() {
     let mut cluster = start();
     cluster.stop_node(1);
-    let heard = cluster.start_heard(1, None);
+    let heard = cluster.start_with_events(1, None);
     commit(&cluster, 1);
     let ask = |group: u64, shard: usize| orders::place(&cluster.handles(), group, shard);
     assert_eq!(ask(GROUP, 2), Err(GroupError::NoSuchShard { shard: 2, shards: 2 }));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod::{Consistency, GroupId, NodeId, Outcome, ReadError, ReadPoint};
 
 use crate::shards::{MS, Shards, Told, answer};
-use crate::sim::machine::{Delivered, Given, hash_behind};
+use crate::sim::machine::{Delivered, Delivery, hash_after};
 
 /// A replica that was seen with a vote.
 struct Voter {
@@ -28,13 +28,13 @@ struct History {
 }
 
 impl History {
-    fn note_entry(&mut self, group: GroupId, index: u64, hash: u64) {
+    fn record_entry(&mut self, group: GroupId, index: u64, hash: u64) {
         assert_eq!(*self.entries.entry(index).or_insert(hash), hash, "group {group} has two entries at index {index}");
     }
 }
 
 #[derive(Default)]
-pub(super) struct Judge {
+pub(super) struct Checker {
     pub(super) delivered: Delivered,
     /// The groups whose drop was requested.
     pub(super) dropped: BTreeSet<GroupId>,
@@ -49,7 +49,7 @@ pub(super) struct Judge {
 
 type ReadAnswer = Result<ReadPoint, ReadError>;
 
-impl Judge {
+impl Checker {
     pub(super) fn watch(&mut self, group: GroupId) {
         self.groups.entry(group).or_default();
     }
@@ -63,7 +63,7 @@ impl Judge {
         self.proposed += 1;
         let mut entry = self.proposed.to_le_bytes().to_vec();
         entry.resize(bytes.max(8), 7);
-        self.proposals.push((group, hash_behind(0, 0, &entry), shards.submit(group, at, &entry)));
+        self.proposals.push((group, hash_after(0, 0, &entry), shards.submit(group, at, &entry)));
         let (told, tell) = answer();
         shards.shard(at).read_index(group, Consistency::Linearizable, 1000 * MS, tell);
         self.reads.push((group, self.acknowledged(group), told));
@@ -105,15 +105,15 @@ impl Judge {
 
     fn take_answers(&mut self) {
         for given in self.delivered.lock().unwrap().drain(..) {
-            if let Given::Entry(group, index, entry) = given {
-                self.groups.entry(group).or_default().note_entry(group, index, hash_behind(0, 0, &entry));
+            if let Delivery::Entry(group, index, entry) = given {
+                self.groups.entry(group).or_default().record_entry(group, index, hash_after(0, 0, &entry));
             }
         }
         self.proposals.retain(|(group, hash, told)| {
             let outcome = *told.lock().unwrap();
             if let Some(Ok(committed)) = outcome {
                 let history = self.groups.entry(*group).or_default();
-                history.note_entry(*group, committed.first_index, *hash);
+                history.record_entry(*group, committed.first_index, *hash);
                 history.acknowledged = history.acknowledged.max(committed.first_index);
                 self.committed += 1;
             }

@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 use super::world::Event;
 
 #[derive(Default)]
-pub(super) struct Agenda {
+pub(super) struct EventQueue {
     /// (time, sequence number, slab index). The sequence number keeps simultaneous events in FIFO order.
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,
     slab: Vec<Option<Event>>,
@@ -16,7 +16,7 @@ pub(super) struct Agenda {
     next: u64,
 }
 
-impl Agenda {
+impl EventQueue {
     /// Schedules an event.
     pub(super) fn put(&mut self, at_ns: u64, event: Event) {
         let place = match self.free.pop() {

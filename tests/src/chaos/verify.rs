@@ -6,9 +6,9 @@ use std::time::Duration;
 use synod::client::protocol::GroupInfoV1;
 use synod::client::{Client, ClientError};
 
-use super::load::meaning;
+use super::load::decode_entry;
 use super::world::World;
-use super::{GROUPS, NODES, Trouble};
+use super::{GROUPS, NODES, RunError};
 use crate::check::history::History;
 use crate::check::log::{Checked, check};
 use crate::check::stream::Streams;
@@ -18,7 +18,7 @@ const WINDOW: usize = 8 << 20;
 
 /// What the final check covered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Judged {
+pub struct CheckStats {
     /// Entries in the logs of all groups.
     pub entries: u64,
     /// Entries compared on all replicas together.
@@ -33,7 +33,7 @@ pub struct Judged {
     pub reads: u64,
 }
 
-impl fmt::Display for Judged {
+impl fmt::Display for CheckStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { entries, compared, acknowledged, recovered, absent, reads } = self;
         write!(
@@ -46,9 +46,9 @@ impl fmt::Display for Judged {
 }
 
 /// Checks a run. All faults must be healed, all nodes running, and the clients stopped.
-pub(super) fn judge(world: &mut World) -> Result<Judged, Trouble> {
+pub(super) fn verify(world: &mut World) -> Result<CheckStats, RunError> {
     let groups = await_agreement(world)?;
-    let mut judged = Judged::default();
+    let mut checked = CheckStats::default();
     let mut streams = Streams::new(WINDOW);
     for Agreed { group, end, mut nodes } in groups {
         let mut log = Vec::new();
@@ -56,27 +56,30 @@ pub(super) fn judge(world: &mut World) -> Result<Judged, Trouble> {
         nodes.sort_unstable();
         for (_, node) in nodes {
             let (first, payloads) = read_all(world, &mut streams, node, group, end)?;
-            judged.compared += payloads.len() as u64;
+            checked.compared += payloads.len() as u64;
             if first == 1 {
                 log = payloads;
             }
         }
         if (log.len() as u64) < end {
-            return Err(Trouble::Violation(format!("group {group}: no node has the whole log of {end} entries")));
+            return Err(RunError::Violation(format!("group {group}: no node has the whole log of {end} entries")));
         }
         let history = world.records.history(group);
         let Checked { committed, recovered, absent, reads } =
-            check(&history, &log).map_err(|violation| Trouble::Violation(format!("group {group}: {violation}")))?;
-        judged.entries += end;
-        judged.acknowledged += committed as u64;
-        judged.recovered += recovered as u64;
-        judged.absent += absent as u64;
-        judged.reads += reads as u64;
+            check(&history, &log).map_err(|violation| RunError::Violation(format!("group {group}: {violation}")))?;
+        checked.entries += end;
+        checked.acknowledged += committed as u64;
+        checked.recovered += recovered as u64;
+        checked.absent += absent as u64;
+        checked.reads += reads as u64;
     }
     if 0 < streams.unchecked() {
-        return Err(Trouble::Violation(format!("{} entries were not compared: keep more hashes", streams.unchecked())));
+        return Err(RunError::Violation(format!(
+            "{} entries were not compared: keep more hashes",
+            streams.unchecked()
+        )));
     }
-    Ok(judged)
+    Ok(checked)
 }
 
 /// A group whose replicas have all applied the same log.
@@ -89,7 +92,7 @@ struct Agreed {
 }
 
 /// Waits until all replicas have applied the same log.
-fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, Trouble> {
+fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, RunError> {
     let mut agreed = Vec::new();
     let mut client = Client::new(world.cluster.clone());
     world.wait_for("all replicas to have applied the same", |_| {
@@ -99,7 +102,7 @@ fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, Trouble> {
         let groups = |node: usize| infos[node].groups.iter();
         for (one, other) in (1..NODES as usize).flat_map(|node| groups(0).zip(groups(node))) {
             if one.applied_slot == other.applied_slot && one.chain != other.chain {
-                return Err(Trouble::Violation(format!("replicas differ: {one:?} and {other:?}")));
+                return Err(RunError::Violation(format!("replicas differ: {one:?} and {other:?}")));
             }
         }
         let begins = |at: usize| (1..).zip(&infos).map(|(node, info)| (info.groups[at].first_index, node)).collect();
@@ -114,9 +117,15 @@ fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, Trouble> {
 }
 
 /// Reads a group's log from one node into `streams`. Returns the first untrimmed index and the payloads.
-fn read_all(world: &World, streams: &mut Streams, node: u64, group: u64, end: u64) -> Result<(u64, Vec<u64>), Trouble> {
-    let failed = |error: ClientError| Trouble::Violation(format!("group {group} cannot be read: {error}"));
-    let wrong = |error: &dyn fmt::Display| Trouble::Violation(error.to_string());
+fn read_all(
+    world: &World,
+    streams: &mut Streams,
+    node: u64,
+    group: u64,
+    end: u64,
+) -> Result<(u64, Vec<u64>), RunError> {
+    let failed = |error: ClientError| RunError::Violation(format!("group {group} cannot be read: {error}"));
+    let wrong = |error: &dyn fmt::Display| RunError::Violation(error.to_string());
     let mut client = Client::new(world.cluster.clone());
     let (mut first, mut payloads) = (0, Vec::new());
     let mut next = 1;
@@ -134,14 +143,18 @@ fn read_all(world: &World, streams: &mut Streams, node: u64, group: u64, end: u6
             streams.start(group, node, first).map_err(|error| wrong(&error))?;
         }
         for (entry, index) in read.entries.iter().zip(read.first_index..=end) {
-            let Some((payload, sequence)) = meaning(entry) else {
-                return Err(Trouble::Violation(format!("group {group}, node {node}: index {index} is nobody's entry")));
+            let Some((payload, sequence)) = decode_entry(entry) else {
+                return Err(RunError::Violation(format!(
+                    "group {group}, node {node}: index {index} is nobody's entry"
+                )));
             };
             streams.deliver(group, node, index, entry, sequence).map_err(|error| wrong(&error))?;
             payloads.push(payload);
         }
         if read.entries.is_empty() {
-            return Err(Trouble::Violation(format!("group {group}: node {node} has {end} entries but none at {next}")));
+            return Err(RunError::Violation(format!(
+                "group {group}: node {node} has {end} entries but none at {next}"
+            )));
         }
         next = read.first_index + read.entries.len() as u64;
     }

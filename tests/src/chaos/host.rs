@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use super::Trouble;
+use super::RunError;
 
 /// Why the privileges are missing, if they are.
 pub(super) fn lacks_root() -> Option<String> {
@@ -11,9 +11,9 @@ pub(super) fn lacks_root() -> Option<String> {
 }
 
 /// Runs a command to its end, with this text on its stdin.
-pub(super) fn call(words: &[&str], stdin: &str) -> Result<String, Trouble> {
+pub(super) fn call(words: &[&str], stdin: &str) -> Result<String, RunError> {
     let command = words.join(" ");
-    let failed = |text: String| Trouble::Tool { command: command.clone(), text };
+    let failed = |text: String| RunError::Tool { command: command.clone(), text };
     let mut child = Command::new(words[0])
         .args(&words[1..])
         .stdin(Stdio::piped())
