@@ -146,7 +146,7 @@ async fn serve(
     shard.applier.configure(if jobs.is_some() {
         ApplyScheduler::on_threads()
     } else {
-        ApplyScheduler::on_shard(SlowApplies::measured_by(coarse_ns))
+        ApplyScheduler::on_shard(SlowApplies::with_clock(coarse_ns))
     });
     let number = shard.cx.shard;
     senders[number].shard().claim_this_thread();

@@ -15,7 +15,7 @@ use reassembly::Reassembly;
 
 #[derive(Default)]
 pub(crate) struct Applier {
-    feeding: ApplyScheduler,
+    scheduler: ApplyScheduler,
     /// Groups with slots that are chosen but not yet applied.
     chosen: Vec<GroupIdx>,
     reassembly: Reassembly,
@@ -23,17 +23,17 @@ pub(crate) struct Applier {
 
 impl Applier {
     /// Chooses between applying on the shard's thread and on apply threads, before the start.
-    pub(crate) fn configure(&mut self, feeding: ApplyScheduler) {
-        self.feeding = feeding;
+    pub(crate) fn configure(&mut self, scheduler: ApplyScheduler) {
+        self.scheduler = scheduler;
     }
 
-    pub(crate) fn feeding(&self) -> &ApplyScheduler {
-        &self.feeding
+    pub(crate) fn scheduler(&self) -> &ApplyScheduler {
+        &self.scheduler
     }
 
     /// The jobs that the driver must pass to the apply threads.
     pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
-        self.feeding.take_jobs()
+        self.scheduler.take_jobs()
     }
 
     pub(crate) fn reassembly(&self) -> &Reassembly {
@@ -42,11 +42,11 @@ impl Applier {
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
-        self.feeding.is_busy() || self.reassembly.jobs() > 0
+        self.scheduler.is_busy() || self.reassembly.jobs() > 0
     }
 
     pub(crate) fn abandon(&mut self) {
         self.reassembly.abandon();
-        self.feeding.abandon();
+        self.scheduler.abandon();
     }
 }

@@ -1,19 +1,19 @@
 //! The read path: log entries for tailing readers, and ReadIndex for linearizable reads.
 
 pub(crate) mod entries;
-pub(crate) mod interest;
+pub(crate) mod hints;
 pub(crate) mod read_index;
 pub(crate) mod steps;
 
 use super::request::ReadRequest;
 use crate::shard::reads::read_index::IndexRead;
 use entries::WaitingReads;
-use interest::HintSubscriptions;
+use hints::HintSubscriptions;
 use read_index::IndexReads;
 
 #[derive(Default)]
 pub(crate) struct Reads {
-    interest: HintSubscriptions,
+    hints: HintSubscriptions,
     tailing: WaitingReads,
     read_index: IndexReads,
 }
@@ -33,8 +33,8 @@ impl GroupReads {
 }
 
 impl Reads {
-    pub(crate) fn expire_interest(&mut self, now_ns: u64) {
-        self.interest.expire(now_ns);
+    pub(crate) fn expire_hint_subscriptions(&mut self, now_ns: u64) {
+        self.hints.expire(now_ns);
     }
 
     /// Whether reads wait, which need the shard's clock for their timeouts.

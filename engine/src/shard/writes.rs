@@ -37,10 +37,10 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
-    pub(crate) fn new(admission: Admission, cutting: SplitLimits, expiry: Expiry) -> Self {
+    pub(crate) fn new(admission: Admission, split_limits: SplitLimits, expiry: Expiry) -> Self {
         Self {
             admission,
-            large: LargeEntries::new(cutting),
+            large: LargeEntries::new(split_limits),
             expiry,
             proposals: Proposals::default(),
             deferred: DeferredRequests::default(),
@@ -101,10 +101,10 @@ impl Writes {
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
-        let Proposals { dirty, slots, deferring: holding, .. } = &self.proposals;
+        let Proposals { dirty, slots, deferring, .. } = &self.proposals;
         !dirty.is_empty()
             || *slots > 0
-            || !holding.is_empty()
+            || !deferring.is_empty()
             || self.large.waiting() > 0
             || self.deferred.has_requests()
             || self.forwarding.is_busy()

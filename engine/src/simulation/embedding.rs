@@ -27,7 +27,7 @@ impl SimShard {
     /// Runs state machines in jobs; call it before `start`. Each may queue `queue_bytes`, and all together four times
     /// that.
     pub fn use_apply_threads(&mut self, queue_bytes: usize) {
-        self.shard.applier.configure(ApplyScheduler::on_threads_within(queue_bytes, 4 * queue_bytes));
+        self.shard.applier.configure(ApplyScheduler::on_threads_with_limits(queue_bytes, 4 * queue_bytes));
     }
 
     /// Takes the new jobs. They may run in any order.

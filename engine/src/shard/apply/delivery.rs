@@ -19,9 +19,9 @@ use super::Applier;
 use super::job::{ApplyJob, Delivery, Query, apply_error};
 use super::queue::{ApplyQueue, OVERHEAD_BYTES};
 use super::stalls::SlowApplies;
-use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
+use crate::api::responses::Answers;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch};
@@ -46,20 +46,20 @@ pub(crate) struct ApplyScheduler {
     pub(super) jobs_in_flight: usize,
     /// The number of finished jobs.
     pub(super) jobs_finished: u64,
-    stalls: SlowApplies,
+    slow_applies: SlowApplies,
 }
 
 impl ApplyScheduler {
-    pub(crate) fn on_shard(stalls: SlowApplies) -> Self {
-        Self { stalls, ..Self::default() }
+    pub(crate) fn on_shard(slow_applies: SlowApplies) -> Self {
+        Self { slow_applies, ..Self::default() }
     }
 
     pub(crate) fn on_threads() -> Self {
-        Self::on_threads_within(APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX)
+        Self::on_threads_with_limits(APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX)
     }
 
-    pub(crate) fn on_threads_within(queue_bytes: usize, all_bytes: usize) -> Self {
-        Self { limits: Some((queue_bytes, all_bytes)), ..Self::default() }
+    pub(crate) fn on_threads_with_limits(queue_bytes: usize, total_bytes: usize) -> Self {
+        Self { limits: Some((queue_bytes, total_bytes)), ..Self::default() }
     }
 
     pub(crate) fn has_threads(&self) -> bool {
@@ -75,8 +75,8 @@ impl ApplyScheduler {
         self.jobs_in_flight > 0 || !self.due.is_empty() || !self.blocked.is_empty()
     }
 
-    pub(crate) fn stalls(&self) -> u64 {
-        self.stalls.count()
+    pub(crate) fn slow_applies(&self) -> u64 {
+        self.slow_applies.count()
     }
 
     /// Drops the jobs that the driver has not taken, including their queries.
@@ -98,23 +98,28 @@ pub(crate) struct GroupDelivery {
     /// The first slot of the large entry being reassembled for the state machine.
     pub(super) reassembling_from: Option<Slot>,
     /// In the shard's list of groups with chosen slots to apply.
-    pub(super) chosen: bool,
+    pub(super) has_chosen_slots: bool,
     /// A WAL read for the state machine is in flight.
-    pub(super) feeding: bool,
+    pub(super) replaying: bool,
     /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
-    fed_from: u64,
+    responses_from: u64,
 }
 
 impl GroupDelivery {
     /// `restored`: the index of the checkpoint from which the state machine was restored, or 0.
     pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
         let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);
-        Self { machine, machine_next: needed.unwrap_or(next_index), fed_from: needed.unwrap_or(0), ..Self::default() }
+        Self {
+            machine,
+            machine_next: needed.unwrap_or(next_index),
+            responses_from: needed.unwrap_or(0),
+            ..Self::default()
+        }
     }
 
     /// Whether chosen entries are still on their way to the state machine.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.chosen || self.feeding || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
+        self.has_chosen_slots || self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
     pub(crate) fn machine(&self) -> Option<&dyn StateMachine> {
@@ -125,20 +130,20 @@ impl GroupDelivery {
         self.machine_next
     }
 
-    pub(crate) fn fed_from(&self) -> u64 {
-        self.fed_from
+    pub(crate) fn responses_from(&self) -> u64 {
+        self.responses_from
     }
 
-    pub(crate) fn answers(&self) -> &Answers {
+    pub(crate) fn responses(&self) -> &Answers {
         &self.responses
     }
 
-    pub(crate) fn chosen(&self) -> bool {
-        self.chosen
+    pub(crate) fn has_chosen_slots(&self) -> bool {
+        self.has_chosen_slots
     }
 
-    pub(crate) fn feeding(&self) -> bool {
-        self.feeding
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.replaying
     }
 
     pub(crate) fn queue(&self) -> Option<&ApplyQueue> {
@@ -158,7 +163,7 @@ impl GroupDelivery {
     pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
         assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
         if let Some(index) = restored {
-            (self.machine_next, self.fed_from) = (index + 1, index + 1);
+            (self.machine_next, self.responses_from) = (index + 1, index + 1);
         }
     }
 
@@ -204,28 +209,28 @@ impl Group {
 
     /// The last index that the state machine has persisted.
     pub(crate) fn durable_index(&self) -> u64 {
-        let lent = || self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index);
-        self.delivery.machine.as_ref().map_or_else(lent, |machine| machine.durable_index())
+        let at_job_start = || self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index);
+        self.delivery.machine.as_ref().map_or_else(at_job_start, |machine| machine.durable_index())
     }
 
     /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
     /// is incomplete or being reassembled.
     pub(crate) fn evictable_to(&self) -> Slot {
-        let settled = self.apply.entry_boundary();
-        self.delivery.reassembling_from.map_or(settled, |first| settled.min(first.prev()))
+        let boundary = self.apply.entry_boundary();
+        self.delivery.reassembling_from.map_or(boundary, |first| boundary.min(first.prev()))
     }
 }
 
 impl Applier {
     /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
     pub(super) fn has_apply_room(&mut self, idx: GroupIdx, groups: &Groups) -> bool {
-        let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
+        let Some((queue_bytes, total_bytes)) = self.scheduler.limits else { return true };
         let group = &groups[idx];
         let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
-        let has_room = !is_full && self.feeding.bytes <= all_bytes || !group.has_machine();
+        let has_room = !is_full && self.scheduler.bytes <= total_bytes || !group.has_machine();
         if !has_room {
             mark(Mark::ApplyQueueFull);
-            self.feeding.blocked.insert(idx);
+            self.scheduler.blocked.insert(idx);
         }
         has_room
     }
@@ -282,71 +287,68 @@ impl Applier {
         if is_request && delivery.needed_index == delivery.first_index {
             group.delivery.responses.keep(delivery.first_index, entries.len());
         }
-        if let (false, Some(machine)) = (self.feeding.has_threads(), &mut group.delivery.machine) {
+        if let (false, Some(machine)) = (self.scheduler.has_threads(), &mut group.delivery.machine) {
             let (id, batch) = (group.ids.id, delivery.batch(entries, &**machine, &group.delivery.responses));
-            let applied = batch.and_then(|batch| self.feeding.stalls.watch(id, || machine.apply(&batch)));
+            let applied = batch.and_then(|batch| self.scheduler.slow_applies.measure(id, || machine.apply(&batch)));
             if let Err(error) = applied {
                 cx.fail(apply_error(id, delivery.slot, &error));
             }
         } else {
             let Delivery { slot, first_index, needed_index, large, bytes } = delivery;
             let owned = Delivery { slot, first_index, needed_index, large, bytes: bytes.into() };
-            self.feeding.bytes += self.queue_of(idx, groups).push(owned);
+            self.scheduler.bytes += self.schedule_queue(idx, groups).push(owned);
         }
     }
 
     /// Returns the group's queue, and schedules a check for work at the end of the turn.
-    pub(super) fn queue_of<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
-        self.feeding.due.push(idx);
+    pub(super) fn schedule_queue<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
+        self.scheduler.due.push(idx);
         groups[idx].delivery.queue.get_or_insert_default()
     }
 
     /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
     pub(crate) fn queue_query(&mut self, idx: GroupIdx, query: Query, groups: &mut Groups) {
-        debug_assert!(self.feeding.has_threads() && groups[idx].delivery.machine.is_some());
-        self.queue_of(idx, groups).push_query(query);
+        debug_assert!(self.scheduler.has_threads() && groups[idx].delivery.machine.is_some());
+        self.schedule_queue(idx, groups).push_query(query);
     }
 
     /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
     pub(crate) fn queue_checkpoint(&mut self, idx: GroupIdx, state: ApplyState, groups: &mut Groups) {
-        self.queue_of(idx, groups).plan_checkpoint(state);
+        self.schedule_queue(idx, groups).plan_checkpoint(state);
     }
 
     /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
-    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, pending: &InFlightBatch, groups: &mut Groups) {
+    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, batch: &InFlightBatch, groups: &mut Groups) {
         let index = groups[idx].apply.next_index - 1;
-        if self.feeding.has_threads() && self.awaits_machine(&groups[idx], index) {
-            self.queue_of(idx, groups).charge_backlog(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
+        if self.scheduler.has_threads() && self.awaits_machine(&groups[idx], index) {
+            self.schedule_queue(idx, groups).charge_backlog(index, batch.bytes + OVERHEAD_BYTES * batch.runs.len());
         }
     }
 
     /// Whether an outcome must wait for the state machine to apply `index`.
     pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
-        if self.feeding.has_threads() && !is(Bug::AnswersOutrunApplyThreads) {
+        if self.scheduler.has_threads() && !is(Bug::AnswersOutrunApplyThreads) {
             group.applied_next() <= index && group.has_machine() && !group.checkpoints.needs_fetch
         } else {
-            group.delivery.feeding && group.delivery.machine_next <= index
+            group.delivery.replaying && group.delivery.machine_next <= index
         }
     }
 
     /// Whether an apply thread still has work to do for the group.
     pub(crate) fn is_applying(&self, idx: GroupIdx, groups: &Groups) -> bool {
-        groups[idx].is_machine_busy() || self.feeding.blocked.contains(&idx)
+        groups[idx].is_machine_busy() || self.scheduler.blocked.contains(&idx)
     }
 
     /// Turns the work queued in this turn into jobs.
     pub(crate) fn start_apply_jobs(&mut self, groups: &mut Groups) {
-        while let Some(idx) = self.feeding.due.pop() {
-            let Group {
-                ids: names,
-                delivery: GroupDelivery { queue, machine, responses: answers, machine_next, .. },
-                ..
-            } = &mut groups[idx];
+        while let Some(idx) = self.scheduler.due.pop() {
+            let Group { ids, delivery: GroupDelivery { queue, machine, responses, machine_next, .. }, .. } =
+                &mut groups[idx];
             let job =
-                queue.as_mut().and_then(|queue| queue.start_job((idx, names.id), machine, answers, *machine_next));
-            self.feeding.jobs_in_flight += usize::from(job.is_some());
-            self.feeding.jobs.extend(job);
-            debug_assert!(self.feeding.jobs.len() <= self.feeding.jobs_in_flight);
+                queue.as_mut().and_then(|queue| queue.start_job((idx, ids.id), machine, responses, *machine_next));
+            self.scheduler.jobs_in_flight += usize::from(job.is_some());
+            self.scheduler.jobs.extend(job);
+            debug_assert!(self.scheduler.jobs.len() <= self.scheduler.jobs_in_flight);
         }
     }
 
@@ -358,10 +360,10 @@ impl Applier {
         peers: &Peers,
         storage: &mut Storage,
     ) {
-        let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.blocked));
-        let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
-        starved.sort_by_key(|idx| groups[*idx].delivery.queue.as_deref().map(order));
-        starved.into_iter().for_each(|idx| self.replay_to_machine(idx, cx, groups, peers, storage));
+        let mut blocked = Vec::from_iter(std::mem::take(&mut self.scheduler.blocked));
+        let priority = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
+        blocked.sort_by_key(|idx| groups[*idx].delivery.queue.as_deref().map(priority));
+        blocked.into_iter().for_each(|idx| self.replay_to_machine(idx, cx, groups, peers, storage));
     }
 
     /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
@@ -374,11 +376,11 @@ impl Applier {
         storage: &mut Storage,
     ) {
         self.chosen.retain(|other| *other != idx);
-        self.feeding.blocked.remove(&idx);
+        self.scheduler.blocked.remove(&idx);
         if let Some(queue) = groups[idx].delivery.queue.take() {
             assert!(!queue.has_job(), "a group cannot leave during an apply job");
-            assert!(queue.bytes() <= self.feeding.bytes);
-            self.feeding.bytes -= queue.bytes();
+            assert!(queue.bytes() <= self.scheduler.bytes);
+            self.scheduler.bytes -= queue.bytes();
             self.resume_blocked(cx, groups, peers, storage);
         }
     }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use synod_core::Slot;
 
-use crate::api::answers::Answers;
 use crate::api::batch::Batch;
 use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::reads::ReadPoint;
+use crate::api::responses::Answers;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -38,12 +38,12 @@ impl<B: AsRef<[u8]>> Delivery<B> {
         &'a self,
         entries: Batch<'a>,
         machine: &dyn StateMachine,
-        answers: &'a Answers,
+        responses: &'a Answers,
     ) -> Result<CommittedBatch<'a>, MachineError> {
         if self.needed_index > self.first_index && !machine.skips_what_it_holds() {
             return Err(format!("its durable index {} is in the middle of a batch", self.needed_index - 1).into());
         }
-        Ok(CommittedBatch::new(self.slot.0, self.first_index, entries).with_answers(answers))
+        Ok(CommittedBatch::new(self.slot.0, self.first_index, entries).with_answers(responses))
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) type MachineSnapshot = Result<(Box<dyn Checkpoint>, Vec<Format>), Str
 
 pub(crate) fn take_snapshot(machine: &mut dyn StateMachine) -> MachineSnapshot {
     let formats = machine.formats_of_state();
-    machine.checkpoint().map(|view| (view, formats)).map_err(|error| error.to_string())
+    machine.checkpoint().map(|snapshot| (snapshot, formats)).map_err(|error| error.to_string())
 }
 
 /// Runs queries, then applies batches, then optionally takes a checkpoint.
@@ -93,8 +93,8 @@ impl ApplyJob {
 
     /// Runs the job. Blocks for as long as the state machine does.
     pub(crate) fn run(mut self) -> ApplyDone {
-        for (point, query) in std::mem::take(&mut self.queries) {
-            query(Ok((point, Some(&*self.machine))));
+        for (read_index, query) in std::mem::take(&mut self.queries) {
+            query(Ok((read_index, Some(&*self.machine))));
         }
         let result = self.apply().map(|()| self.checkpoint.map(|state| (state, take_snapshot(&mut *self.machine))));
         ApplyDone { idx: self.idx, machine: self.machine, result }
@@ -102,8 +102,11 @@ impl ApplyJob {
 
     pub(crate) fn apply(&mut self) -> Result<(), String> {
         let Some(first) = self.batches.first() else { return Ok(()) };
-        let batches: Result<Vec<_>, _> =
-            self.batches.iter().map(|of| of.batch(of.entries(), &*self.machine, &self.responses)).collect();
+        let batches: Result<Vec<_>, _> = self
+            .batches
+            .iter()
+            .map(|delivery| delivery.batch(delivery.entries(), &*self.machine, &self.responses))
+            .collect();
         let applied = batches.and_then(|batches| self.machine.apply_batches(&batches));
         applied.map_err(|error| match self.batches.len() {
             1 => apply_error(self.group, first.slot, &error),

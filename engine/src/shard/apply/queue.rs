@@ -10,10 +10,10 @@ use std::sync::Arc;
 use synod_core::planted::{Bug, is};
 
 use super::job::{ApplyJob, Delivery, Query};
-use crate::api::answers::Answers;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
+use crate::api::responses::Answers;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -55,13 +55,13 @@ impl ApplyQueue {
 
     /// The first index that was delivered but is not applied yet.
     pub(super) fn first_unapplied(&self) -> Option<u64> {
-        let lent = self.job.as_ref().and_then(|loan| loan.needed_index);
-        lent.or(self.batches.front().map(|batch| batch.needed_index))
+        let in_job = self.job.as_ref().and_then(|job| job.needed_index);
+        in_job.or(self.batches.front().map(|batch| batch.needed_index))
     }
 
     /// The state machine's durable index when the job in flight started.
     pub(crate) fn durable_index(&self) -> u64 {
-        self.job.as_ref().map_or(0, |loan| loan.durable_index)
+        self.job.as_ref().map_or(0, |job| job.durable_index)
     }
 
     /// Bytes of the batches that no job has taken.
@@ -94,13 +94,13 @@ impl ApplyQueue {
     pub(super) fn start_job(
         &mut self,
         (idx, group): (GroupIdx, GroupId),
-        home: &mut Option<Box<dyn StateMachine>>,
-        answers: &Arc<Answers>,
+        machine: &mut Option<Box<dyn StateMachine>>,
+        responses: &Arc<Answers>,
         delivered_next: u64,
     ) -> Option<ApplyJob> {
         let end = self.checkpoint.as_ref().map_or(u64::MAX, |state| state.next_index);
         let takes_checkpoint = end <= delivered_next;
-        let machine = home.take_if(|_| self.is_busy() || takes_checkpoint)?;
+        let machine = machine.take_if(|_| self.is_busy() || takes_checkpoint)?;
         assert!(self.job.is_none(), "a group has one job at a time");
         let count = self.batches.partition_point(|batch| batch.first_index < end);
         let batches: Vec<_> = self.batches.drain(..count).collect();
@@ -110,9 +110,9 @@ impl ApplyQueue {
         let durable_index = if is(Bug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
         self.job =
             Some(JobInFlight { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
-        let (answers, queries) = (Arc::clone(answers), std::mem::take(&mut self.queries));
+        let (responses, queries) = (Arc::clone(responses), std::mem::take(&mut self.queries));
         let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
-        Some(ApplyJob { idx, group, machine, responses: answers, queries, batches, checkpoint })
+        Some(ApplyJob { idx, group, machine, responses, queries, batches, checkpoint })
     }
 
     pub(super) fn last_job(&self) -> u64 {

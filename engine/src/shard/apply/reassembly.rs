@@ -89,47 +89,49 @@ impl Reassembly {
 }
 
 /// The payload of a WAL record, if the record is the part in `slot`.
-pub(crate) fn part_of(record: &[u8], slot: Slot) -> Option<&[u8]> {
+pub(crate) fn part_payload(record: &[u8], slot: Slot) -> Option<&[u8]> {
     let (header, body) = split_value_record(record)?;
     (header.flags == PART && header.numbers[0] == slot.0).then_some(body)
 }
 
 impl Applier {
-    /// Starts reassembling the entry at position `place` in the group's `indexes`, for the state machine.
-    pub(super) fn reassemble_for_machine(&mut self, idx: GroupIdx, place: usize, groups: &mut Groups) {
+    /// Starts reassembling the entry at `position` in the group's `indexes`, for the state machine.
+    pub(super) fn reassemble_for_machine(&mut self, idx: GroupIdx, position: usize, groups: &mut Groups) {
         let group = &mut groups[idx];
-        assert!(!group.delivery.feeding, "a group has one replay at a time");
-        group.delivery.feeding = true;
-        group.delivery.reassembling_from = Some(group.indexes[place].0);
-        self.start_reassembly(idx, place, ReassemblyConsumer::Machine, groups);
+        assert!(!group.delivery.replaying, "a group has one replay at a time");
+        group.delivery.replaying = true;
+        group.delivery.reassembling_from = Some(group.indexes[position].0);
+        self.start_reassembly(idx, position, ReassemblyConsumer::Machine, groups);
     }
 
     /// Like [`Shard::reassemble_for_machine`], for a reader.
     pub(crate) fn reassemble_for_reader(
         &mut self,
         idx: GroupIdx,
-        place: usize,
+        position: usize,
         request: ReadRequest,
         cx: &mut Context,
         groups: &Groups,
         clients: &mut Clients,
     ) {
-        let readers = self
-            .reassembly
-            .jobs
-            .iter()
-            .filter(|gather| matches!(gather.consumer, ReassemblyConsumer::Reader(_)))
-            .count();
+        let readers =
+            self.reassembly.jobs.iter().filter(|job| matches!(job.consumer, ReassemblyConsumer::Reader(_))).count();
         if readers >= LARGE_READS_MAX {
             return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
         }
         mark(Mark::LargeRead);
-        self.start_reassembly(idx, place, ReassemblyConsumer::Reader(request), groups);
+        self.start_reassembly(idx, position, ReassemblyConsumer::Reader(request), groups);
     }
 
-    pub(crate) fn start_reassembly(&mut self, idx: GroupIdx, place: usize, goal: ReassemblyConsumer, groups: &Groups) {
+    pub(crate) fn start_reassembly(
+        &mut self,
+        idx: GroupIdx,
+        position: usize,
+        consumer: ReassemblyConsumer,
+        groups: &Groups,
+    ) {
         let group = &groups[idx];
-        let (first, index) = group.indexes[place];
+        let (first, index) = group.indexes[position];
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
         debug_assert!(first < last, "a large entry has several parts");
         let number = self.reassembly.next_job;
@@ -144,87 +146,94 @@ impl Applier {
             next: first,
             bytes,
             reading,
-            consumer: goal,
+            consumer,
         });
     }
 
     pub(super) fn step_reassembly(
         &mut self,
-        gather: &mut ReassemblyJob,
+        job: &mut ReassemblyJob,
         parts: &mut usize,
         groups: &Groups,
         storage: &mut Storage,
     ) -> ReassemblyStep {
-        let group = &groups[gather.group];
-        let idx = group.indexes.partition_point(|(slot, _)| *slot < gather.first);
-        if group.indexes.get(idx) != Some(&(gather.first, gather.index)) {
-            return if gather.reading { ReassemblyStep::Pending } else { ReassemblyStep::Trimmed };
+        let group = &groups[job.group];
+        let position = group.indexes.partition_point(|(slot, _)| *slot < job.first);
+        if group.indexes.get(position) != Some(&(job.first, job.index)) {
+            return if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Trimmed };
         }
-        while !gather.reading && gather.next <= gather.last {
+        while !job.reading && job.next <= job.last {
             if *parts == 0 {
                 self.reassembly.has_more_work = true;
                 return ReassemblyStep::Pending;
             }
             let log = group.replica.log();
-            if gather.next > log.floor() {
-                let entry = log.get(gather.next).expect("chosen slots above the floor are in memory");
+            if job.next > log.floor() {
+                let entry = log.get(job.next).expect("chosen slots above the floor are in memory");
                 let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
-                payload.with_body(|body| gather.bytes.extend_from_slice(body));
-                gather.next = gather.next.next();
+                payload.with_body(|body| job.bytes.extend_from_slice(body));
+                job.next = job.next.next();
                 *parts -= 1;
                 continue;
             }
             // Slots above the floor may not be on disk yet.
-            let end = gather.last.min(log.floor()).min(Slot(gather.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
-            let places = (gather.next.0..=end.0).map(|slot| storage.index().get(group.ids.uid, slot));
-            let Some(places) = places.map(|place| Some(place?.record())).collect::<Option<Vec<RecordPlace>>>() else {
+            let end = job.last.min(log.floor()).min(Slot(job.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
+            let locations = (job.next.0..=end.0).map(|slot| storage.index().get(group.ids.uid, slot));
+            let Some(locations) =
+                locations.map(|location| Some(location?.record())).collect::<Option<Vec<RecordPlace>>>()
+            else {
                 return ReassemblyStep::Missing;
             };
             mark(Mark::LargeFromLog);
-            gather.reading = true;
-            storage.read_disk(places, ReadPurpose::Reassembly { group: gather.group, number: gather.number });
+            job.reading = true;
+            storage.read_disk(locations, ReadPurpose::Reassembly { group: job.group, number: job.number });
             return ReassemblyStep::Pending;
         }
-        if gather.reading { ReassemblyStep::Pending } else { ReassemblyStep::Done }
+        if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Done }
     }
 
     /// Delivers a reassembled entry.
     pub(super) fn on_reassembled(
         &mut self,
-        gather: ReassemblyJob,
+        job: ReassemblyJob,
         cx: &mut Context,
         groups: &mut Groups,
         clients: &mut Clients,
         peers: &Peers,
         storage: &mut Storage,
     ) {
-        assert!(!gather.reading && gather.next > gather.last, "only complete entries are delivered");
-        let ReassemblyJob { group: idx, index, last, bytes, consumer: goal, .. } = gather;
+        assert!(!job.reading && job.next > job.last, "only complete entries are delivered");
+        let ReassemblyJob { group: idx, index, last, bytes, consumer, .. } = job;
         let group = &mut groups[idx];
-        match goal {
+        match consumer {
             ReassemblyConsumer::Machine => {
                 mark(Mark::LargeHandedOver);
-                (group.delivery.feeding, group.delivery.reassembling_from) = (false, None);
+                (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
                 self.deliver_large(idx, last, index, bytes, cx, groups);
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {
                 let next_index = group.apply.next_index;
                 let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
-                let answer = CommittedEntries { first_index: index, entries, next_index, parts: 0 };
-                clients.send_response(request.reply, Ok(answer), cx);
+                let response = CommittedEntries { first_index: index, entries, next_index, parts: 0 };
+                clients.send_response(request.reply, Ok(response), cx);
             }
         }
     }
 
     /// Cancels the reassemblies of a removed group, and releases its deferred outcomes.
-    pub(crate) fn forget_large(&mut self, idx: GroupIdx, error: &ReadError, cx: &mut Context, clients: &mut Clients) {
-        let (of, others) =
-            std::mem::take(&mut self.reassembly.jobs).into_iter().partition(|gather| gather.group == idx);
+    pub(crate) fn cancel_reassemblies(
+        &mut self,
+        idx: GroupIdx,
+        error: &ReadError,
+        cx: &mut Context,
+        clients: &mut Clients,
+    ) {
+        let (of, others) = std::mem::take(&mut self.reassembly.jobs).into_iter().partition(|job| job.group == idx);
         self.reassembly.jobs = others;
         let of: VecDeque<ReassemblyJob> = of;
-        for gather in of {
-            if let ReassemblyConsumer::Reader(request) = gather.consumer {
+        for job in of {
+            if let ReassemblyConsumer::Reader(request) = job.consumer {
                 clients.send_response(request.reply, Err(error.clone()), cx);
             }
         }

@@ -25,9 +25,11 @@ impl Applier {
     ) {
         let group = &groups[idx];
         // With apply threads, a frozen group must keep replaying: outcomes are waiting for its state machine.
-        let is_paused = group.frozen && !self.feeding.has_threads();
-        let waits =
-            group.delivery.feeding || group.checkpoints.restore().is_some() || group.checkpoints.restoring || is_paused;
+        let is_paused = group.frozen && !self.scheduler.has_threads();
+        let waits = group.delivery.replaying
+            || group.checkpoints.restore().is_some()
+            || group.checkpoints.restoring
+            || is_paused;
         let has_all = group.delivery.machine_next >= group.apply.next_index;
         if !group.has_machine() || waits || has_all || cx.has_failed() || !self.has_apply_room(idx, groups) {
             return;
@@ -65,20 +67,20 @@ impl Applier {
             return;
         }
         mark(Mark::MachineFromLog);
-        group.delivery.feeding = true;
-        let (slots, places) = storage.locations_from(&groups[idx], start, READ_BYTES_MAX);
-        storage.read_disk(places, ReadPurpose::StateMachine { group: idx, slots });
+        group.delivery.replaying = true;
+        let (slots, locations) = storage.locations_from(&groups[idx], start, READ_BYTES_MAX);
+        storage.read_disk(locations, ReadPurpose::StateMachine { group: idx, slots });
     }
 
     fn replay_from_memory(&mut self, idx: GroupIdx, start: usize, cx: &mut Context, groups: &mut Groups) {
-        for place in start..groups[idx].indexes.len() {
+        for position in start..groups[idx].indexes.len() {
             if !self.has_apply_room(idx, groups) {
                 return;
             }
             let group = &groups[idx];
-            let (slot, first) = group.indexes[place];
+            let (slot, first) = group.indexes[position];
             if group.indexes.slots(slot) > 1 {
-                return self.reassemble_for_machine(idx, place, groups);
+                return self.reassemble_for_machine(idx, position, groups);
             }
             let value = group.replica.log().get(slot).expect("slots above the floor are in memory").value.clone();
             let Body::Batch(payload) = &value.body else { unreachable!("only batches have indexes") };

@@ -13,25 +13,25 @@ const REPORT_NS: u64 = 60_000_000_000;
 #[derive(Default)]
 pub(crate) struct SlowApplies {
     /// A cheap real-time clock, if available. The shard's clock does not advance during a turn.
-    stopwatch: Option<fn() -> u64>,
+    clock: Option<fn() -> u64>,
     count: u64,
     report_ns: u64,
 }
 
 impl SlowApplies {
-    pub(crate) fn measured_by(stopwatch: fn() -> u64) -> Self {
-        Self { stopwatch: Some(stopwatch), ..Self::default() }
+    pub(crate) fn with_clock(clock: fn() -> u64) -> Self {
+        Self { clock: Some(clock), ..Self::default() }
     }
 
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    pub(super) fn watch<R>(&mut self, group: GroupId, apply: impl FnOnce() -> R) -> R {
-        let Some(stopwatch) = self.stopwatch else { return apply() };
-        let begin_ns = stopwatch();
+    pub(super) fn measure<R>(&mut self, group: GroupId, apply: impl FnOnce() -> R) -> R {
+        let Some(clock) = self.clock else { return apply() };
+        let begin_ns = clock();
         let result = apply();
-        let end_ns = stopwatch();
+        let end_ns = clock();
         if end_ns - begin_ns >= SLOW_NS {
             self.count += 1;
             if end_ns >= self.report_ns {

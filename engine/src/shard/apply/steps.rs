@@ -4,7 +4,7 @@ use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
 
 use super::job::ApplyDone;
-use super::reassembly::{ReassemblyConsumer, ReassemblyJob, ReassemblyStep, part_of};
+use super::reassembly::{ReassemblyConsumer, ReassemblyJob, ReassemblyStep, part_payload};
 use crate::api::limits::{GATHER_PARTS_PER_TURN, GATHERS_MAX};
 use crate::api::outcome::Committed;
 use crate::api::reads::ReadError;
@@ -23,9 +23,9 @@ use crate::state::requests::{RequestKey, RequestStatus};
 impl Shard {
     pub(crate) fn on_chosen(&mut self, idx: GroupIdx, up_to: Slot) {
         let group = &mut self.groups[idx];
-        group.proposals.time_chosen(up_to, self.cx.now_ns);
-        if !group.delivery.chosen {
-            group.delivery.chosen = true;
+        group.proposals.record_chosen_time(up_to, self.cx.now_ns);
+        if !group.delivery.has_chosen_slots {
+            group.delivery.has_chosen_slots = true;
             self.applier.chosen.push(idx);
         }
         self.leadership.mark_active(idx, &mut self.groups);
@@ -37,7 +37,7 @@ impl Shard {
                 self.applier.chosen.iter().rev().nth(later - step).copied()
             });
             let Some(idx) = self.applier.chosen.pop() else { return };
-            self.groups[idx].delivery.chosen = false;
+            self.groups[idx].delivery.has_chosen_slots = false;
             let chosen = self.groups[idx].replica.log().chosen();
             while self.groups[idx].apply.slot < chosen {
                 self.apply_next(idx);
@@ -57,20 +57,21 @@ impl Shard {
         debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
         let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
         let value: Value<Payload> = entry.value.clone();
-        let made = group.apply.catalog.len();
+        let catalog_len = group.apply.catalog.len();
         let request = match &value.body {
             Body::Batch(batch) => RequestKey::of(batch.header().client, batch.header().sequence),
             _ => None,
         };
-        let standing = request.map(|key| group.apply.request_status(key));
+        let status = request.map(|key| group.apply.request_status(key));
         let effect = group.apply.apply(slot, &value);
         match effect {
             Effect::Void => mark(Mark::BatchVoid),
             Effect::Duplicate(_) => mark(Mark::BatchDuplicate),
             Effect::Sessions if group.kind == GroupKind::Catalog => {
                 // A placement command affects one group, so avoid rescanning a catalog that may have very many.
-                let is_piece = matches!(&value.body, Body::Batch(of) if Piece::of(of.header().client, 0).is_some());
-                if !is_piece || group.apply.catalog.len() < made {
+                let is_piece =
+                    matches!(&value.body, Body::Batch(batch) if Piece::of(batch.header().client, 0).is_some());
+                if !is_piece || group.apply.catalog.len() < catalog_len {
                     self.catalog.note_catalog_changed(group.ids.home);
                 }
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {
@@ -86,7 +87,7 @@ impl Shard {
             }
             Effect::Entries { .. } if request.is_some() => {
                 self.writes.expiry().on_request_id(idx, slot, now_ns);
-                if let Some(RequestStatus::Follows(index)) = standing {
+                if let Some(RequestStatus::Follows(index)) = status {
                     group.delivery.responses.release(index..index + 1);
                 }
             }
@@ -143,18 +144,18 @@ impl Shard {
 
     /// Takes back a state machine from a finished job.
     pub(crate) fn on_apply_done(&mut self, ApplyDone { idx, machine, result }: ApplyDone) {
-        assert!(self.applier.feeding.jobs_in_flight > 0, "a job finishes once");
+        assert!(self.applier.scheduler.jobs_in_flight > 0, "a job finishes once");
         assert!(self.groups[idx].delivery.machine.is_none(), "a state machine has one owner");
-        self.applier.feeding.jobs_in_flight -= 1;
-        self.applier.feeding.jobs_finished += 1;
-        let number = self.applier.feeding.jobs_finished;
-        self.applier.feeding.bytes -= self.applier.queue_of(idx, &mut self.groups).finish_job(number);
+        self.applier.scheduler.jobs_in_flight -= 1;
+        self.applier.scheduler.jobs_finished += 1;
+        let number = self.applier.scheduler.jobs_finished;
+        self.applier.scheduler.bytes -= self.applier.schedule_queue(idx, &mut self.groups).finish_job(number);
         self.groups[idx].delivery.machine = Some(machine);
         match result {
             Err(reason) => return self.cx.fail(reason),
             Ok(None) => {}
-            Ok(Some((state, view))) => {
-                self.catch_up.write_view(idx, state, view, &mut self.cx, &mut self.groups, &mut self.storage)
+            Ok(Some((state, snapshot))) => {
+                self.catch_up.write_view(idx, state, snapshot, &mut self.cx, &mut self.groups, &mut self.storage)
             }
         }
         self.groups[idx].on_machine_progress();
@@ -164,28 +165,28 @@ impl Shard {
 
     /// Advances the reassemblies. Called once per turn.
     pub(crate) fn step_reassemblies(&mut self) {
-        let (mut place, mut parts) = (0, GATHER_PARTS_PER_TURN);
+        let (mut position, mut parts) = (0, GATHER_PARTS_PER_TURN);
         self.applier.reassembly.has_more_work = false;
-        while place < GATHERS_MAX
-            && let Some(mut gather) = self.applier.reassembly.jobs.remove(place)
+        while position < GATHERS_MAX
+            && let Some(mut job) = self.applier.reassembly.jobs.remove(position)
         {
-            let step = self.applier.step_reassembly(&mut gather, &mut parts, &self.groups, &mut self.storage);
+            let step = self.applier.step_reassembly(&mut job, &mut parts, &self.groups, &mut self.storage);
             match step {
                 ReassemblyStep::Pending => {
-                    self.applier.reassembly.jobs.insert(place, gather);
-                    place += 1;
+                    self.applier.reassembly.jobs.insert(position, job);
+                    position += 1;
                 }
                 ReassemblyStep::Done => self.applier.on_reassembled(
-                    gather,
+                    job,
                     &mut self.cx,
                     &mut self.groups,
                     &mut self.clients,
                     &self.peers,
                     &mut self.storage,
                 ),
-                ReassemblyStep::Trimmed => self.abort_reassembly(gather, None),
+                ReassemblyStep::Trimmed => self.abort_reassembly(job, None),
                 ReassemblyStep::Missing => {
-                    self.abort_reassembly(gather, Some("a part of a large entry is missing from the WAL index".into()))
+                    self.abort_reassembly(job, Some("a part of a large entry is missing from the WAL index".into()))
                 }
             }
             if self.cx.has_failed() {
@@ -196,40 +197,42 @@ impl Shard {
 
     /// Appends parts that were read from the WAL.
     pub(crate) fn on_reassembly_read(&mut self, number: u64, result: Vec<Result<Vec<u8>, DiskError>>) {
-        let Some(place) = self.applier.reassembly.jobs.iter().position(|gather| gather.number == number) else {
+        let Some(position) = self.applier.reassembly.jobs.iter().position(|job| job.number == number) else {
             return;
         };
-        let gather = &mut self.applier.reassembly.jobs[place];
-        assert!(gather.reading);
-        gather.reading = false;
+        let job = &mut self.applier.reassembly.jobs[position];
+        assert!(job.reading);
+        job.reading = false;
         for record in result {
             let part = record.map_err(|error| error.to_string()).and_then(|record| {
-                part_of(&record, gather.next).map(<[u8]>::to_vec).ok_or("a record does not match the WAL index".into())
+                part_payload(&record, job.next)
+                    .map(<[u8]>::to_vec)
+                    .ok_or("a record does not match the WAL index".into())
             });
             match part {
                 Ok(part) => {
-                    gather.bytes.extend_from_slice(&part);
-                    gather.next = gather.next.next();
+                    job.bytes.extend_from_slice(&part);
+                    job.next = job.next.next();
                 }
                 Err(reason) => {
-                    let gather = self.applier.reassembly.jobs.remove(place).expect("the position is valid");
-                    return self.abort_reassembly(gather, Some(reason));
+                    let job = self.applier.reassembly.jobs.remove(position).expect("the position is valid");
+                    return self.abort_reassembly(job, Some(reason));
                 }
             }
         }
     }
 
     /// Aborts a reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
-    pub(crate) fn abort_reassembly(&mut self, gather: ReassemblyJob, reason: Option<String>) {
-        let idx = gather.group;
+    pub(crate) fn abort_reassembly(&mut self, job: ReassemblyJob, reason: Option<String>) {
+        let idx = job.group;
         let group = &mut self.groups[idx];
-        match (gather.consumer, reason) {
+        match (job.consumer, reason) {
             (ReassemblyConsumer::Machine, Some(reason)) => {
                 self.cx.fail(format!("group {} cannot be replayed: {reason}", group.ids.id));
             }
             (ReassemblyConsumer::Machine, None) => {
                 // The state machine has restored, or will restore, a checkpoint that covers the entry.
-                (group.delivery.feeding, group.delivery.reassembling_from) = (false, None);
+                (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             (ReassemblyConsumer::Reader(request), Some(reason)) => {
@@ -242,14 +245,14 @@ impl Shard {
         }
     }
 
-    pub(crate) fn on_machine_read(
+    pub(crate) fn on_replay_read(
         &mut self,
         idx: GroupIdx,
         slots: &[(Slot, u64)],
         result: Vec<Result<Vec<u8>, DiskError>>,
     ) {
         let group = &mut self.groups[idx];
-        group.delivery.feeding = false;
+        group.delivery.replaying = false;
         let id = group.ids.id;
         for (record, (slot, first)) in result.into_iter().zip(slots) {
             let record = match record {

@@ -422,7 +422,7 @@ impl CatchUp {
         let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
         // An apply thread freezes the state machine when it reaches this state, however far it lags now.
-        let gets_here = applier.feeding().has_threads()
+        let gets_here = applier.scheduler().has_threads()
             && group.delivery.machine_next() < group.apply.next_index
             && !of.needs_fetch;
         let is_ready = group.delivery.machine_next() == group.apply.next_index || gets_here || is_ahead;
@@ -441,7 +441,7 @@ impl CatchUp {
         of.covered_waiters = of.waiters.len();
         self.checkpoints.writing.insert(idx, large);
         let state = group.apply.at_entry_boundary();
-        match group.delivery.machine_mut().filter(|_| !applier.feeding().has_threads()) {
+        match group.delivery.machine_mut().filter(|_| !applier.scheduler().has_threads()) {
             Some(machine) => {
                 let view = take_snapshot(machine);
                 self.write_view(idx, state, view, cx, groups, storage);

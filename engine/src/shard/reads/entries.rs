@@ -11,7 +11,7 @@ use super::Reads;
 use crate::api::batch::{Batch, Entries};
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::ReplyV1;
-use crate::shard::apply::reassembly::part_of;
+use crate::shard::apply::reassembly::part_payload;
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -70,26 +70,26 @@ impl Reads {
 /// Responds with a part that was read from the WAL.
 pub(crate) fn on_part_read(
     slot: Slot,
-    answer: ReplyV1,
+    response: ReplyV1,
     reply: ReplyTo<ReplyV1>,
     result: Vec<Result<Vec<u8>, DiskError>>,
     cx: &mut Context,
     clients: &mut Clients,
 ) {
-    let wrong = || ReadError::Disk("a record does not match the WAL index".into());
+    let mismatch = || ReadError::Disk("a record does not match the WAL index".into());
     let body = match result.into_iter().next() {
-        Some(Ok(record)) => part_of(&record, slot).map(<[u8]>::to_vec).ok_or_else(wrong),
+        Some(Ok(record)) => part_payload(&record, slot).map(<[u8]>::to_vec).ok_or_else(mismatch),
         Some(Err(error)) => Err(ReadError::Disk(error.to_string())),
-        None => Err(wrong()),
+        None => Err(mismatch()),
     };
-    let answer = match (body, answer) {
+    let response = match (body, response) {
         (Ok(bytes), ReplyV1::Part { index, part, parts, next_index, .. }) => {
             ReplyV1::Part { index, part, parts, next_index, bytes }
         }
-        (Ok(_), answer) => answer,
+        (Ok(_), response) => response,
         (Err(error), _) => ReplyV1::Failed { text: error.to_string() },
     };
-    clients.send_response(reply, answer, cx);
+    clients.send_response(reply, response, cx);
 }
 
 /// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
@@ -112,7 +112,7 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
 }
 
 /// Decodes entries from WAL records.
-pub(crate) fn collect(
+pub(crate) fn decode_entries(
     result: Vec<Result<Vec<u8>, DiskError>>,
     firsts: &[u64],
     request: &ReadRequest,
@@ -130,8 +130,8 @@ pub(crate) fn collect(
 }
 
 impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {
-    fn from(answer: Result<CommittedEntries, ReadError>) -> Self {
-        match answer {
+    fn from(response: Result<CommittedEntries, ReadError>) -> Self {
+        match response {
             Ok(CommittedEntries { first_index, next_index, parts, .. }) if parts > 0 => {
                 Self::InParts { index: first_index, parts, next_index }
             }

@@ -15,7 +15,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::layout::redirect;
 use crate::shard::catch_up::serve::{on_base_state_read, on_learn_read};
-use crate::shard::reads::entries::{collect, on_part_read};
+use crate::shard::reads::entries::{decode_entries, on_part_read};
 use crate::shard::request::{ReadPurpose, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
@@ -133,10 +133,10 @@ impl Shard {
             }
             ReadPurpose::Entries { group, request, firsts } => {
                 let next_index = self.groups[group].apply.next_index;
-                let answer = collect(result, &firsts, &request, next_index);
+                let answer = decode_entries(result, &firsts, &request, next_index);
                 self.clients.send_response(request.reply, answer, &mut self.cx);
             }
-            ReadPurpose::StateMachine { group, slots } => self.on_machine_read(group, &slots, result),
+            ReadPurpose::StateMachine { group, slots } => self.on_replay_read(group, &slots, result),
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
             ReadPurpose::Migration { group } => {
                 self.catalog.on_departure_read(group, result, &mut self.cx, &self.groups)

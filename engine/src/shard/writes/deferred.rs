@@ -37,7 +37,7 @@ impl DeferredRequests {
         !self.groups.is_empty()
     }
 
-    pub(crate) fn requests_of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
+    pub(crate) fn requests(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
         self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
     }
 

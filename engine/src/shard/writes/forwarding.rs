@@ -9,7 +9,7 @@
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
 //! - `Forwarding::bytes` is the sum over all submitters.
 
-pub(crate) mod identified;
+pub(crate) mod idempotent;
 pub(crate) mod serving;
 pub(crate) mod steps;
 pub(crate) mod submission;
@@ -97,7 +97,7 @@ impl Forwarding {
     }
 
     pub(crate) fn forget_connection(&mut self, connection: u64) {
-        self.watches.retain(|(_, of), _| *of != connection);
+        self.watches.retain(|(_, other), _| *other != connection);
     }
 
     /// Passes an event to all of a group's submitters, and schedules them.
@@ -115,19 +115,19 @@ impl Forwarding {
         group: GroupId,
         batch: (u64, u64),
         position: Position,
-        mut answers: Vec<Option<Vec<u8>>>,
+        mut responses: Vec<Option<Vec<u8>>>,
     ) {
-        let mut answered = self.completed;
+        let mut completed = self.completed;
         self.notify(group, |submitter| {
-            if let Some((callers, made_ns)) = submitter.on_responses(batch, position, &mut answers) {
-                answered = (answered.0 + callers, made_ns);
+            if let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses) {
+                completed = (completed.0 + callers, created_ns);
             }
         });
-        self.completed = answered;
+        self.completed = completed;
     }
 
     /// The submitter, if any, that awaits the responses to a batch applied here.
-    fn watcher_of(
+    fn find_watcher(
         &mut self,
         group: GroupId,
         session: u64,
@@ -135,12 +135,16 @@ impl Forwarding {
         position: Position,
     ) -> Option<SubmitterOrigin> {
         let keys = (group, 0)..=(group, u64::MAX);
-        if self.submitters.range_mut(keys.clone()).any(|(_, of)| of.on_chosen(session, sequence, position)) {
+        if self
+            .submitters
+            .range_mut(keys.clone())
+            .any(|(_, submitter)| submitter.on_chosen(session, sequence, position))
+        {
             return Some(SubmitterOrigin::Here);
         }
         self.watches
             .range(keys)
-            .find(|(_, of)| **of == session)
+            .find(|(_, watched)| **watched == session)
             .map(|((_, connection), _)| SubmitterOrigin::Peer(*connection))
     }
 
@@ -190,11 +194,11 @@ impl Writes {
 }
 
 /// The peers that have a replica of a group, whether this node has one or not.
-fn replicas_of(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
+fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
     match (groups.find(group), groups.catalog_of(group)) {
         (Some(idx), _) => peers.replica_peers(&groups[idx]),
-        (None, Some((place, _))) => {
-            groups.assigned_nodes(group).filter_map(|node| peers.peer_on(&groups[place], node)).collect()
+        (None, Some((catalog, _))) => {
+            groups.assigned_nodes(group).filter_map(|node| peers.peer_on(&groups[catalog], node)).collect()
         }
         (None, None) => Vec::new(),
     }
@@ -204,10 +208,10 @@ fn replicas_of(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
 fn request_watches(group: GroupId, submitter: &mut Submitter, cx: &Context, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session() else { return };
     let connection = |peer: usize| {
-        let of = &peers[peer];
-        Some((peer, of.connection.filter(|_| of.fitness.supports_forwarding())?))
+        let state = &peers[peer];
+        Some((peer, state.connection.filter(|_| state.fitness.supports_forwarding())?))
     };
-    let connected: Vec<(usize, u64)> = replicas_of(group, groups, peers).into_iter().filter_map(connection).collect();
+    let connected: Vec<(usize, u64)> = replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
     for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
         send_forwarding(*peer, group, &ForwardMessage::Watch { session }, cx, peers);
     }
@@ -232,10 +236,12 @@ fn route(
         }
         None => locate(group, submitter, cx, groups, peers)?,
     };
-    let of = &peers[peer];
-    let connection = of.connection.filter(|_| of.is_up())?;
+    let state = &peers[peer];
+    let connection = state.connection.filter(|_| state.is_up())?;
     let route = Route { peer: Some((peer, connection)), epoch };
-    peers.supports_forwarding(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
+    peers
+        .supports_forwarding(peer)
+        .map(|supported| if supported { Ok(route) } else { Err(SubmitError::NeedsUpgrade(state.node)) })
 }
 
 fn locate(
@@ -245,7 +251,7 @@ fn locate(
     groups: &Groups,
     peers: &mut Peers,
 ) -> Option<(usize, u64)> {
-    let replicas = replicas_of(group, groups, peers);
+    let replicas = replica_peers(group, groups, peers);
     let is_on = |peer: &&usize, node| peers[**peer].node == node && peers[**peer].is_up();
     if let Some((node, epoch)) = submitter.located
         && let Some(peer) = replicas.iter().find(|peer| is_on(peer, node))

@@ -35,7 +35,7 @@ pub(crate) struct LargeEntry {
     pub(super) origin: Option<Ballot>,
     pub(super) _permit: Option<LargePermit>,
     /// The reference count tracks the number of queued large entries in the shard.
-    pub(super) _counted: Rc<()>,
+    pub(super) _counter: Rc<()>,
 }
 
 impl LargeEntry {
@@ -63,20 +63,20 @@ impl LargeEntry {
 /// The large entries of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
-    pub(crate) cutting: SplitLimits,
+    pub(crate) split_limits: SplitLimits,
     /// Shared by all shards of the node.
     pub(crate) budget: LargeBudget,
-    pub(super) counted: Rc<()>,
+    pub(super) counter: Rc<()>,
 }
 
 impl LargeEntries {
-    pub(crate) fn new(cutting: SplitLimits) -> Self {
-        Self { cutting, ..Self::default() }
+    pub(crate) fn new(split_limits: SplitLimits) -> Self {
+        Self { split_limits, ..Self::default() }
     }
 
     /// The number of large entries that are not fully proposed yet.
     pub(crate) fn waiting(&self) -> usize {
-        Rc::strong_count(&self.counted) - 1
+        Rc::strong_count(&self.counter) - 1
     }
 }
 
@@ -96,9 +96,9 @@ impl Writes {
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
     /// batches queued behind them.
     pub(crate) fn abort_stale_large(&mut self, groups: &mut Groups) {
-        let cut: Vec<GroupIdx> =
+        let stale: Vec<GroupIdx> =
             self.proposals.dirty.iter().copied().filter(|idx| groups[*idx].is_large_stale()).collect();
-        for idx in cut {
+        for idx in stale {
             let rejection = self.overloaded(Overload::Group);
             self.reject_open(idx, rejection, groups);
         }

@@ -29,36 +29,36 @@ impl Writes {
         applier: &mut Applier,
     ) {
         let now_ns = cx.now_ns;
-        let session_mark = groups[idx].kind.session_id_prefix();
-        while let Some(pending) = groups[idx].proposals.in_flight_batches.front()
-            && pending.slot <= slot
+        let session_prefix = groups[idx].kind.session_id_prefix();
+        while let Some(batch) = groups[idx].proposals.in_flight_batches.front()
+            && batch.slot <= slot
         {
             let queue = &mut groups[idx].proposals.in_flight_batches;
-            let pending = queue.pop_front().expect("the queue is not empty");
+            let batch = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
-            applier.charge_backlog(idx, &pending, groups);
+            applier.charge_backlog(idx, &batch, groups);
             self.proposals.slots -= 1;
-            self.proposals.slot_bytes -= pending.bytes;
+            self.proposals.slot_bytes -= batch.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
-            pending.times.record(&mut cx.phases, now_ns, u64::from(pending.entries));
-            self.proposals.rounds.end(&pending.times);
-            self.admission.record_slot_latency(now_ns.saturating_sub(pending.times.closed));
-            let ours = origin == pending.origin && pending.slot == slot;
+            batch.times.record(&mut cx.phases, now_ns, u64::from(batch.entries));
+            self.proposals.rounds.end(&batch.times);
+            self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
+            let is_ours = origin == batch.origin && batch.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,
                 _ => 0,
             };
-            for run in pending.runs {
+            for run in batch.runs {
                 let count = run.count;
                 let outcome = match effect {
-                    _ if !ours => Err(ProposeError::Superseded),
+                    _ if !is_ours => Err(ProposeError::Superseded),
                     Effect::Entries { .. } => Ok(Committed { slot: slot.0, first_index: first, count }),
                     Effect::Duplicate(Some((slot, first_index))) => Ok(Committed { slot: slot.0, first_index, count }),
                     Effect::Duplicate(None) => Err(ProposeError::Duplicate),
                     Effect::OutOfSession => Err(ProposeError::OutOfSession),
                     Effect::UnknownSession => Err(ProposeError::SessionExpired),
                     // A session's id is derived from the slot that opened it.
-                    Effect::Sessions => Ok(Committed { slot: slot.0 ^ session_mark, first_index: 0, count: 0 }),
+                    Effect::Sessions => Ok(Committed { slot: slot.0 ^ session_prefix, first_index: 0, count: 0 }),
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
@@ -104,24 +104,24 @@ impl Writes {
 
     /// Releases the deferred outcomes of state machines that have caught up.
     pub(crate) fn release_deferred_outcomes(&mut self, groups: &mut Groups, applier: &Applier) {
-        let mut holding = std::mem::take(&mut self.proposals.deferring);
-        holding.retain(|idx| {
-            let held = &groups[*idx].proposals.deferred_outcomes;
-            let count = held.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
-            let held = &mut groups[*idx].proposals.deferred_outcomes;
-            self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
-            !held.is_empty()
+        let mut deferring = std::mem::take(&mut self.proposals.deferring);
+        deferring.retain(|idx| {
+            let outcomes = &groups[*idx].proposals.deferred_outcomes;
+            let count = outcomes.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
+            let outcomes = &mut groups[*idx].proposals.deferred_outcomes;
+            self.proposals.completions.extend(outcomes.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
+            !outcomes.is_empty()
         });
-        holding.append(&mut self.proposals.deferring);
-        self.proposals.deferring = holding;
+        deferring.append(&mut self.proposals.deferring);
+        self.proposals.deferring = deferring;
     }
 
     /// Completes the deferred outcomes of a group that is removed, and takes the group off the list of open batches.
     pub(crate) fn forget_proposals(&mut self, idx: GroupIdx, groups: &mut Groups) {
         self.proposals.dirty.retain(|other| *other != idx);
         self.expiry.forget(idx);
-        self.proposals.deferring.retain(|of| *of != idx);
-        let held = std::mem::take(&mut groups[idx].proposals.deferred_outcomes);
-        self.proposals.completions.extend(held.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));
+        self.proposals.deferring.retain(|other| *other != idx);
+        let outcomes = std::mem::take(&mut groups[idx].proposals.deferred_outcomes);
+        self.proposals.completions.extend(outcomes.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));
     }
 }

@@ -21,9 +21,9 @@ impl Group {
         };
         match machine.before_propose(entry) {
             Ok(None) => Ok(Cow::Borrowed(entry)),
-            Ok(Some(prepared)) => {
+            Ok(Some(rewritten)) => {
                 mark(Mark::EntryPrepared);
-                Ok(Cow::Owned(prepared))
+                Ok(Cow::Owned(rewritten))
             }
             Err(reason) => {
                 mark(Mark::EntryRefused);
@@ -35,19 +35,19 @@ impl Group {
 
     /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
     pub(super) fn rewrite_entries(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
-        let mut prepared: Option<Entries> = None;
+        let mut rewritten: Option<Entries> = None;
         for (position, entry) in entries.iter().enumerate() {
             let entry = self.rewrite_entry(entry)?;
-            if prepared.is_none() && matches!(entry, Cow::Owned(_)) {
+            if rewritten.is_none() && matches!(entry, Cow::Owned(_)) {
                 let mut before = Entries::new();
                 entries.iter().take(position).for_each(|entry| before.append_one(entry));
-                prepared = Some(before);
+                rewritten = Some(before);
             }
-            if let Some(prepared) = &mut prepared {
-                prepared.push(&entry).map_err(|_| Rejection::TooLarge)?;
+            if let Some(rewritten) = &mut rewritten {
+                rewritten.push(&entry).map_err(|_| Rejection::TooLarge)?;
             }
         }
-        Ok(prepared)
+        Ok(rewritten)
     }
 }
 

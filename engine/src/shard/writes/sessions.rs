@@ -120,17 +120,17 @@ impl ExpiryTimers {
         self.set(idx, ExpiryTimer { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
     }
 
-    pub(crate) fn set(&mut self, idx: GroupIdx, noted: ExpiryTimer) {
+    pub(crate) fn set(&mut self, idx: GroupIdx, timer: ExpiryTimer) {
         self.forget(idx);
-        self.timers.insert(idx, noted);
-        self.due.insert((noted.due_ns, idx));
+        self.timers.insert(idx, timer);
+        self.due.insert((timer.due_ns, idx));
         assert_eq!(self.timers.len(), self.due.len());
     }
 
     pub(crate) fn forget(&mut self, idx: GroupIdx) {
-        if let Some(noted) = self.timers.remove(&idx) {
-            debug_assert!(self.due.contains(&(noted.due_ns, idx)));
-            self.due.remove(&(noted.due_ns, idx));
+        if let Some(timer) = self.timers.remove(&idx) {
+            debug_assert!(self.due.contains(&(timer.due_ns, idx)));
+            self.due.remove(&(timer.due_ns, idx));
         }
     }
 

@@ -23,13 +23,13 @@ impl StateMachine for Nothing {
 }
 
 /// Each read's result: whether it got a state machine, or an error.
-type Answers = Arc<Mutex<Vec<Result<bool, ReadError>>>>;
+type Results = Arc<Mutex<Vec<Result<bool, ReadError>>>>;
 
 /// Starts a stale read of the only group with deadline `until_ns`, and serves the reads that are ready.
-fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
-    let answers = Arc::clone(answers);
-    let reply = move |answer: AtReadIndex<'_>| {
-        answers.lock().unwrap().push(answer.map(|(_, machine)| machine.is_some()));
+fn read(shard: &mut Shard, until_ns: u64, results: &Results) {
+    let results = Arc::clone(results);
+    let reply = move |result: AtReadIndex<'_>| {
+        results.lock().unwrap().push(result.map(|(_, machine)| machine.is_some()));
     };
     let reply = IndexReadReply::Query(Box::new(reply));
     shard.start_index_read(1, IndexRead::new(Consistency::Stale, until_ns, ClientLiveness::default(), reply));
@@ -39,15 +39,15 @@ fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
 #[test]
 fn a_read_waits_while_the_state_machine_is_being_restored() {
     let mut shard = started_with(1);
-    let (idx, answers) = (shard.groups.find(1).unwrap(), Answers::default());
+    let (idx, results) = (shard.groups.find(1).unwrap(), Results::default());
     shard.groups[idx].checkpoints.restoring = true;
     let now_ns = shard.cx.now_ns;
-    read(&mut shard, now_ns + 5, &answers);
-    assert!(answers.lock().unwrap().is_empty());
-    read(&mut shard, now_ns, &answers);
-    assert_eq!(*answers.lock().unwrap(), [Err(ReadError::TimedOut)]);
+    read(&mut shard, now_ns + 5, &results);
+    assert!(results.lock().unwrap().is_empty());
+    read(&mut shard, now_ns, &results);
+    assert_eq!(*results.lock().unwrap(), [Err(ReadError::TimedOut)]);
     shard.groups[idx].checkpoints.restoring = false;
     shard.groups[idx].delivery.return_machine(Box::new(Nothing), None);
     shard.serve_index_reads();
-    assert_eq!(answers.lock().unwrap()[1..], [Ok(true)]);
+    assert_eq!(results.lock().unwrap()[1..], [Ok(true)]);
 }

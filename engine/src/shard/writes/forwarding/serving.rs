@@ -42,7 +42,7 @@ impl Group {
     /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
     fn has_skipped(&self, committed: Committed) -> bool {
         let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
-        is_behind || self.is_vacant() || committed.first_index < self.delivery.fed_from()
+        is_behind || self.is_vacant() || committed.first_index < self.delivery.responses_from()
     }
 }
 
@@ -63,9 +63,9 @@ impl Writes {
     ) {
         let ForwardedAttempt { origin, group, attempt, refused } = forwarded;
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
-            let answers = groups.find(group).and_then(|idx| cached_responses(&groups[idx], committed, cx));
+            let responses = groups.find(group).and_then(|idx| cached_responses(&groups[idx], committed, cx));
             let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_responses(group, &watched, committed, answers.unwrap_or_default(), cx, peers);
+            return self.send_responses(group, &watched, committed, responses.unwrap_or_default(), cx, peers);
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -102,23 +102,23 @@ impl Writes {
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
             groups[idx].convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
-        let is_settled = match attempt.request() {
+        let is_decided = match attempt.request() {
             Some(key) => !matches!(group.apply.request_status(key), RequestStatus::First | RequestStatus::Follows(_)),
             None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
         };
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
-            matches!(body, Some(Body::Batch(of)) if (of.header().client, of.header().sequence) == (session, sequence))
+            matches!(body, Some(Body::Batch(batch)) if (batch.header().client, batch.header().sequence) == (session, sequence))
         };
         let is_deferred = |request: &ShardRequest| match request {
             ShardRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
             _ => false,
         };
         attempt.session > 0
-            && (is_settled
+            && (is_decided
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
                 || group.proposals.open.iter().any(|batch| batch.session == Some((session, sequence)))
-                || self.deferred.requests_of(id).any(is_deferred))
+                || self.deferred.requests(id).any(is_deferred))
     }
 
     pub(super) fn send_verdict(
@@ -151,9 +151,10 @@ impl Writes {
     ) -> Option<ProposalRun> {
         let (id, (session, sequence)) =
             (group.ids.id, group.convert_session_id(Some((header.client, header.sequence)))?);
-        let origin = self.forwarding.watcher_of(id, session, sequence, position(committed))?;
+        let origin = self.forwarding.find_watcher(id, session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
-        (0..u64::from(committed.count)).for_each(|next| group.delivery.answers().expect(committed.first_index + next));
+        (0..u64::from(committed.count))
+            .for_each(|next| group.delivery.responses().expect(committed.first_index + next));
         let reply = ProposalReply::Watched(Box::new(WatchedBatch { origin, session, sequence }));
         Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
     }
@@ -167,29 +168,29 @@ impl Writes {
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let mut answers = group.delivery.answers().take_all(committed);
+        let mut responses = group.delivery.responses().take_all(committed);
         if group.has_skipped(committed) {
-            answers.clear();
+            responses.clear();
         }
-        self.send_responses(group.ids.id, watched, committed, answers, cx, peers);
+        self.send_responses(group.ids.id, watched, committed, responses, cx, peers);
     }
 
     fn send_responses(
         &mut self,
         id: GroupId,
-        to: &WatchedBatch,
+        watched: &WatchedBatch,
         committed: Committed,
-        answers: Vec<Option<Vec<u8>>>,
+        responses: Vec<Option<Vec<u8>>>,
         cx: &Context,
         peers: &mut Peers,
     ) {
-        let (WatchedBatch { origin, session, sequence }, position) = (*to, position(committed));
+        let (WatchedBatch { origin, session, sequence }, position) = (*watched, position(committed));
         match origin {
-            SubmitterOrigin::Here => self.forwarding.on_responses(id, (session, sequence), position, answers),
+            SubmitterOrigin::Here => self.forwarding.on_responses(id, (session, sequence), position, responses),
             SubmitterOrigin::Peer(connection) => {
                 if let Some(peer) = peers.peer_by_connection(connection) {
                     let message = ForwardMessage::Applied { session, sequence, position };
-                    send_forwarding_with(peer, id, &message, &pack_answers(&answers), cx, peers);
+                    send_forwarding_with(peer, id, &message, &pack_answers(&responses), cx, peers);
                 }
             }
         }
@@ -200,25 +201,25 @@ impl Writes {
 /// entries.
 pub(super) fn obstacle_to_request(
     idx: GroupIdx,
-    standing: RequestStatus,
+    status: RequestStatus,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
     storage: &mut Storage,
 ) -> Option<Obstacle> {
     let apply = &groups[idx].apply;
-    debug_assert!(matches!(standing, RequestStatus::First | RequestStatus::Follows(_)));
+    debug_assert!(matches!(status, RequestStatus::First | RequestStatus::Follows(_)));
     let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
     let replicas = peers.replica_peers(&groups[idx]);
-    let node_that_is = |upgraded| {
-        replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == upgraded).map(|peer| peers[*peer].node).max()
+    let highest_node_with = |support| {
+        replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == support).map(|peer| peers[*peer].node).max()
     };
-    if let Some(node) = node_that_is(Some(false)) {
+    if let Some(node) = highest_node_with(Some(false)) {
         return Some(Obstacle::OldReplica(node));
-    } else if let Some(node) = node_that_is(None).filter(|_| is_first) {
+    } else if let Some(node) = highest_node_with(None).filter(|_| is_first) {
         return Some(Obstacle::UnseenReplica(node));
     }
-    let has_room = standing != RequestStatus::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
+    let has_room = status != RequestStatus::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
     let what = if is_full { Overload::Group } else { Overload::Log };
     (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
 }
@@ -244,6 +245,6 @@ pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context
     if !group.has_machine() {
         return (!cx.is_witness()).then(|| vec![None; committed.count as usize]);
     }
-    let answers = group.delivery.answers().cached(committed.first_index).filter(|_| !group.has_skipped(committed));
-    answers.filter(|answers| answers.len() == committed.count as usize)
+    let responses = group.delivery.responses().cached(committed.first_index).filter(|_| !group.has_skipped(committed));
+    responses.filter(|responses| responses.len() == committed.count as usize)
 }

@@ -12,7 +12,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::forward_submitter;
 use crate::shard::group::{ProposalReply, ProposalRun};
-use crate::shard::reads::interest::send_hint_now;
+use crate::shard::reads::hints::send_hint_now;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::requests::RequestStatus;
@@ -62,10 +62,10 @@ impl Shard {
             |committed| idx.is_none_or(|idx| has_applied(&self.groups[idx], committed, &self.applier)),
             |committed| cached_responses(&self.groups[idx?], committed, &self.cx),
         );
-        let copy = idx.map(|idx| &self.groups[idx]);
-        let (has_copy, votes) = (copy.is_some(), copy.is_some_and(|copy| copy.replica.votes()));
-        submitter.fail_lost(|session, sequence, since_ns| match copy {
-            Some(copy) => copy.apply.sessions.has_committed(session ^ copy.kind.session_id_prefix(), sequence, 1),
+        let local = idx.map(|idx| &self.groups[idx]);
+        let (has_replica, votes) = (local.is_some(), local.is_some_and(|local| local.replica.votes()));
+        submitter.fail_lost(|session, sequence, since_ns| match local {
+            Some(local) => local.apply.sessions.has_committed(session ^ local.kind.session_id_prefix(), sequence, 1),
             None => since_ns + timeout_ns <= now_ns,
         });
         submitter.expire(now_ns);
@@ -76,7 +76,7 @@ impl Shard {
         // restoring a checkpoint.
         let is_moving =
             self.groups.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.cx.node)));
-        if !has_copy || is_moving {
+        if !has_replica || is_moving {
             request_watches(group, submitter, &self.cx, &self.groups, &mut self.peers);
         }
         let route = match route(group, submitter, &self.cx, &self.groups, &mut self.peers) {
@@ -156,8 +156,8 @@ impl Shard {
         let reply =
             ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, attempt, refused: Vec::new() }));
         if let Some((key, idx)) = attempt.request().zip(self.groups.find(group)) {
-            let standing = self.groups[idx].apply.request_status(key);
-            let verdict = match standing {
+            let status = self.groups[idx].apply.request_status(key);
+            let verdict = match status {
                 RequestStatus::Repeated(slot, first_index) => {
                     mark(Mark::RequestRepeated);
                     let count = entries.len() as u32;
@@ -173,7 +173,7 @@ impl Shard {
                 RequestStatus::Reused => Some(Verdict::IdReused),
                 RequestStatus::Outdated => Some(Verdict::IdOutdated),
                 RequestStatus::First | RequestStatus::Follows(_) => {
-                    obstacle_to_request(idx, standing, &self.cx, &self.groups, &self.peers, &mut self.storage)
+                    obstacle_to_request(idx, status, &self.cx, &self.groups, &self.peers, &mut self.storage)
                         .map(|obstacle| self.writes.rejection(group, attempt, obstacle, &self.groups))
                 }
             };

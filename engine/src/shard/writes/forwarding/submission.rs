@@ -23,10 +23,10 @@ impl SubmitReply {
         }
     }
 
-    pub(super) fn succeed(self, committed: Committed, mut answers: impl Iterator<Item = Option<Vec<u8>>>) {
+    pub(super) fn succeed(self, committed: Committed, mut responses: impl Iterator<Item = Option<Vec<u8>>>) {
         match self {
-            Self::One(reply) => reply(Ok(Executed { committed, answer: answers.next().flatten() })),
-            Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: answers.collect() })),
+            Self::One(reply) => reply(Ok(Executed { committed, answer: responses.next().flatten() })),
+            Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: responses.collect() })),
         }
     }
 }

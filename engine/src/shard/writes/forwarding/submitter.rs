@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use synod_core::planted::{Bug, is};
 
-use super::identified::IdempotentRequests;
+use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, POSITIONS_MAX};
@@ -50,7 +50,7 @@ struct SequencedBatch {
     open_attempts: u32,
     /// When to retry.
     due_ns: u64,
-    progress: BatchState,
+    state: BatchState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ enum BatchState {
 impl SequencedBatch {
     /// Each submission with its position in the log, if known.
     fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
-        let mut position = match self.progress {
+        let mut position = match self.state {
             BatchState::Open => None,
             BatchState::Committed(position, _) => position,
             BatchState::Applying(position) => Some(position),
@@ -78,10 +78,10 @@ impl SequencedBatch {
         })
     }
 
-    /// Fails the submissions that `ended` selects: outcome unknown, or committed with the response lost.
-    pub(crate) fn fail_matching(&mut self, ended: impl Fn(&Submission) -> bool) {
-        let is_open = self.progress == BatchState::Open;
-        for (submission, committed) in self.positions().filter(|(submission, _)| ended(submission)) {
+    /// Fails the submissions that `matches` selects: outcome unknown, or committed with the response lost.
+    pub(crate) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
+        let is_open = self.state == BatchState::Open;
+        for (submission, committed) in self.positions().filter(|(submission, _)| matches(submission)) {
             submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
         }
     }
@@ -193,7 +193,7 @@ impl Submitter {
             (self.paused_until_ns, self.timeout_error) = (0, None);
             self.in_flight.iter_mut().for_each(|batch| batch.due_ns = 0);
             if is(Bug::ForwardedEntriesRepeat) {
-                self.requeue(self.in_flight.iter().take_while(|batch| batch.progress != BatchState::Open).count());
+                self.requeue(self.in_flight.iter().take_while(|batch| batch.state != BatchState::Open).count());
                 self.session.take_if(|_| self.in_flight.is_empty());
             }
         }
@@ -205,24 +205,24 @@ impl Submitter {
                 (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
             });
         };
-        let idx = self.due_batch(now_ns)?;
+        let i = self.due_batch(now_ns)?;
         self.session.iter_mut().for_each(|session| session.highest_epoch = session.highest_epoch.max(route.epoch));
-        let batch = &mut self.in_flight[idx];
+        let batch = &mut self.in_flight[i];
         if batch.open_attempts > 0 {
             mark(Mark::SubmissionRepeated);
         }
         (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
         let mut entries = Entries::new();
-        entries.bytes.reserve(batch.submissions.iter().map(|of| of.entries.bytes.len()).sum());
+        entries.bytes.reserve(batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum());
         batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
         Some((Attempt { number, epoch: route.epoch, session: id, sequence: batch.sequence }, entries))
     }
 
     /// The position of the first batch due for a retry, or else of a newly formed batch.
     fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
-        for (idx, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.progress == BatchState::Open) {
+        for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.state == BatchState::Open) {
             if batch.due_ns <= now_ns {
-                return Some(idx);
+                return Some(i);
             } else if batch.attempt == 0 {
                 // This batch is backing off. Sending later batches would leave a sequence gap.
                 return None;
@@ -233,16 +233,17 @@ impl Submitter {
             return None;
         }
         let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
-        let (mut count, mut bytes, is_alone) = (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
+        let (mut count, mut bytes, is_unmergeable) =
+            (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
         let mut submissions = vec![first];
-        while let Some(next) = self.queue.front().filter(|next| !is_alone && !next.is_unmergeable)
+        while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
             && count + next.entries.len() <= BATCH_ENTRIES_MAX
             && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
         {
             (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
             submissions.extend(self.queue.pop_front());
         }
-        let (sequence, count, progress) = (session.next_sequence, count as u32, BatchState::Open);
+        let (sequence, count, state) = (session.next_sequence, count as u32, BatchState::Open);
         session.next_sequence += u64::from(count);
         let batch = SequencedBatch {
             sequence,
@@ -252,7 +253,7 @@ impl Submitter {
             attempt: 0,
             open_attempts: 0,
             due_ns: 0,
-            progress,
+            state,
         };
         let bytes = batch.bytes();
         (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
@@ -272,22 +273,23 @@ impl Submitter {
             self.located.take_if(|_| *verdict == Verdict::NotLeader);
             return;
         }
-        let is_open = |batch: &SequencedBatch| batch.progress == BatchState::Open;
-        let Some(idx) = self.in_flight.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else {
+        let is_open = |batch: &SequencedBatch| batch.state == BatchState::Open;
+        let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else {
             return;
         };
-        debug_assert!(self.in_flight[idx].open_attempts > 0);
-        let is_latest_epoch = self.session.zip(self.route).is_some_and(|(of, route)| of.highest_epoch == route.epoch);
+        debug_assert!(self.in_flight[i].open_attempts > 0);
+        let is_latest_epoch =
+            self.session.zip(self.route).is_some_and(|(session, route)| session.highest_epoch == route.epoch);
         match verdict {
-            Verdict::Committed(position) => self.set_state(idx, BatchState::Committed(*position, now_ns)),
-            Verdict::Rejected(obstacle) if is_latest_epoch && !self.in_flight.range(..idx).any(is_open) => {
-                self.on_rejected(idx, obstacle, now_ns);
+            Verdict::Committed(position) => self.set_state(i, BatchState::Committed(*position, now_ns)),
+            Verdict::Rejected(obstacle) if is_latest_epoch && !self.in_flight.range(..i).any(is_open) => {
+                self.on_rejected(i, obstacle, now_ns);
             }
-            Verdict::SessionExpired if idx == 0 => self.on_expired(),
+            Verdict::SessionExpired if i == 0 => self.on_expired(),
             Verdict::IdReused | Verdict::IdOutdated => {}
             Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
                 self.located.take_if(|_| *verdict == Verdict::NotLeader);
-                let batch = &mut self.in_flight[idx];
+                let batch = &mut self.in_flight[i];
                 batch.open_attempts -= u32::from(*verdict != Verdict::Retry);
                 (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
             }
@@ -308,24 +310,27 @@ impl Submitter {
         }
     }
 
-    fn set_state(&mut self, idx: usize, progress: BatchState) {
-        (self.in_flight[idx].progress, self.timeout_error) = (progress, None);
+    fn set_state(&mut self, i: usize, state: BatchState) {
+        (self.in_flight[i].state, self.timeout_error) = (state, None);
         // The next batch may have failed only because of the sequence gap, so retry it now.
-        self.in_flight.get_mut(idx + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
+        self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
     }
 
-    /// Handles a definite rejection: the batch at `idx` will never take effect, and so neither will later batches.
-    fn on_rejected(&mut self, idx: usize, obstacle: &Obstacle, now_ns: u64) {
-        debug_assert!(self.in_flight.iter().position(|batch| batch.progress == BatchState::Open) == Some(idx));
+    /// Handles a definite rejection: the batch at position `i` will never take effect, and so neither will later batches.
+    fn on_rejected(&mut self, i: usize, obstacle: &Obstacle, now_ns: u64) {
+        debug_assert!(self.in_flight.iter().position(|batch| batch.state == BatchState::Open) == Some(i));
         mark(Mark::SubmissionRejected);
-        let submissions = &mut self.in_flight[idx].submissions;
+        let submissions = &mut self.in_flight[i].submissions;
         match (obstacle, &mut submissions[..]) {
             (Obstacle::Refused(positions), all) => {
                 let mut end = 0;
                 for submission in all {
                     let begin = end;
                     end += submission.entries.len() as u32;
-                    if positions.get(positions.partition_point(|of| *of < begin)).is_some_and(|of| *of < end) {
+                    if positions
+                        .get(positions.partition_point(|position| *position < begin))
+                        .is_some_and(|position| *position < end)
+                    {
                         submission.fail(Rejection::Refused.into());
                     }
                 }
@@ -334,7 +339,7 @@ impl Submitter {
             (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_unmergeable = true),
             _ => {}
         }
-        self.requeue(idx);
+        self.requeue(i);
         self.on_obstacle(obstacle, now_ns);
     }
 
@@ -355,12 +360,12 @@ impl Submitter {
         self.abandon_in_flight();
     }
 
-    /// Returns the batches from `idx` on to the queue, and releases their sequence numbers.
-    fn requeue(&mut self, idx: usize) {
-        for batch in self.in_flight.drain(idx..).rev() {
+    /// Returns the batches from position `i` on to the queue, and releases their sequence numbers.
+    fn requeue(&mut self, i: usize) {
+        for batch in self.in_flight.drain(i..).rev() {
             self.in_flight_bytes -= batch.bytes();
             self.session.iter_mut().for_each(|session| session.next_sequence = batch.sequence);
-            for submission in batch.submissions.into_iter().rev().filter(|of| of.reply.is_some()) {
+            for submission in batch.submissions.into_iter().rev().filter(|submission| submission.reply.is_some()) {
                 self.queued_bytes += submission.bytes();
                 self.queue.push_front(submission);
             }
@@ -384,33 +389,31 @@ impl Submitter {
     pub(crate) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
         match RequestKey::of(session, sequence) {
             Some(key) => self.idempotent.has(key),
-            None => {
-                self.find(session, sequence).map(|idx| self.set_state(idx, BatchState::Applying(position))).is_some()
-            }
+            None => self.find(session, sequence).map(|i| self.set_state(i, BatchState::Applying(position))).is_some(),
         }
     }
 
-    /// Called when a replica has applied a batch; `answers` is empty if the responses were too large. If the batch is
+    /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
     /// in this session, completes it and returns its number of submissions and its creation time.
     pub(super) fn on_responses(
         &mut self,
         (session, sequence): (u64, u64),
         position: Position,
-        answers: &mut Vec<Option<Vec<u8>>>,
+        responses: &mut Vec<Option<Vec<u8>>>,
     ) -> Option<(u32, u64)> {
         if let Some(key) = RequestKey::of(session, sequence) {
-            self.idempotent.on_responses(key, position, answers);
+            self.idempotent.on_responses(key, position, responses);
             return None;
         }
-        let idx = self.find(session, sequence)?;
-        self.set_state(idx, BatchState::Applying(position));
-        let mut batch = self.remove(idx);
-        if answers.len() != batch.count as usize {
+        let i = self.find(session, sequence)?;
+        self.set_state(i, BatchState::Applying(position));
+        let mut batch = self.remove(i);
+        if responses.len() != batch.count as usize {
             batch.fail_matching(|_| true);
         }
-        let mut answers = answers.drain(..);
+        let mut responses = responses.drain(..);
         for (submission, committed) in batch.positions() {
-            let own = answers.by_ref().take(submission.entries.len());
+            let own = responses.by_ref().take(submission.entries.len());
             match submission.reply.take().zip(committed) {
                 Some((reply, committed)) => reply.succeed(committed, own),
                 None => own.for_each(drop),
@@ -420,8 +423,8 @@ impl Submitter {
         Some((batch.submissions.len() as u32, batch.created_ns))
     }
 
-    fn remove(&mut self, idx: usize) -> SequencedBatch {
-        let batch = self.in_flight.remove(idx).expect("the position is valid");
+    fn remove(&mut self, i: usize) -> SequencedBatch {
+        let batch = self.in_flight.remove(i).expect("the position is valid");
         self.in_flight_bytes -= batch.bytes();
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
@@ -430,12 +433,12 @@ impl Submitter {
     /// Fails committed batches whose responses will never arrive. `is_lost` takes session, sequence and commit time.
     pub(super) fn fail_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
         let Some(session) = self.session() else { return };
-        let is_lost = |batch: &SequencedBatch| match batch.progress {
+        let is_lost = |batch: &SequencedBatch| match batch.state {
             BatchState::Committed(_, since_ns) => is_lost(session, batch.sequence, since_ns),
             BatchState::Open | BatchState::Applying(_) => false,
         };
-        while let Some(idx) = self.in_flight.iter().position(is_lost) {
-            self.remove(idx).fail_matching(|_| true);
+        while let Some(i) = self.in_flight.iter().position(is_lost) {
+            self.remove(i).fail_matching(|_| true);
         }
     }
 
@@ -451,11 +454,14 @@ impl Submitter {
         self.queue.retain(|submission| submission.reply.is_some());
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
         self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
-        let flying = || self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|of| of.reply.is_some());
-        self.deadline_ns = flying().chain(&self.queue).map(|of| of.deadline_ns).min().unwrap_or(u64::MAX);
-        if flying().next().is_some() {
+        let unfinished = || {
+            self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
+        };
+        self.deadline_ns =
+            unfinished().chain(&self.queue).map(|submission| submission.deadline_ns).min().unwrap_or(u64::MAX);
+        if unfinished().next().is_some() {
             return;
-        } else if self.in_flight.iter().any(|batch| batch.progress == BatchState::Open) {
+        } else if self.in_flight.iter().any(|batch| batch.state == BatchState::Open) {
             return self.abandon_in_flight();
         }
         self.in_flight.clear();

@@ -40,7 +40,7 @@ impl HintSubscriptions {
             self.sweep_ns = now_ns + SUBSCRIPTION_NS;
             [&mut self.followers, &mut self.leaders]
                 .into_iter()
-                .for_each(|periods| periods.retain(|_, until| *until > now_ns));
+                .for_each(|expiries| expiries.retain(|_, until| *until > now_ns));
         }
     }
 }
@@ -56,22 +56,21 @@ impl Reads {
         let is_awaited =
             log.last() > log.chosen() && !(group.reads.waiters.is_empty() && group.reads.index_reads.is_empty());
         let Some(leader) = group.election.follows().filter(|_| is_awaited) else { return };
-        if self.interest.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
-            self.interest.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
+        if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
+            self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
             send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, cx, peers);
         }
     }
 
     /// Subscribes a peer to a group's hints.
     pub(crate) fn add_hint_subscriber(&mut self, idx: GroupIdx, peer: usize, cx: &Context) {
-        self.interest.followers.insert((idx, peer), cx.now_ns + SUBSCRIPTION_NS);
+        self.hints.followers.insert((idx, peer), cx.now_ns + SUBSCRIPTION_NS);
     }
 
     /// Sends hints to a group's subscribers after its commit index has advanced.
     pub(crate) fn hint_subscribers(&self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let mut from = 0;
-        while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((idx, from)..=(idx, usize::MAX)).next()
-        {
+        while let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next() {
             if until_ns > cx.now_ns {
                 send_hint_now(&groups[idx], peer, cx, peers);
             }

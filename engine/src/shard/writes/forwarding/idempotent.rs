@@ -107,17 +107,17 @@ impl IdempotentRequests {
 
     /// Handles a verdict. Returns whether `attempt` is the latest attempt of one of these requests.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
-        let is_meant = |request: &mut IdempotentRequest| request.attempt.0 == attempt && request.outcome.is_none();
-        let Some(idx) = self.in_flight().position(is_meant) else { return false };
-        let request = &mut self.requests[idx];
+        let is_latest = |request: &mut IdempotentRequest| request.attempt.0 == attempt && request.outcome.is_none();
+        let Some(i) = self.in_flight().position(is_latest) else { return false };
+        let request = &mut self.requests[i];
         debug_assert!(request.open_attempts > 0 && request.attempt.1 <= request.highest_epoch);
         let is_latest_epoch = std::mem::take(&mut request.attempt).1 == request.highest_epoch;
         request.due_ns = now_ns + RETRY_NS;
         match verdict {
-            Verdict::IdReused => self.remove(idx).submission.fail(SubmitError::IdReused),
-            Verdict::IdOutdated => self.remove(idx).submission.fail(SubmitError::IdOutdated),
+            Verdict::IdReused => self.remove(i).submission.fail(SubmitError::IdReused),
+            Verdict::IdOutdated => self.remove(i).submission.fail(SubmitError::IdOutdated),
             Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.meaning() {
-                (error, None) => self.remove(idx).submission.fail(error),
+                (error, None) => self.remove(i).submission.fail(error),
                 (error, Some(pause_ns)) => {
                     (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));
                     self.timeout_error = Some(error);
@@ -129,42 +129,42 @@ impl IdempotentRequests {
         true
     }
 
-    fn remove(&mut self, idx: usize) -> IdempotentRequest {
-        let request = self.requests.remove(idx).expect("the position is valid");
+    fn remove(&mut self, i: usize) -> IdempotentRequest {
+        let request = self.requests.remove(i).expect("the position is valid");
         self.bytes -= request.submission.bytes();
         debug_assert!(!self.requests.is_empty() || self.bytes == 0);
         request
     }
 
-    /// Records that a replica has applied a request. `answers` is empty if that replica no longer has the responses.
-    pub(super) fn on_responses(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Responses) {
+    /// Records that a replica has applied a request. `responses` is empty if that replica no longer has the responses.
+    pub(super) fn on_responses(&mut self, key: RequestKey, (slot, first_index): Position, responses: &Responses) {
         self.timeout_error = None;
         for request in self.in_flight().filter(|request| request.key == key) {
             let count = request.submission.entries.len();
             let (_, known) =
                 request.outcome.get_or_insert((Committed { slot, first_index, count: count as u32 }, None));
-            if known.is_none() && answers.len() == count {
-                *known = Some(answers.clone());
+            if known.is_none() && responses.len() == count {
+                *known = Some(responses.clone());
             }
         }
     }
 
-    /// Completes committed requests once they are applied locally. `recall` looks up the locally cached responses.
+    /// Completes committed requests once they are applied locally. `cached` looks up the locally cached responses.
     pub(crate) fn finish(
         &mut self,
         is_applied: impl Fn(Committed) -> bool,
-        recall: impl Fn(Committed) -> Option<Responses>,
+        cached: impl Fn(Committed) -> Option<Responses>,
     ) {
         let is_done = |request: &mut IdempotentRequest| {
             request.outcome.as_ref().is_some_and(|(committed, _)| is_applied(*committed))
         };
         loop {
-            let Some(idx) = self.in_flight().position(is_done) else { return };
-            let IdempotentRequest { mut submission, outcome, .. } = self.remove(idx);
-            let (committed, answers) = outcome.expect("the request is committed");
-            match answers.or_else(|| recall(committed)) {
-                Some(answers) => {
-                    submission.reply.expect("a submission completes once").succeed(committed, answers.into_iter())
+            let Some(i) = self.in_flight().position(is_done) else { return };
+            let IdempotentRequest { mut submission, outcome, .. } = self.remove(i);
+            let (committed, responses) = outcome.expect("the request is committed");
+            match responses.or_else(|| cached(committed)) {
+                Some(responses) => {
+                    submission.reply.expect("a submission completes once").succeed(committed, responses.into_iter())
                 }
                 None => submission.fail(SubmitError::AnswerLost(Some(committed))),
             }
@@ -174,18 +174,19 @@ impl IdempotentRequests {
     pub(crate) fn expire(&mut self, now_ns: u64) {
         if now_ns >= self.deadline_ns {
             self.fail_matching(|submission| submission.deadline_ns <= now_ns);
-            self.deadline_ns = self.requests.iter().map(|of| of.submission.deadline_ns).min().unwrap_or(u64::MAX);
+            self.deadline_ns =
+                self.requests.iter().map(|request| request.submission.deadline_ns).min().unwrap_or(u64::MAX);
         }
     }
 
-    /// Fails the submissions that `ended` selects, each with the most specific error known.
-    pub(crate) fn fail_matching(&mut self, ended: impl Fn(&Submission) -> bool) {
-        let obstacle = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
+    /// Fails the submissions that `matches` selects, each with the most specific error known.
+    pub(crate) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
+        let timeout_error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
         self.fail_where(|request| {
-            ended(&request.submission).then_some(match request.outcome {
+            matches(&request.submission).then_some(match request.outcome {
                 Some((committed, _)) => SubmitError::AnswerLost(Some(committed)),
                 None if request.open_attempts > 0 => SubmitError::Unknown,
-                None => obstacle,
+                None => timeout_error,
             })
         });
     }
@@ -195,9 +196,9 @@ impl IdempotentRequests {
         self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
     }
 
-    fn fail_where(&mut self, error_of: impl Fn(&IdempotentRequest) -> Option<SubmitError>) {
+    fn fail_where(&mut self, error_for: impl Fn(&IdempotentRequest) -> Option<SubmitError>) {
         self.requests.retain_mut(|request| {
-            let Some(error) = error_of(request) else { return true };
+            let Some(error) = error_for(request) else { return true };
             self.bytes -= request.submission.bytes();
             request.submission.fail(error);
             false
