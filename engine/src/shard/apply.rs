@@ -1,4 +1,9 @@
 //! Delivers chosen entries to the state machines, in order: from memory, or replayed from the WAL.
+//!
+//! Invariants:
+//! - Slots are applied one at a time, in order, and only once chosen.
+//! - A state machine receives entries in index order, without gaps, and a large entry only complete.
+//! - A group has at most one replay in progress: a WAL read or a reassembly.
 
 pub(crate) mod delivery;
 pub(crate) mod job;
@@ -13,6 +18,7 @@ use delivery::ApplyScheduler;
 use job::ApplyJob;
 use reassembly::Reassembly;
 
+/// A shard's state for applying chosen slots.
 #[derive(Default)]
 pub(crate) struct Applier {
     scheduler: ApplyScheduler,
@@ -22,7 +28,7 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    /// Chooses between applying on the shard's thread and on apply threads, before the start.
+    /// Chooses between applying on the shard's thread and on apply threads. Called before the shard starts.
     pub(crate) fn configure(&mut self, scheduler: ApplyScheduler) {
         self.scheduler = scheduler;
     }
@@ -31,9 +37,9 @@ impl Applier {
         &self.scheduler
     }
 
-    /// The jobs that the driver must pass to the apply threads.
+    /// Takes the jobs for the apply threads. Each returns through [`on_apply_done`](super::Shard::on_apply_done).
     pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
-        self.scheduler.take_jobs()
+        self.scheduler.jobs.drain(..)
     }
 
     pub(crate) fn reassembly(&self) -> &Reassembly {
@@ -45,8 +51,10 @@ impl Applier {
         self.scheduler.is_busy() || self.reassembly.jobs() > 0
     }
 
+    /// Drops all reassemblies, and the jobs that the driver has not taken, because the shard stops.
     pub(crate) fn abandon(&mut self) {
-        self.reassembly.abandon();
-        self.scheduler.abandon();
+        self.reassembly.jobs.clear();
+        self.reassembly.has_more_work = false;
+        self.scheduler.jobs.clear();
     }
 }

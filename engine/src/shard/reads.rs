@@ -1,4 +1,8 @@
 //! The read path: log entries for tailing readers, and ReadIndex for linearizable reads.
+//!
+//! Invariants:
+//! - Readers see only entries that are chosen and have taken effect.
+//! - Waiting reads are bounded in number, and each has a deadline.
 
 pub(crate) mod entries;
 pub(crate) mod hints;
@@ -6,11 +10,11 @@ pub(crate) mod read_index;
 pub(crate) mod steps;
 
 use super::request::ReadRequest;
-use crate::shard::reads::read_index::IndexRead;
 use entries::WaitingReads;
 use hints::HintSubscriptions;
-use read_index::IndexReads;
+use read_index::{IndexRead, IndexReads};
 
+/// A shard's state for the read path.
 #[derive(Default)]
 pub(crate) struct Reads {
     hints: HintSubscriptions,
@@ -21,6 +25,7 @@ pub(crate) struct Reads {
 /// The reads that wait in a group.
 #[derive(Default)]
 pub(crate) struct GroupReads {
+    /// Tailing reads that wait for new entries.
     waiters: Vec<ReadRequest>,
     /// Linearizable reads that wait for leadership confirmation or for their read index.
     index_reads: Vec<IndexRead>,
@@ -37,14 +42,14 @@ impl Reads {
         self.hints.expire(now_ns);
     }
 
-    /// Whether reads wait, which need the shard's clock for their timeouts.
+    /// Whether any read is waiting, and so needs the shard's clock for its timeout.
     pub(crate) fn is_busy(&self) -> bool {
-        self.read_index.waiting() > 0 || !self.tailing.waiting.is_empty()
+        self.read_index.waiting > 0 || !self.tailing.waiting.is_empty()
     }
 
     /// For the census: reads that wait for a read index, and for entries.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn sizes(&self) -> [usize; 2] {
-        [self.read_index.waiting(), self.tailing.waiters]
+        [self.read_index.waiting, self.tailing.waiters]
     }
 }

@@ -1,4 +1,12 @@
 //! The write path: admission control, batching, forwarding to the leader, sessions, and the outcomes of proposals.
+//!
+//! A proposal passes [`admission`], joins an open batch ([`proposals`]), is closed into a slot ([`steps`]), and gets
+//! its outcome once that slot is applied ([`outcomes`]).
+//!
+//! Invariants:
+//! - Every admitted proposal gets exactly one outcome, unless the shard stops first.
+//! - A rejected proposal never takes effect.
+//! - Queued bytes are bounded per group and per shard.
 
 pub(crate) mod admission;
 pub(crate) mod callers;
@@ -16,8 +24,7 @@ pub(crate) mod steps;
 use super::context::Context;
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::LargeBudget;
-use crate::state::large::SplitLimits;
+use crate::state::large::{LargeBudget, SplitLimits};
 use admission::Admission;
 use deferred::DeferredRequests;
 use forwarding::Forwarding;
@@ -26,13 +33,13 @@ use proposals::Proposals;
 use refill::Refill;
 use sessions::Expiry;
 
+/// A shard's state for the write path.
 pub(crate) struct Writes {
     proposals: Proposals,
     deferred: DeferredRequests,
     forwarding: Forwarding,
     large: LargeEntries,
     admission: Admission,
-    /// Tracks when each group's idle sessions expire.
     expiry: Expiry,
 }
 
@@ -110,6 +117,7 @@ impl Writes {
             || self.forwarding.is_busy()
     }
 
+    /// Drops all undelivered outcomes and deferred requests, and fails all submissions, because the shard stops.
     pub(crate) fn abandon(&mut self) {
         self.proposals.completions.clear();
         self.proposals.deferring.clear();
@@ -117,7 +125,7 @@ impl Writes {
         self.forwarding.fail_all();
     }
 
-    /// For the census: bytes in submissions, queued large entries, closed handles.
+    /// For the census: bytes in submissions, queued large entries, closed `Proposer`s.
     #[cfg(feature = "simulation")]
     pub(crate) fn sizes(&self) -> [usize; 3] {
         [self.forwarding.bytes(), self.large.waiting(), self.proposals.closed_proposers.len()]

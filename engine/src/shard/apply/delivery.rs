@@ -1,7 +1,7 @@
-//! Delivers committed batches to state machines: inline on the shard, or through a [queue](queue) and [jobs](job) on
-//! apply threads.
+//! Delivers committed batches to state machines: inline on the shard, or through a [queue](super::queue) and
+//! [jobs](super::job) on apply threads.
 //!
-//! With apply threads a group has two watermarks: [`Group::machine_next`] is the next index to deliver, and
+//! With apply threads a group has two watermarks: [`GroupDelivery::machine_next`] is the next index to deliver, and
 //! [`Group::applied_next`] the next to be applied. Outcomes, reads and checkpoints wait for the latter. When a queue is
 //! full, the state machine catches up from the log later, as after a restart.
 //!
@@ -11,6 +11,7 @@
 //! - The bytes in a shard's queues and jobs are bounded.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
@@ -19,9 +20,9 @@ use super::Applier;
 use super::job::{ApplyJob, Delivery, Query, apply_error};
 use super::queue::{ApplyQueue, OVERHEAD_BYTES};
 use super::stalls::SlowApplies;
+use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
-use crate::api::responses::Answers;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch};
@@ -30,22 +31,23 @@ use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
-use std::sync::Arc;
 
 /// A shard's apply queues and jobs.
 #[derive(Default)]
 pub(crate) struct ApplyScheduler {
     /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
     limits: Option<(usize, usize)>,
-    pub(super) bytes: usize,
+    /// The bytes in all queues and jobs.
+    bytes: usize,
     /// Groups that may have work for an apply thread. May contain duplicates.
     due: Vec<GroupIdx>,
     /// Groups whose next batch did not fit in the queues.
     blocked: BTreeSet<GroupIdx>,
-    jobs: Vec<ApplyJob>,
-    pub(super) jobs_in_flight: usize,
+    /// Jobs that the driver has not taken yet.
+    pub(super) jobs: Vec<ApplyJob>,
+    jobs_in_flight: usize,
     /// The number of finished jobs.
-    pub(super) jobs_finished: u64,
+    jobs_finished: u64,
     slow_applies: SlowApplies,
 }
 
@@ -66,22 +68,13 @@ impl ApplyScheduler {
         self.limits.is_some()
     }
 
-    /// Takes the jobs for the driver to run. Each returns through [`Shard::on_apply_done`].
-    pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
-        self.jobs.drain(..)
-    }
-
     pub(crate) fn is_busy(&self) -> bool {
         self.jobs_in_flight > 0 || !self.due.is_empty() || !self.blocked.is_empty()
     }
 
+    /// The number of applies that blocked the shard's thread for too long.
     pub(crate) fn slow_applies(&self) -> u64 {
         self.slow_applies.count()
-    }
-
-    /// Drops the jobs that the driver has not taken, including their queries.
-    pub(crate) fn abandon(&mut self) {
-        self.jobs.clear();
     }
 }
 
@@ -99,7 +92,7 @@ pub(crate) struct GroupDelivery {
     pub(super) reassembling_from: Option<Slot>,
     /// In the shard's list of groups with chosen slots to apply.
     pub(super) has_chosen_slots: bool,
-    /// A WAL read for the state machine is in flight.
+    /// A WAL read or a reassembly for the state machine is in progress.
     pub(super) replaying: bool,
     /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
     responses_from: u64,
@@ -122,14 +115,17 @@ impl GroupDelivery {
         self.has_chosen_slots || self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
+    /// The state machine, unless it is in a job or being restored.
     pub(crate) fn machine(&self) -> Option<&dyn StateMachine> {
         self.machine.as_deref()
     }
 
+    /// The next index to deliver to the state machine.
     pub(crate) fn machine_next(&self) -> u64 {
         self.machine_next
     }
 
+    /// The first index for which the state machine may have a response.
     pub(crate) fn responses_from(&self) -> u64 {
         self.responses_from
     }
@@ -159,7 +155,7 @@ impl GroupDelivery {
         self.machine.take()
     }
 
-    /// Puts the state machine back. `restored`: the index of the checkpoint that it holds now, unless the restore failed.
+    /// Puts the state machine back. `restored`: the index of its new checkpoint, unless the restore failed.
     pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
         assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
         if let Some(index) = restored {
@@ -198,9 +194,7 @@ impl Group {
     pub(crate) fn applied_next(&self) -> u64 {
         self.delivery.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.delivery.machine_next)
     }
-}
 
-impl Group {
     /// Shrinks the backlog after the state machine has applied entries or was restored.
     pub(crate) fn on_machine_progress(&mut self) {
         let next_index = self.applied_next();
@@ -236,7 +230,7 @@ impl Applier {
     }
 
     /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
-    pub(crate) fn deliver_batch(
+    pub(super) fn deliver_batch(
         &mut self,
         idx: GroupIdx,
         slot: Slot,
@@ -249,21 +243,8 @@ impl Applier {
         self.deliver(idx, Delivery { slot, first_index, needed_index, large: None, bytes: body }, cx, groups);
     }
 
-    /// Delivers a reassembled large entry whose last part is in `slot`.
-    pub(super) fn deliver_large(
-        &mut self,
-        idx: GroupIdx,
-        slot: Slot,
-        index: u64,
-        entry: Vec<u8>,
-        cx: &mut Context,
-        groups: &mut Groups,
-    ) {
-        let (needed_index, large) = (groups[idx].delivery.machine_next, Some((entry.len() as u32).to_le_bytes()));
-        self.deliver(idx, Delivery { slot, first_index: index, needed_index, large, bytes: entry }, cx, groups);
-    }
-
-    pub(crate) fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(
+    /// Applies a batch inline or queues it for an apply thread, if the state machine needs the batch next.
+    pub(super) fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(
         &mut self,
         idx: GroupIdx,
         delivery: Delivery<B>,
@@ -301,7 +282,7 @@ impl Applier {
     }
 
     /// Returns the group's queue, and schedules a check for work at the end of the turn.
-    pub(super) fn schedule_queue<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
+    fn schedule_queue<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
         self.scheduler.due.push(idx);
         groups[idx].delivery.queue.get_or_insert_default()
     }
@@ -342,14 +323,24 @@ impl Applier {
     /// Turns the work queued in this turn into jobs.
     pub(crate) fn start_apply_jobs(&mut self, groups: &mut Groups) {
         while let Some(idx) = self.scheduler.due.pop() {
-            let Group { ids, delivery: GroupDelivery { queue, machine, responses, machine_next, .. }, .. } =
-                &mut groups[idx];
-            let job =
-                queue.as_mut().and_then(|queue| queue.start_job((idx, ids.id), machine, responses, *machine_next));
+            let group = &mut groups[idx];
+            let GroupDelivery { queue, machine, responses, machine_next, .. } = &mut group.delivery;
+            let ids = (idx, group.ids.id);
+            let job = queue.as_mut().and_then(|queue| queue.start_job(ids, machine, responses, *machine_next));
             self.scheduler.jobs_in_flight += usize::from(job.is_some());
             self.scheduler.jobs.extend(job);
             debug_assert!(self.scheduler.jobs.len() <= self.scheduler.jobs_in_flight);
         }
+    }
+
+    /// Accounts for a finished job, and returns its state machine to the group.
+    pub(super) fn finish_job(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, groups: &mut Groups) {
+        assert!(self.scheduler.jobs_in_flight > 0, "a job finishes once");
+        self.scheduler.jobs_in_flight -= 1;
+        self.scheduler.jobs_finished += 1;
+        let number = self.scheduler.jobs_finished;
+        self.scheduler.bytes -= self.schedule_queue(idx, groups).finish_job(number);
+        groups[idx].delivery.return_machine(machine, None);
     }
 
     /// Resumes delivery to groups that hit a queue limit: idle state machines first, the longest idle first.

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use synod_core::Slot;
 
+use crate::api::answers::Answers;
 use crate::api::batch::Batch;
 use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
-use crate::api::reads::ReadError;
-use crate::api::reads::ReadPoint;
-use crate::api::responses::Answers;
+use crate::api::reads::{ReadError, ReadPoint};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -100,7 +99,7 @@ impl ApplyJob {
         ApplyDone { idx: self.idx, machine: self.machine, result }
     }
 
-    pub(crate) fn apply(&mut self) -> Result<(), String> {
+    fn apply(&mut self) -> Result<(), String> {
         let Some(first) = self.batches.first() else { return Ok(()) };
         let batches: Result<Vec<_>, _> = self
             .batches

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use synod_core::planted::{Bug, is};
 
 use super::job::{ApplyJob, Delivery, Query};
+use crate::api::answers::Answers;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
-use crate::api::responses::Answers;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -132,7 +132,7 @@ impl ApplyQueue {
     }
 
     /// Releases the backlog below `next_index`.
-    pub(crate) fn release_backlog(&mut self, next_index: u64) {
+    pub(super) fn release_backlog(&mut self, next_index: u64) {
         while let Some((_, bytes)) = self.backlog.front().filter(|(index, _)| *index < next_index) {
             self.backlog_bytes -= bytes;
             self.backlog.pop_front();

@@ -6,6 +6,7 @@ use synod_core::{Body, Slot};
 use synod_wal::ops::RecordPlace;
 
 use super::Applier;
+use super::job::Delivery;
 use crate::api::batch::Entries;
 use crate::api::limits::{GATHER_PARTS_PER_TURN, LARGE_READS_MAX};
 use crate::api::reads::{CommittedEntries, ReadError};
@@ -21,7 +22,6 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::payload::PART;
 
 /// A large entry that is being reassembled.
-#[derive(Debug)]
 pub(crate) struct ReassemblyJob {
     pub(super) number: u64,
     pub(super) group: GroupIdx,
@@ -42,15 +42,6 @@ pub(crate) enum ReassemblyConsumer {
     Reader(ReadRequest),
 }
 
-impl std::fmt::Debug for ReassemblyConsumer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Machine => "Machine",
-            Self::Reader(_) => "Reader",
-        })
-    }
-}
-
 /// The result of one reassembly step.
 pub(crate) enum ReassemblyStep {
     Pending,
@@ -62,7 +53,7 @@ pub(crate) enum ReassemblyStep {
 }
 
 /// Large entries that are being reassembled from their parts.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Reassembly {
     /// Only the first `GATHERS_MAX` make progress.
     pub(super) jobs: VecDeque<ReassemblyJob>,
@@ -80,11 +71,6 @@ impl Reassembly {
     /// Whether the next turn can continue a reassembly without waiting for an event.
     pub(crate) fn has_more_work(&self) -> bool {
         self.has_more_work
-    }
-
-    pub(crate) fn abandon(&mut self) {
-        self.jobs.clear();
-        self.has_more_work = false;
     }
 }
 
@@ -104,7 +90,7 @@ impl Applier {
         self.start_reassembly(idx, position, ReassemblyConsumer::Machine, groups);
     }
 
-    /// Like [`Shard::reassemble_for_machine`], for a reader.
+    /// Like [`Self::reassemble_for_machine`], for a reader.
     pub(crate) fn reassemble_for_reader(
         &mut self,
         idx: GroupIdx,
@@ -114,42 +100,27 @@ impl Applier {
         groups: &Groups,
         clients: &mut Clients,
     ) {
-        let readers =
-            self.reassembly.jobs.iter().filter(|job| matches!(job.consumer, ReassemblyConsumer::Reader(_))).count();
-        if readers >= LARGE_READS_MAX {
+        let is_reader = |job: &&ReassemblyJob| matches!(job.consumer, ReassemblyConsumer::Reader(_));
+        if self.reassembly.jobs.iter().filter(is_reader).count() >= LARGE_READS_MAX {
             return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
         }
         mark(Mark::LargeRead);
         self.start_reassembly(idx, position, ReassemblyConsumer::Reader(request), groups);
     }
 
-    pub(crate) fn start_reassembly(
-        &mut self,
-        idx: GroupIdx,
-        position: usize,
-        consumer: ReassemblyConsumer,
-        groups: &Groups,
-    ) {
+    fn start_reassembly(&mut self, idx: GroupIdx, position: usize, consumer: ReassemblyConsumer, groups: &Groups) {
         let group = &groups[idx];
         let (first, index) = group.indexes[position];
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
         debug_assert!(first < last, "a large entry has several parts");
         let number = self.reassembly.next_job;
         self.reassembly.next_job += 1;
-        let (bytes, reading) = (Vec::new(), false);
-        self.reassembly.jobs.push_back(ReassemblyJob {
-            number,
-            group: idx,
-            index,
-            first,
-            last,
-            next: first,
-            bytes,
-            reading,
-            consumer,
-        });
+        let (next, bytes) = (first, Vec::new());
+        let job = ReassemblyJob { number, group: idx, index, first, last, next, bytes, reading: false, consumer };
+        self.reassembly.jobs.push_back(job);
     }
 
+    /// Appends parts from memory, as far as the turn's budget `parts` allows, or starts a WAL read for the next ones.
     pub(super) fn step_reassembly(
         &mut self,
         job: &mut ReassemblyJob,
@@ -207,9 +178,11 @@ impl Applier {
         let group = &mut groups[idx];
         match consumer {
             ReassemblyConsumer::Machine => {
+                debug_assert!(group.delivery.replaying && group.delivery.reassembling_from.is_some());
                 mark(Mark::LargeHandedOver);
                 (group.delivery.replaying, group.delivery.reassembling_from) = (false, None);
-                self.deliver_large(idx, last, index, bytes, cx, groups);
+                let (needed_index, large) = (group.delivery.machine_next, Some((bytes.len() as u32).to_le_bytes()));
+                self.deliver(idx, Delivery { slot: last, first_index: index, needed_index, large, bytes }, cx, groups);
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {
@@ -221,7 +194,7 @@ impl Applier {
         }
     }
 
-    /// Cancels the reassemblies of a removed group, and releases its deferred outcomes.
+    /// Cancels the reassemblies of a removed group, and fails their readers with `error`.
     pub(crate) fn cancel_reassemblies(
         &mut self,
         idx: GroupIdx,
@@ -229,10 +202,10 @@ impl Applier {
         cx: &mut Context,
         clients: &mut Clients,
     ) {
-        let (of, others) = std::mem::take(&mut self.reassembly.jobs).into_iter().partition(|job| job.group == idx);
+        let jobs = std::mem::take(&mut self.reassembly.jobs).into_iter();
+        let (cancelled, others): (VecDeque<_>, _) = jobs.partition(|job| job.group == idx);
         self.reassembly.jobs = others;
-        let of: VecDeque<ReassemblyJob> = of;
-        for job in of {
+        for job in cancelled {
             if let ReassemblyConsumer::Reader(request) = job.consumer {
                 clients.send_response(request.reply, Err(error.clone()), cx);
             }

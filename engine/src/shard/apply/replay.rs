@@ -49,8 +49,8 @@ impl Applier {
                 group.checkpoints.needs_fetch = true;
             } else {
                 cx.fail(format!(
-                    "the state machine of group {id} needs index {next}, but the log begins at {first}: restore its data \
-                     from a backup that holds index {} or later",
+                    "the state machine of group {id} needs index {next}, but the log begins at {first}: restore its \
+                     data from a backup that holds index {} or later",
                     first - 1
                 ));
             }
@@ -63,8 +63,7 @@ impl Applier {
         }
         if slot > group.replica.log().floor() {
             mark(Mark::MachineFromMemory);
-            self.replay_from_memory(idx, start, cx, groups);
-            return;
+            return self.replay_from_memory(idx, start, cx, groups);
         }
         mark(Mark::MachineFromLog);
         group.delivery.replaying = true;

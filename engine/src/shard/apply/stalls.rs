@@ -7,6 +7,7 @@ use crate::clock::time_text;
 
 /// An apply that takes this long noticeably delays the other groups.
 const SLOW_NS: u64 = 100_000_000;
+/// The minimum interval between warnings.
 const REPORT_NS: u64 = 60_000_000_000;
 
 /// Counts and logs slow applies on the shard's thread.
@@ -39,7 +40,8 @@ impl SlowApplies {
                 tracing::warn!(
                     group,
                     took = time_text(Duration::from_nanos(end_ns - begin_ns)),
-                    "a slow apply blocked all groups of its shard: set `Options::apply_threads` if the state machine blocks"
+                    "a slow apply blocked all groups of its shard: set `Options::apply_threads` if the state machine \
+                     blocks"
                 );
             }
         }

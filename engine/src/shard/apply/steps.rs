@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: applying chosen slots.
+//! The apply path's steps that span parts: applying chosen slots, finishing apply jobs, and driving replays and
+//! reassemblies.
 
 use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
@@ -21,6 +22,7 @@ use crate::state::placements::Piece;
 use crate::state::requests::{RequestKey, RequestStatus};
 
 impl Shard {
+    /// Schedules a group's newly chosen slots for [`Shard::apply_chosen`].
     pub(crate) fn on_chosen(&mut self, idx: GroupIdx, up_to: Slot) {
         let group = &mut self.groups[idx];
         group.proposals.record_chosen_time(up_to, self.cx.now_ns);
@@ -31,6 +33,7 @@ impl Shard {
         self.leadership.mark_active(idx, &mut self.groups);
     }
 
+    /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
         for step in 0.. {
             self.groups.prefetch(PrefetchFor::Apply, step, |later| {
@@ -50,9 +53,10 @@ impl Shard {
         }
     }
 
+    /// Applies a group's next slot to the apply state and the state machine, and decides the slot's proposals.
     fn apply_next(&mut self, idx: GroupIdx) {
-        let now_ns = self.cx.now_ns;
-        let group = &mut self.groups[idx];
+        let Self { cx, groups, peers, storage, applier, catch_up, writes, catalog, .. } = self;
+        let group = &mut groups[idx];
         let slot = group.apply.slot.next();
         debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
         let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
@@ -72,21 +76,21 @@ impl Shard {
                 let is_piece =
                     matches!(&value.body, Body::Batch(batch) if Piece::of(batch.header().client, 0).is_some());
                 if !is_piece || group.apply.catalog.len() < catalog_len {
-                    self.catalog.note_catalog_changed(group.ids.home);
+                    catalog.on_catalog_changed(group.ids.home);
                 }
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {
-                    self.catalog.record_creation(created.id, slot, batch.header().crc);
+                    catalog.record_creation(created.id, slot, batch.header().crc);
                 }
-                self.catalog.schedule_placed(idx, false, &self.cx, &self.groups, &mut self.peers);
+                catalog.schedule_placed(idx, false, cx, groups, peers);
             }
             Effect::Sessions => {
-                self.writes.expiry().on_session_command(idx, slot, now_ns);
+                writes.expiry().on_session_command(idx, slot, cx.now_ns);
                 if let Some(requests) = &group.apply.requests {
                     group.delivery.responses.release(0..requests.oldest().map_or(u64::MAX, |(_, index)| index));
                 }
             }
             Effect::Entries { .. } if request.is_some() => {
-                self.writes.expiry().on_request_id(idx, slot, now_ns);
+                writes.expiry().on_request_id(idx, slot, cx.now_ns);
                 if let Some(RequestStatus::Follows(index)) = status {
                     group.delivery.responses.release(index..index + 1);
                 }
@@ -94,7 +98,7 @@ impl Shard {
             Effect::UnknownSession => mark(Mark::SessionUnknown),
             _ => {}
         }
-        let group = &mut self.groups[idx];
+        let group = &mut groups[idx];
         if value.is_stub() {
             // A witness stores no payloads and has no state machine.
         } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {
@@ -102,55 +106,31 @@ impl Shard {
             group.indexes.push(slot, header.slots(), first_index);
             group.expect_responses(slot, value.origin, first_index);
             let committed = Committed { slot: slot.0, first_index, count: header.entries };
-            let watcher = if header.client == 0 {
-                None
-            } else {
-                self.writes.watch_batch(&self.groups[idx], header, committed, &self.cx)
-            };
+            let watcher = (header.client != 0).then(|| writes.watch_batch(group, header, committed, cx)).flatten();
             if header.part.is_some() {
-                if self.groups[idx].delivery.machine_next == first_index {
-                    self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+                if groups[idx].delivery.machine_next == first_index {
+                    applier.replay_to_machine(idx, cx, groups, peers, storage);
                 }
-            } else if self.applier.has_apply_room(idx, &self.groups) {
-                payload.with_body(|body| {
-                    self.applier.deliver_batch(idx, slot, first_index, body, &mut self.cx, &mut self.groups)
-                });
-                if self.cx.has_failed() {
+            } else if applier.has_apply_room(idx, groups) {
+                payload.with_body(|body| applier.deliver_batch(idx, slot, first_index, body, cx, groups));
+                if cx.has_failed() {
                     return;
                 }
             }
-            self.catch_up.count_towards_checkpoint(
-                idx,
-                u64::from(header.entries),
-                u64::from(header.bytes),
-                &self.cx,
-                &mut self.groups,
-            );
-            watcher
-                .into_iter()
-                .for_each(|run| self.writes.queue_outcome(idx, run, Ok(committed), &mut self.groups, &self.applier));
+            catch_up.count_towards_checkpoint(idx, u64::from(header.entries), u64::from(header.bytes), cx, groups);
+            if let Some(run) = watcher {
+                writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
+            }
         } else if let (Effect::Part, Body::Batch(payload)) = (effect, &value.body) {
-            self.catch_up.count_towards_checkpoint(
-                idx,
-                0,
-                u64::from(payload.header().bytes),
-                &self.cx,
-                &mut self.groups,
-            );
+            catch_up.count_towards_checkpoint(idx, 0, u64::from(payload.header().bytes), cx, groups);
         }
-        record_checksum(&mut self.groups[idx], &mut self.cx, &mut self.peers);
-        self.writes.resolve_slot(idx, (slot, value.origin), effect, &mut self.cx, &mut self.groups, &mut self.applier);
+        record_checksum(&mut groups[idx], cx, peers);
+        writes.resolve_slot(idx, (slot, value.origin), effect, cx, groups, applier);
     }
 
     /// Takes back a state machine from a finished job.
     pub(crate) fn on_apply_done(&mut self, ApplyDone { idx, machine, result }: ApplyDone) {
-        assert!(self.applier.scheduler.jobs_in_flight > 0, "a job finishes once");
-        assert!(self.groups[idx].delivery.machine.is_none(), "a state machine has one owner");
-        self.applier.scheduler.jobs_in_flight -= 1;
-        self.applier.scheduler.jobs_finished += 1;
-        let number = self.applier.scheduler.jobs_finished;
-        self.applier.scheduler.bytes -= self.applier.schedule_queue(idx, &mut self.groups).finish_job(number);
-        self.groups[idx].delivery.machine = Some(machine);
+        self.applier.finish_job(idx, machine, &mut self.groups);
         match result {
             Err(reason) => return self.cx.fail(reason),
             Ok(None) => {}
@@ -170,20 +150,15 @@ impl Shard {
         while position < GATHERS_MAX
             && let Some(mut job) = self.applier.reassembly.jobs.remove(position)
         {
-            let step = self.applier.step_reassembly(&mut job, &mut parts, &self.groups, &mut self.storage);
-            match step {
+            match self.applier.step_reassembly(&mut job, &mut parts, &self.groups, &mut self.storage) {
                 ReassemblyStep::Pending => {
                     self.applier.reassembly.jobs.insert(position, job);
                     position += 1;
                 }
-                ReassemblyStep::Done => self.applier.on_reassembled(
-                    job,
-                    &mut self.cx,
-                    &mut self.groups,
-                    &mut self.clients,
-                    &self.peers,
-                    &mut self.storage,
-                ),
+                ReassemblyStep::Done => {
+                    let Self { cx, groups, clients, peers, storage, applier, .. } = self;
+                    applier.on_reassembled(job, cx, groups, clients, peers, storage);
+                }
                 ReassemblyStep::Trimmed => self.abort_reassembly(job, None),
                 ReassemblyStep::Missing => {
                     self.abort_reassembly(job, Some("a part of a large entry is missing from the WAL index".into()))
@@ -223,7 +198,7 @@ impl Shard {
     }
 
     /// Aborts a reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
-    pub(crate) fn abort_reassembly(&mut self, job: ReassemblyJob, reason: Option<String>) {
+    fn abort_reassembly(&mut self, job: ReassemblyJob, reason: Option<String>) {
         let idx = job.group;
         let group = &mut self.groups[idx];
         match (job.consumer, reason) {
@@ -245,6 +220,7 @@ impl Shard {
         }
     }
 
+    /// Delivers batches that were read from the WAL, and continues the replay. `slots` has each batch's first index.
     pub(crate) fn on_replay_read(
         &mut self,
         idx: GroupIdx,
@@ -252,6 +228,7 @@ impl Shard {
         result: Vec<Result<Vec<u8>, DiskError>>,
     ) {
         let group = &mut self.groups[idx];
+        debug_assert!(group.delivery.replaying && group.delivery.reassembling_from.is_none(), "one replay at a time");
         group.delivery.replaying = false;
         let id = group.ids.id;
         for (record, (slot, first)) in result.into_iter().zip(slots) {

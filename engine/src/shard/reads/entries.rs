@@ -1,8 +1,8 @@
-//! Serves committed entries to lagging replicas, to readers, and to state machines that replay the log.
+//! Builds the responses to log reads, from memory or from WAL records, and tracks the readers that wait for entries.
 //!
 //! Invariants:
 //! - Slots above the log's floor are read from memory, because they may not be on disk yet.
-//! - `reads.waiters` counts the waiting reads of all groups, and is at most `LOG_READS_MAX`.
+//! - `WaitingReads::waiters` counts the waiting reads of all groups, and is at most `LOG_READS_MAX`.
 
 use synod_core::{Body, Slot};
 use synod_wal::ops::DiskError;
@@ -20,7 +20,7 @@ use crate::shard::storage::Storage;
 use crate::shard::storage::records::split_value_record;
 use crate::state::group_idx::GroupIdx;
 
-/// A shard's pending reads.
+/// A shard's tailing reads.
 #[derive(Default)]
 pub(crate) struct WaitingReads {
     /// Groups with waiting readers. Some may be listed more than once, or have none left.
@@ -59,10 +59,9 @@ impl Reads {
                 ReadPurpose::Migration { .. } | ReadPurpose::BaseState { .. } | ReadPurpose::Compaction => {}
             }
         }
-        requests
-            .into_iter()
-            .chain(waiters)
-            .for_each(|request| clients.send_response(request.reply, Err(error.clone()), cx));
+        for request in requests.into_iter().chain(waiters) {
+            clients.send_response(request.reply, Err(error.clone()), cx);
+        }
         self.tailing.waiting.retain(|other| *other != idx);
     }
 }

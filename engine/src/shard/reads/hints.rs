@@ -31,6 +31,7 @@ pub(crate) struct HintSubscriptions {
     followers: Expiries,
     /// This shard's subscriptions to leaders, until their renewal is due.
     leaders: Expiries,
+    /// When expired subscriptions are next removed.
     sweep_ns: u64,
 }
 
@@ -38,9 +39,8 @@ impl HintSubscriptions {
     pub(crate) fn expire(&mut self, now_ns: u64) {
         if now_ns >= self.sweep_ns {
             self.sweep_ns = now_ns + SUBSCRIPTION_NS;
-            [&mut self.followers, &mut self.leaders]
-                .into_iter()
-                .for_each(|expiries| expiries.retain(|_, until| *until > now_ns));
+            self.followers.retain(|_, until_ns| *until_ns > now_ns);
+            self.leaders.retain(|_, until_ns| *until_ns > now_ns);
         }
     }
 }
@@ -48,13 +48,12 @@ impl HintSubscriptions {
 impl Reads {
     /// Subscribes to the leader's hints if a local reader waits for a value that may already be chosen.
     pub(crate) fn subscribe_to_hints(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        if self.tailing.waiters + self.read_index.waiting() == 0 {
+        if self.tailing.waiters + self.read_index.waiting == 0 {
             return;
         }
         let group = &groups[idx];
         let log = group.replica.log();
-        let is_awaited =
-            log.last() > log.chosen() && !(group.reads.waiters.is_empty() && group.reads.index_reads.is_empty());
+        let is_awaited = log.last() > log.chosen() && !group.reads.is_empty();
         let Some(leader) = group.election.follows().filter(|_| is_awaited) else { return };
         if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
             self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);

@@ -98,13 +98,8 @@ impl Default for IndexReads {
     }
 }
 
-impl IndexReads {
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting
-    }
-}
-
 impl Reads {
+    /// Adds a read to the group's waiting reads. The caller has checked the limit.
     pub(super) fn queue_index_read(
         &mut self,
         idx: GroupIdx,
@@ -141,7 +136,14 @@ impl Reads {
         let needs = |read: &IndexRead| {
             read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
-        let is_overdue = |sent_ns: u64| sent_ns + RESEND_NS <= now_ns;
+        // Restarts the timer of an overdue request. Returns whether the request must be resent.
+        let resend = |sent_ns: &mut u64| {
+            let is_overdue = *sent_ns + RESEND_NS <= now_ns;
+            if is_overdue {
+                *sent_ns = now_ns;
+            }
+            is_overdue
+        };
         if let Some(ballot) = groups[idx].replica.epoch() {
             let mut due = false;
             let mut wants_promise = by_lease;
@@ -150,21 +152,15 @@ impl Reads {
                 match &mut read.sent {
                     // Keep the round number: a later round also confirms an earlier read.
                     ReadRequestSent::Voters(sent_ballot, _, sent_ns) if *sent_ballot == ballot => {
-                        if is_overdue(*sent_ns) {
-                            *sent_ns = now_ns;
-                            due = true;
-                        }
+                        due |= resend(sent_ns)
                     }
-                    sent => {
-                        *sent = ReadRequestSent::Voters(ballot, number, now_ns);
-                        due = true;
-                    }
+                    sent => (*sent, due) = (ReadRequestSent::Voters(ballot, number, now_ns), true),
                 }
             }
             wants_promise &= may_lease(&mut groups[idx], peers);
             if wants_promise && let Some(lease) = lease_state(&mut groups[idx], peers) {
                 // Renew a lease in use before the voters' promises expire.
-                due = lease.ask_to_bind(due, now_ns);
+                due = lease.request_promises(due, now_ns);
             }
             if due {
                 self.read_index.round.push((idx, wants_promise));
@@ -183,16 +179,8 @@ impl Reads {
             }
             quorum |= read.consistency == Consistency::Quorum;
             match &mut read.sent {
-                ReadRequestSent::Leader(_, sent_ns) => {
-                    if is_overdue(*sent_ns) {
-                        *sent_ns = now_ns;
-                        due = true;
-                    }
-                }
-                sent => {
-                    *sent = ReadRequestSent::Leader(number, now_ns);
-                    due = true;
-                }
+                ReadRequestSent::Leader(_, sent_ns) => due |= resend(sent_ns),
+                sent => (*sent, due) = (ReadRequestSent::Leader(number, now_ns), true),
             }
         }
         if due {
@@ -216,26 +204,24 @@ impl Reads {
         };
         let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
         for peer in 0..peers.len() {
-            let entries: Vec<ListEntry> = round
-                .iter()
-                .filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer))
-                .map(|(_, entry)| *entry)
-                .collect();
+            let shared = round.iter().filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer));
+            let entries: Vec<ListEntry> = shared.map(|(_, entry)| *entry).collect();
             push_list(peer, read_index::ROUND, &header, &entries, cx, peers);
         }
         let forward = std::mem::take(&mut self.read_index.forward);
         for peer in 0..peers.len() {
-            let of_peer = forward.iter().filter(|(to, ..)| *to == peer);
+            let requests = forward.iter().filter(|(to, ..)| *to == peer);
             let entry = |(_, idx, quorum): &(usize, GroupIdx, bool)| ListEntry {
                 uid: groups[*idx].ids.uid,
                 ballot: Ballot::ZERO,
                 number: u64::from(*quorum),
             };
-            let entries: Vec<ListEntry> = of_peer.map(entry).collect();
+            let entries: Vec<ListEntry> = requests.map(entry).collect();
             push_list(peer, read_index::POINTS, &header, &entries, cx, peers);
         }
     }
 
+    /// Handles a voter's confirmations of this node's ballots.
     pub(super) fn on_round_response(
         &self,
         peer: usize,
@@ -249,15 +235,8 @@ impl Reads {
             let Some(idx) = groups.find_uid(entry.uid) else { continue };
             if header.number < self.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none() {
                 let promised = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
-                on_leader_confirmed(
-                    &mut groups[idx],
-                    peer,
-                    entry.ballot,
-                    (header.number, header.sent_ns),
-                    promised,
-                    cx,
-                    peers,
-                );
+                let round = (header.number, header.sent_ns);
+                on_leader_confirmed(&mut groups[idx], peer, entry.ballot, round, promised, cx, peers);
             }
         }
     }
@@ -282,13 +261,8 @@ impl Reads {
             }
             let consistency = if entry.number == 1 { Consistency::Quorum } else { Consistency::Linearizable };
             let reply = IndexReadReply::Peer(connection, header.number);
-            self.queue_index_read(
-                idx,
-                IndexRead::new(consistency, cx.now_ns + FOLLOWER_TIMEOUT_NS, ClientLiveness::default(), reply),
-                cx,
-                groups,
-                peers,
-            );
+            let read = IndexRead::new(consistency, cx.now_ns + FOLLOWER_TIMEOUT_NS, ClientLiveness::default(), reply);
+            self.queue_index_read(idx, read, cx, groups, peers);
         }
     }
 }
@@ -336,6 +310,7 @@ pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
     peers.replica_peers(group).into_iter().filter(|peer| peers[*peer].connection.is_some()).collect()
 }
 
+/// Queues a list for a peer, in as many wire frames as it needs: none if it is empty.
 pub(super) fn push_list(
     peer: usize,
     kind: u8,

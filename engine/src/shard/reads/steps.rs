@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: starting reads and responding to them.
+//! The read path's steps that span parts: starting, serving and failing log reads and linearizable reads, and handling
+//! ReadIndex messages.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
@@ -24,11 +25,8 @@ impl Shard {
     pub(crate) fn read_part(&mut self, id: GroupId, index: u64, part: u32, reply: ReplyTo<ReplyV1>) {
         let failed = |text: &str| ReplyV1::Failed { text: text.into() };
         let Some(idx) = self.groups.find(id) else {
-            return self.clients.send_response(
-                reply,
-                failed(&self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers).to_string()),
-                &mut self.cx,
-            );
+            let error = self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers);
+            return self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx);
         };
         let group = &self.groups[idx];
         let (first_index, next_index) = (group.first_index(), group.apply.next_index);
@@ -44,17 +42,16 @@ impl Shard {
             return self.clients.send_response(reply, failed("the entry has no such part"), &mut self.cx);
         }
         let slot = Slot(first.0 + u64::from(part));
-        let answer = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
+        let response = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
         let log = group.replica.log();
         if slot > log.floor() {
             let entry = log.get(slot).expect("chosen slots above the floor are in memory");
             let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
-            let answer = answer(payload.with_body(<[u8]>::to_vec));
-            return self.clients.send_response(reply, answer, &mut self.cx);
+            return self.clients.send_response(reply, response(payload.with_body(<[u8]>::to_vec)), &mut self.cx);
         }
         match self.storage.index().get(group.ids.uid, slot.0) {
             Some(location) => {
-                let answer = answer(Vec::new());
+                let answer = response(Vec::new());
                 self.storage.read_disk(vec![location.record()], ReadPurpose::Part { group: idx, slot, answer, reply });
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
@@ -110,8 +107,7 @@ impl Shard {
             (_, Consistency::AtLeast(index)) => (index <= ready).then(|| point(ready, None)),
             _ => read.read_index.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
         };
-        let mut served = Vec::new();
-        let mut expired = Vec::new();
+        let (mut served, mut expired) = (Vec::new(), Vec::new());
         let is_expired = |read: &IndexRead| read.until_ns <= now_ns || read.client.is_disconnected();
         for read in reads.extract_if(.., |read| servable(read).is_some() || is_expired(read)) {
             match servable(&read) {
@@ -176,37 +172,38 @@ impl Shard {
             if self.groups[idx].apply.next_index <= entry.number {
                 // A voter receives the missing entries anyway, but a non-voter would not fetch them until later.
                 let leader = self.peers.member_id_of(&self.groups[idx], peer);
-                self.step_replica(idx, &[], |r, out| r.learn_now(leader, out));
+                self.step_replica(idx, &[], |replica, out| replica.learn_now(leader, out));
             }
         }
     }
 
+    /// Responds to a read. `idx` is `None` if the read failed.
     fn complete_index_read(
         &mut self,
         idx: Option<GroupIdx>,
         reply: IndexReadReply,
-        answer: Result<ReadPoint, ReadError>,
+        result: Result<ReadPoint, ReadError>,
     ) {
         match reply {
-            IndexReadReply::Callback(reply) => reply(answer),
+            IndexReadReply::Callback(reply) => reply(result),
             IndexReadReply::Query(query) => {
-                match (idx.filter(|idx| self.groups[*idx].delivery.machine().is_some()), answer) {
+                match (idx.filter(|idx| self.groups[*idx].delivery.machine().is_some()), result) {
                     (Some(idx), Ok(point)) if self.applier.scheduler().has_threads() => {
                         self.applier.queue_query(idx, (point, query), &mut self.groups)
                     }
-                    (idx, answer) => {
+                    (idx, result) => {
                         let machine = idx.and_then(|idx| self.groups[idx].delivery.machine());
-                        query(answer.map(|point| (point, machine)));
+                        query(result.map(|point| (point, machine)));
                     }
                 }
             }
             IndexReadReply::Client(connection, request) => {
-                self.clients.reply(connection, request, &answer.into(), &mut self.cx);
+                self.clients.reply(connection, request, &result.into(), &mut self.cx);
             }
             IndexReadReply::Peer(connection, number) => {
                 let peer = self.peers.peer_by_connection(connection);
                 if let (Some(peer), Some(idx), Ok(ReadPoint { index, epoch: Some(Epoch(ballot)) })) =
-                    (peer, idx, answer)
+                    (peer, idx, result)
                 {
                     let header = ListHeader { number, ..ListHeader::default() };
                     let entry = ListEntry { uid: self.groups[idx].ids.uid, ballot, number: index };
@@ -245,8 +242,7 @@ impl Shard {
         request.bytes_max = request.bytes_max.min(READ_BYTES_MAX);
         let Some(idx) = self.groups.find(id) else {
             let error = self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers);
-            self.clients.send_response(request.reply, Err(error), &mut self.cx);
-            return;
+            return self.clients.send_response(request.reply, Err(error), &mut self.cx);
         };
         if self.cx.is_witness() {
             return self.clients.send_response(request.reply, Err(ReadError::Witness), &mut self.cx);
@@ -255,60 +251,53 @@ impl Shard {
     }
 
     fn read_at(&mut self, idx: GroupIdx, request: ReadRequest) {
-        self.storage.enable_full_cache(&self.cx);
-        let group = &mut self.groups[idx];
+        let Self { cx, groups, clients, peers, storage, applier, reads, .. } = self;
+        storage.enable_full_cache(cx);
+        let group = &mut groups[idx];
         let next_index = group.apply.next_index;
         group.retention.record_read(request.from_index.min(next_index));
         if request.from_index >= next_index {
-            if request.wait_until_ns > self.cx.now_ns && !self.cx.stopping && !request.client.is_disconnected() {
-                if self.reads.tailing.waiters >= LOG_READS_MAX {
-                    return self.clients.send_response(request.reply, Err(ReadError::Overloaded), &mut self.cx);
+            if request.wait_until_ns > cx.now_ns && !cx.stopping && !request.client.is_disconnected() {
+                if reads.tailing.waiters >= LOG_READS_MAX {
+                    return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
                 }
-                self.reads.tailing.waiters += 1;
+                reads.tailing.waiters += 1;
                 group.reads.waiters.push(request);
-                debug_assert!(group.reads.waiters.len() <= self.reads.tailing.waiters);
-                self.reads.tailing.waiting.push(idx);
-                self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
+                debug_assert!(group.reads.waiters.len() <= reads.tailing.waiters);
+                reads.tailing.waiting.push(idx);
+                reads.subscribe_to_hints(idx, cx, groups, peers);
             } else {
                 let first_index = request.from_index;
                 let empty = CommittedEntries { first_index, next_index, ..CommittedEntries::default() };
-                self.clients.send_response(request.reply, Ok(empty), &mut self.cx);
+                clients.send_response(request.reply, Ok(empty), cx);
             }
             return;
         }
         let first_index = group.first_index();
         if request.from_index < first_index {
-            self.clients.send_response(request.reply, Err(ReadError::Trimmed { first_index }), &mut self.cx);
-            return;
+            return clients.send_response(request.reply, Err(ReadError::Trimmed { first_index }), cx);
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= request.from_index) - 1;
         let (slot, index) = group.indexes[start];
         let slots = group.indexes.slots(slot);
         if slots > 1 && request.whole {
-            return self.applier.reassemble_for_reader(
-                idx,
-                start,
-                request,
-                &mut self.cx,
-                &self.groups,
-                &mut self.clients,
-            );
+            return applier.reassemble_for_reader(idx, start, request, cx, groups, clients);
         }
         if slots > 1 {
             let parts = slots as u32;
             let large = CommittedEntries { first_index: index, next_index, parts, ..CommittedEntries::default() };
-            return self.clients.send_response(request.reply, Ok(large), &mut self.cx);
+            return clients.send_response(request.reply, Ok(large), cx);
         }
         if slot > group.replica.log().floor() {
-            let answer = read_memory(group, start, &request);
-            self.clients.send_response(request.reply, Ok(answer), &mut self.cx);
-            return;
+            let entries = read_memory(group, start, &request);
+            return clients.send_response(request.reply, Ok(entries), cx);
         }
-        let (slots, locations) = self.storage.locations_from(&self.groups[idx], start, request.bytes_max);
+        let (slots, locations) = storage.locations_from(&groups[idx], start, request.bytes_max);
         let firsts = slots.iter().map(|(_, first)| *first).collect();
-        self.storage.read_disk(locations, ReadPurpose::Entries { group: idx, request, firsts });
+        storage.read_disk(locations, ReadPurpose::Entries { group: idx, request, firsts });
     }
 
+    /// Retries a group's tailing reads. A read that still has no entries and has not timed out waits again.
     pub(crate) fn wake_readers(&mut self, idx: GroupIdx) {
         if !self.groups[idx].reads.waiters.is_empty() {
             for request in self.reads.take_waiters(&mut self.groups[idx]) {
@@ -325,7 +314,7 @@ impl Shard {
         for idx in waiting {
             let now_ns = self.cx.now_ns;
             let waiters = &self.groups[idx].reads.waiters;
-            if waiters.iter().any(|r| r.wait_until_ns <= now_ns || r.client.is_disconnected()) {
+            if waiters.iter().any(|read| read.wait_until_ns <= now_ns || read.client.is_disconnected()) {
                 self.wake_readers(idx);
             } else if !waiters.is_empty() {
                 self.reads.tailing.waiting.push(idx);

@@ -5,6 +5,7 @@
 //! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
 
 use super::Writes;
+use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
@@ -70,13 +71,14 @@ impl Writes {
             Err(Rejection::GroupDropped)
         } else if group.replica.epoch().is_none() {
             Err(Rejection::NotLeader { leader: group.leader_node() })
+        } else if self.admission.has_timed_out(submitted_ns, cx.now_ns) {
+            Err(self.overloaded(Overload::Wait))
         } else {
-            self.overload(group, bytes, submitted_ns, cx, peers, storage)
-                .map_or(Ok(()), |what| Err(self.overloaded(what)))
+            self.overload(group, bytes, cx, peers, storage).map_or(Ok(()), |what| Err(self.overloaded(what)))
         }
     }
 
-    /// Like [`Shard::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
+    /// Like [`Self::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
     /// commands.
     pub(crate) fn admit_command(
         &self,
@@ -93,18 +95,16 @@ impl Writes {
         }
     }
 
+    /// The limit that `bytes` more in the group's queue would exceed.
     fn overload(
         &self,
         group: &Group,
         bytes: usize,
-        submitted_ns: u64,
         cx: &Context,
         peers: &Peers,
         storage: &Storage,
     ) -> Option<Overload> {
-        if self.admission.has_timed_out(submitted_ns, cx.now_ns) {
-            Some(Overload::Wait)
-        } else if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
+        if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
         } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || storage.memory_full() {
             Some(Overload::Memory)
@@ -153,17 +153,14 @@ impl Writes {
     }
 
     fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        debug_assert!(
-            !group.proposals.open.iter().skip(1).any(OpenBatch::has_begun),
-            "only the first batch can be partly proposed"
-        );
-        let rejected: Vec<OpenBatch> = group.proposals.open.drain(from..).collect();
+        let GroupProposals { open, open_bytes, .. } = &mut groups[idx].proposals;
+        debug_assert!(!open.iter().skip(1).any(OpenBatch::has_begun), "only the first batch can be partly proposed");
+        let rejected: Vec<OpenBatch> = open.drain(from..).collect();
         let weight: usize = rejected.iter().map(OpenBatch::weight).sum();
-        group.proposals.open_bytes -= weight;
+        *open_bytes -= weight;
         self.proposals.dirty_bytes -= weight;
-        debug_assert_eq!(group.proposals.open_bytes, group.proposals.open.iter().map(OpenBatch::weight).sum::<usize>());
-        assert!(group.proposals.open_bytes <= self.proposals.dirty_bytes);
+        debug_assert_eq!(*open_bytes, open.iter().map(OpenBatch::weight).sum::<usize>());
+        assert!(*open_bytes <= self.proposals.dirty_bytes);
         for batch in rejected {
             let error = if batch.has_begun() {
                 mark(Mark::LargeCutShort);
@@ -176,7 +173,7 @@ impl Writes {
                 if let Some(handle) = run.handle {
                     self.close_proposer(handle);
                 }
-                self.queue_failure(idx, run, error, groups);
+                self.queue_failure(idx, run, error, &mut groups[idx]);
             }
         }
     }

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::GroupId;
+use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::request::ShardRequest;
@@ -15,8 +17,8 @@ use crate::state::group_idx::GroupIdx;
 #[derive(Default)]
 pub(crate) struct DeferredRequests {
     /// Each group's deferred requests, and their total bytes.
-    pub(super) groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
-    pub(super) bytes: usize,
+    groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
+    bytes: usize,
 }
 
 /// The submission time and memory use of a request that writes to the log. Large entries have a separate budget.
@@ -33,12 +35,31 @@ pub(super) fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
 }
 
 impl DeferredRequests {
-    pub(crate) fn has_requests(&self) -> bool {
+    pub(super) fn has_requests(&self) -> bool {
         !self.groups.is_empty()
     }
 
     pub(crate) fn requests(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
         self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
+    }
+
+    /// The groups that have deferred requests.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        debug_assert_eq!(self.bytes, self.groups.values().map(|(_, bytes)| bytes).sum::<usize>());
+        self.groups.keys().copied().collect()
+    }
+
+    /// Defers a request of `bytes`. Returns the request if it exceeds a queue limit.
+    pub(super) fn push(&mut self, group: GroupId, request: ShardRequest, bytes: usize) -> Option<ShardRequest> {
+        let group_bytes = self.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
+        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
+            return Some(request);
+        }
+        mark(Mark::ProposalDeferred);
+        let (requests, group_bytes) = self.groups.entry(group).or_default();
+        requests.push_back(request);
+        (*group_bytes, self.bytes) = (*group_bytes + bytes, self.bytes + bytes);
+        None
     }
 
     /// Takes the group's oldest request if `is_ready` accepts its submission time.

@@ -1,7 +1,7 @@
 //! Forwards entries submitted at any node to the leader: `docs/internals/forwarding.md`.
 //!
 //! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by [request
-//! ids](identified). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
+//! ids](idempotent). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
 //! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
 //! This file finds the leader and sends and receives the messages.
 //!
@@ -49,6 +49,7 @@ enum SubmitterOrigin {
 /// dropped once drained.
 type SubmitterKey = (GroupId, u64);
 
+/// A shard's submitters, and the sessions that peers watch on it.
 #[derive(Default)]
 pub(crate) struct Forwarding {
     submitters: BTreeMap<SubmitterKey, Submitter>,
@@ -110,6 +111,7 @@ impl Forwarding {
         }
     }
 
+    /// Passes a batch's responses to the group's submitters. `batch` is the session and the sequence number.
     fn on_responses(
         &mut self,
         group: GroupId,
@@ -166,6 +168,7 @@ impl Forwarding {
 }
 
 impl Writes {
+    /// Queues a submission with the group's submitter, or fails it if a queue limit is reached.
     pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context) {
         let config = &cx.config;
         let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
@@ -244,6 +247,7 @@ fn route(
         .map(|supported| if supported { Ok(route) } else { Err(SubmitError::NeedsUpgrade(state.node)) })
 }
 
+/// The leader's peer and epoch from the last lookup. Starts another lookup if that leader is unknown or down.
 fn locate(
     group: GroupId,
     submitter: &mut Submitter,

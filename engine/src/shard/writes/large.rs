@@ -1,15 +1,12 @@
-//! Large entries: split into parts when proposed, and reassembled for state machines and readers.
+//! Large entries, which are proposed in parts. [`reassembly`](crate::shard::apply::reassembly) joins the parts again.
 //!
 //! An entry's parts occupy consecutive slots, so the group's later proposals wait until all parts are proposed. Other
 //! groups do not wait: a group has only a few parts in flight, and parts get only a small share of each WAL frame.
-//! Parts are evicted from memory like any value. Reassembly reads them from memory or from the WAL, a few parts per
-//! turn and a few entries at a time.
+//! Parts are evicted from memory like any value.
 //!
 //! Invariants:
 //! - If the last part of an entry is never proposed, the entry never takes effect, and its proposer gets an error.
 //! - All parts of an entry are proposed in order, at one ballot.
-//! - A state machine receives an entry complete and in log order, or not at all.
-//! - A group's deferred outcomes are delivered in the order in which they were deferred.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -49,6 +46,7 @@ impl LargeEntry {
         self.origin.is_some()
     }
 
+    /// The number of parts.
     pub(crate) fn count(&self) -> u16 {
         self.bytes.len().div_ceil(self.part_bytes) as u16
     }
@@ -66,6 +64,7 @@ pub(crate) struct LargeEntries {
     pub(crate) split_limits: SplitLimits,
     /// Shared by all shards of the node.
     pub(crate) budget: LargeBudget,
+    /// Every queued large entry holds a clone.
     pub(super) counter: Rc<()>,
 }
 
@@ -81,6 +80,7 @@ impl LargeEntries {
 }
 
 impl Group {
+    /// Whether the first queued batch is a large entry that was started in an earlier epoch.
     fn is_large_stale(&self) -> bool {
         let large = self.proposals.open.front().and_then(|batch| batch.large.as_ref());
         large.is_some_and(|large| large.origin.is_some_and(|origin| self.replica.epoch() != Some(origin)))
@@ -88,7 +88,7 @@ impl Group {
 
     /// Whether the next part of a group's large entry has to wait.
     pub(super) fn part_waits(&self) -> bool {
-        self.proposals.in_flight_batches.len() >= PARTS_IN_FLIGHT_MAX || self.is_large_stale()
+        self.proposals.in_flight.len() >= PARTS_IN_FLIGHT_MAX || self.is_large_stale()
     }
 }
 

@@ -1,7 +1,7 @@
-//! Applies chosen slots, then delivers the outcomes to their proposers.
+//! Decides the outcomes of proposals whose slots are applied, and queues the outcomes for delivery.
 //!
 //! Invariants:
-//! - Slots are applied one at a time, in order, and only once chosen.
+//! - A group's outcomes are delivered in the order in which they were queued.
 //! - A proposal succeeds only if the value chosen in its slot has the ballot at which it was proposed.
 
 use synod_core::{Ballot, Slot};
@@ -12,13 +12,13 @@ use crate::api::outcome::{Committed, Outcome, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::ProposalRun;
+use crate::shard::group::{Group, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::state::apply::Effect;
 use crate::state::group_idx::GroupIdx;
 
 impl Writes {
-    /// Gives the proposals up to an applied slot their outcomes. `origin` is the ballot that first proposed the slot's value.
+    /// Decides the proposals up to an applied slot. `origin` is the ballot that first proposed the slot's value.
     pub(crate) fn resolve_slot(
         &mut self,
         idx: GroupIdx,
@@ -30,10 +30,8 @@ impl Writes {
     ) {
         let now_ns = cx.now_ns;
         let session_prefix = groups[idx].kind.session_id_prefix();
-        while let Some(batch) = groups[idx].proposals.in_flight_batches.front()
-            && batch.slot <= slot
-        {
-            let queue = &mut groups[idx].proposals.in_flight_batches;
+        while groups[idx].proposals.in_flight.front().is_some_and(|batch| batch.slot <= slot) {
+            let queue = &mut groups[idx].proposals.in_flight;
             let batch = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
             applier.charge_backlog(idx, &batch, groups);
@@ -62,7 +60,7 @@ impl Writes {
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
-                self.queue_outcome(idx, run, outcome, groups, applier);
+                self.queue_outcome(idx, run, outcome, &mut groups[idx], applier);
             }
         }
     }
@@ -73,13 +71,11 @@ impl Writes {
         idx: GroupIdx,
         run: ProposalRun,
         outcome: Outcome,
-        groups: &mut Groups,
+        group: &mut Group,
         applier: &Applier,
     ) {
-        let index = groups[idx].apply.next_index - 1;
-        let awaits = applier.awaits_machine(&groups[idx], index);
-        let group = &mut groups[idx];
-        if group.proposals.deferred_outcomes.is_empty() && !awaits {
+        let index = group.apply.next_index - 1;
+        if group.proposals.deferred_outcomes.is_empty() && !applier.awaits_machine(group, index) {
             self.proposals.completions.push((run, idx, outcome));
             return;
         }
@@ -91,13 +87,10 @@ impl Writes {
     }
 
     /// Queues a run's failure behind the group's deferred outcomes.
-    pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        match group.proposals.deferred_outcomes.back() {
-            Some((index, ..)) => {
-                let index = *index;
-                group.proposals.deferred_outcomes.push_back((index, run, Err(error)));
-            }
+    pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, group: &mut Group) {
+        let deferred = &mut group.proposals.deferred_outcomes;
+        match deferred.back() {
+            Some(&(index, ..)) => deferred.push_back((index, run, Err(error))),
             None => self.proposals.completions.push((run, idx, Err(error))),
         }
     }
@@ -116,7 +109,7 @@ impl Writes {
         self.proposals.deferring = deferring;
     }
 
-    /// Completes the deferred outcomes of a group that is removed, and takes the group off the list of open batches.
+    /// Releases the deferred outcomes of a removed group, and drops the group from all lists and timers.
     pub(crate) fn forget_proposals(&mut self, idx: GroupIdx, groups: &mut Groups) {
         self.proposals.dirty.retain(|other| *other != idx);
         self.expiry.forget(idx);

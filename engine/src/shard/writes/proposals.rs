@@ -1,14 +1,14 @@
-//! The write path: proposals collect in a group's open batches, batches are closed into slots, and slots fill WAL
-//! frames.
+//! The queues of proposals: each group's open and in-flight batches, and the shard's totals over them.
 //!
 //! Invariants:
 //! - A group with open batches is in `dirty`, and `dirty_bytes` is the sum of all groups' `open_bytes`.
-//! - `slots` and `slot_bytes` count exactly the slots in all groups' `pending` queues.
+//! - `slots` and `slot_bytes` count exactly the slots in all groups' `in_flight` queues.
 //! - A batch with a session has a single proposer.
 
 use std::collections::VecDeque;
 
 use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Slot};
 
 use super::Writes;
 use super::refill::Refill;
@@ -18,14 +18,11 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
+use crate::metrics::SlotTimes;
 use crate::shard::context::Context;
-use crate::shard::group::InFlightBatch;
-use crate::shard::group::ProposalReply;
-use crate::shard::group::{Group, OpenBatch, ProposalRun};
+use crate::shard::group::{Group, InFlightBatch, OpenBatch, ProposalReply, ProposalRun, ProposalRuns};
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
-use synod_core::Ballot;
-use synod_core::Slot;
 
 /// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
 /// next.
@@ -71,7 +68,7 @@ pub(crate) struct GroupProposals {
     pub(super) dirty: bool,
     /// The state machine may rewrite or reject entries before they are proposed.
     pub(super) rewrites_proposals: bool,
-    pub(super) in_flight_batches: VecDeque<InFlightBatch>,
+    pub(super) in_flight: VecDeque<InFlightBatch>,
 }
 
 impl GroupProposals {
@@ -81,17 +78,20 @@ impl GroupProposals {
 
     /// Whether no proposer waits for an outcome.
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.in_flight_batches.is_empty() && self.deferred_outcomes.is_empty()
+        self.open.is_empty() && self.in_flight.is_empty() && self.deferred_outcomes.is_empty()
     }
 
+    /// The batches that are not proposed yet, oldest first.
     pub(crate) fn open(&self) -> &VecDeque<OpenBatch> {
         &self.open
     }
 
+    /// The batches that are proposed but not yet applied, in slot order.
     pub(crate) fn in_flight(&self) -> &VecDeque<InFlightBatch> {
-        &self.in_flight_batches
+        &self.in_flight
     }
 
+    /// Whether the group is in the shard's list of groups with open batches.
     pub(crate) fn is_dirty(&self) -> bool {
         self.dirty
     }
@@ -103,7 +103,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, when the `needed` followers have acknowledged a batch.
     pub(crate) fn record_ack_time(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
-        let unacknowledged = self.in_flight_batches.iter_mut().filter(|batch| batch.times.acknowledged == 0);
+        let unacknowledged = self.in_flight.iter_mut().filter(|batch| batch.times.acknowledged == 0);
         for batch in unacknowledged.take_while(|batch| batch.slot <= ack.up_to && batch.origin == ack.ballot) {
             batch.acks += 1;
             if batch.acks >= needed {
@@ -115,7 +115,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, that the batches closed by `submitted_ns` are durable here.
     pub(crate) fn record_durable_time(&mut self, submitted_ns: u64, now_ns: u64) {
-        for batch in &mut self.in_flight_batches {
+        for batch in &mut self.in_flight {
             if batch.times.durable == 0 && batch.times.closed <= submitted_ns {
                 batch.times.durable = now_ns;
             }
@@ -124,7 +124,7 @@ impl GroupProposals {
 
     /// Records, for the latency phases, when batches were chosen.
     pub(crate) fn record_chosen_time(&mut self, up_to: Slot, now_ns: u64) {
-        for batch in self.in_flight_batches.iter_mut().take_while(|batch| batch.slot <= up_to) {
+        for batch in self.in_flight.iter_mut().take_while(|batch| batch.slot <= up_to) {
             if batch.times.chosen == 0 {
                 batch.times.chosen = now_ns;
             }
@@ -143,11 +143,8 @@ impl Group {
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
     /// index.
     pub(crate) fn expect_responses(&mut self, slot: Slot, origin: Ballot, first: u64) {
-        let Some(batch) =
-            self.proposals.in_flight_batches.front().filter(|batch| (batch.slot, batch.origin) == (slot, origin))
-        else {
-            return;
-        };
+        let oldest = self.proposals.in_flight.front();
+        let Some(batch) = oldest.filter(|batch| (batch.slot, batch.origin) == (slot, origin)) else { return };
         let mut index = first;
         for run in &batch.runs {
             if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
@@ -156,41 +153,29 @@ impl Group {
             index += u64::from(run.count);
         }
     }
-
-    /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
-    /// or cannot be shared.
-    pub(super) fn batch_for(
-        &mut self,
-        (entries, bytes): (usize, usize),
-        entries_max: usize,
-        session: Option<(u64, u64)>,
-        now_ns: u64,
-    ) -> &mut OpenBatch {
-        let fits = |batch: &OpenBatch| {
-            let shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
-            shared && batch.entries.has_room(entries, bytes, entries_max)
-        };
-        if !self.proposals.open.back().is_some_and(fits) {
-            rewind(&mut self.proposals.open);
-            self.proposals.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
-        }
-        let batch = self.proposals.open.back_mut().expect("a batch is open");
-        debug_assert!(batch.session == session && batch.large.is_none());
-        batch
-    }
 }
 
 impl Writes {
-    /// The open batch to append to, given the number of new entries and their bytes.
+    /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
+    /// or cannot be shared.
     pub(super) fn batch_for<'a>(
         &mut self,
         group: &'a mut Group,
-        size: (usize, usize),
+        (entries, bytes): (usize, usize),
         session: Option<(u64, u64)>,
         cx: &Context,
     ) -> &'a mut OpenBatch {
-        let entries_max = self.admission.batch_entries_max;
-        let batch = group.batch_for(size, entries_max, session, cx.now_ns);
+        let fits = |batch: &OpenBatch| {
+            let is_shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
+            is_shared && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
+        };
+        let open = &mut group.proposals.open;
+        if !open.back().is_some_and(fits) {
+            rewind(open);
+            open.push_back(OpenBatch { session, opened_ns: cx.now_ns, ..OpenBatch::default() });
+        }
+        let batch = open.back_mut().expect("a batch is open");
+        debug_assert!(batch.session == session && batch.large.is_none());
         if batch.entries.is_empty()
             && let Some(spare) = self.proposals.spare_entries.pop()
         {
@@ -199,8 +184,8 @@ impl Writes {
         batch
     }
 
-    pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize, groups: &mut Groups) {
-        let group = &mut groups[idx];
+    /// Accounts for `bytes` that were added to the group's open batches.
+    pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize, group: &mut Group) {
         debug_assert!(!group.proposals.open.is_empty());
         group.proposals.open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
@@ -208,6 +193,24 @@ impl Writes {
             group.proposals.dirty = true;
             self.proposals.dirty.push(idx);
         }
+    }
+
+    /// Records a batch that the group's replica is about to propose in its next slot.
+    pub(super) fn add_in_flight(
+        &mut self,
+        group: &mut Group,
+        runs: ProposalRuns,
+        entries: u32,
+        bytes: usize,
+        times: SlotTimes,
+    ) {
+        let origin = group.replica.epoch().expect("only a leader proposes");
+        let slot = group.replica.log().last().next();
+        self.proposals.slots += 1;
+        self.proposals.slot_bytes += bytes;
+        self.proposals.rounds.add(times.closed);
+        group.proposals.in_flight.push_back(InFlightBatch { slot, origin, runs, entries, bytes, acks: 0, times });
+        debug_assert!(group.proposals.in_flight.len() <= self.proposals.slots);
     }
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
@@ -257,7 +260,7 @@ impl Writes {
     /// batches are rejected.
     pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &mut Groups) {
         self.proposals.rounds.abandon();
-        for batch in std::mem::take(&mut groups[idx].proposals.in_flight_batches) {
+        for batch in std::mem::take(&mut groups[idx].proposals.in_flight) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
@@ -266,12 +269,13 @@ impl Writes {
             } else {
                 ProposeError::Unknown
             };
-            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, groups));
+            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, &mut groups[idx]));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
-        let ending = groups[idx].dropping;
-        let leader = groups[idx].leader_node();
-        self.reject_open(idx, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } }, groups);
+        let group = &groups[idx];
+        let rejection =
+            if group.dropping { Rejection::GroupDropped } else { Rejection::NotLeader { leader: group.leader_node() } };
+        self.reject_open(idx, rejection, groups);
     }
 
     /// The bytes in all open batches.

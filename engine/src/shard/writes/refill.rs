@@ -24,7 +24,7 @@ pub(crate) struct Refill {
 
 impl Refill {
     /// Records that `callers` got responses in this turn, the last with a latency of `took_ns`.
-    pub(crate) fn on_responses(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
+    pub(super) fn on_responses(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
         if self.missing > 0 {
             self.missing = (self.missing + callers).min(CALLERS_MAX);
         } else if callers > 1 && self.skips > 0 {

@@ -6,8 +6,6 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::group::Group;
-use crate::shard::groups::Groups;
-use crate::state::group_idx::GroupIdx;
 
 impl Group {
     /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
@@ -49,16 +47,12 @@ impl Group {
         }
         Ok(rewritten)
     }
-}
 
-/// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
-pub(super) fn rejected_positions(idx: GroupIdx, entries: &Entries, groups: &mut Groups) -> Vec<u32> {
-    if entries.len() == 1 {
-        return vec![0];
+    /// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
+    pub(super) fn rejected_positions(&mut self, entries: &Entries) -> Vec<u32> {
+        if entries.len() == 1 {
+            return vec![0];
+        }
+        (0..).zip(entries.iter()).filter(|(_, entry)| self.rewrite_entry(entry).is_err()).map(|(i, _)| i).collect()
     }
-    (0..)
-        .zip(entries.iter())
-        .filter(|(_, entry)| groups[idx].rewrite_entry(entry).is_err())
-        .map(|(idx, _)| idx)
-        .collect()
 }

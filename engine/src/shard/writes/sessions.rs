@@ -1,4 +1,4 @@
-//! Proposes session commands for clients, and expires idle sessions and old request ids.
+//! Timers that decide when idle sessions and old request ids expire.
 //!
 //! Once per idle timeout, the leader records its applied slot. A session whose last use is no later than the slot
 //! recorded one timeout ago has been idle throughout; a single log entry expires all such sessions. A group gets at
@@ -28,7 +28,7 @@ pub(crate) enum SessionRequest {
 
 /// The applied slot when a group's timer started, and when the timer fires.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpiryTimer {
+struct ExpiryTimer {
     slot: Slot,
     due_ns: u64,
 }
@@ -109,7 +109,7 @@ impl ExpiryTimers {
     }
 
     /// Starts the group's timer, unless it is running.
-    pub(crate) fn start_if_stopped(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
+    pub(super) fn start_if_stopped(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
         if !self.timers.contains_key(&idx) {
             self.restart(idx, slot, now_ns);
         }
@@ -117,10 +117,7 @@ impl ExpiryTimers {
 
     /// Starts or restarts the group's timer.
     pub(crate) fn restart(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
-        self.set(idx, ExpiryTimer { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
-    }
-
-    pub(crate) fn set(&mut self, idx: GroupIdx, timer: ExpiryTimer) {
+        let timer = ExpiryTimer { slot, due_ns: now_ns.saturating_add(self.idle_ns) };
         self.forget(idx);
         self.timers.insert(idx, timer);
         self.due.insert((timer.due_ns, idx));

@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: from a proposal to its slot, and back to its caller.
+//! The write path's steps that span parts: deferring and queueing proposals, closing batches into slots, starting WAL
+//! frames, delivering outcomes, and proposing session commands.
 
 use std::rc::Rc;
 
@@ -10,18 +11,14 @@ use super::callers::PendingWakers;
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
 use super::proposals::{SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
-use super::rewrite::rejected_positions;
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
-use crate::api::limits::{
-    GROUP_QUEUE_BYTES_MAX, LARGE_ENTRIES_MAX, PARTS_IN_FLIGHT_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES,
-    SHARD_QUEUE_BYTES_MAX,
-};
+use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_IN_FLIGHT_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::Shard;
-use crate::shard::group::{InFlightBatch, OpenBatch, ProposalReply, ProposalRun};
+use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun};
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::request::ShardRequest;
@@ -29,6 +26,9 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::large::{LargePermit, PartOf, SplitLimits};
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 use crate::state::sessions::command::{Command, is_command};
+
+/// A rejected proposal: the run returns to the caller, which must report the rejection.
+type Rejected = (ProposalRun, Rejection);
 
 impl Shard {
     /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
@@ -48,17 +48,16 @@ impl Shard {
                 if is_counted {
                     self.cx.counters.count(run.count, outcome.err());
                 }
+                let latency_ns = self.cx.now_ns.saturating_sub(run.submitted_ns);
                 if is_counted && outcome.is_ok() {
-                    let total = self.cx.now_ns.saturating_sub(run.submitted_ns);
-                    self.cx.phases.total.record_weighted(total, u64::from(run.count));
+                    self.cx.phases.total.record_weighted(latency_ns, u64::from(run.count));
                 }
-                if outcome.is_ok()
-                    && matches!(
-                        run.reply,
-                        ProposalReply::Awaited(_) | ProposalReply::Callback(_) | ProposalReply::Executed(_)
-                    )
-                {
-                    (callers, took_ns) = (callers + 1, self.cx.now_ns.saturating_sub(run.submitted_ns));
+                let is_caller = matches!(
+                    run.reply,
+                    ProposalReply::Awaited(_) | ProposalReply::Callback(_) | ProposalReply::Executed(_)
+                );
+                if is_caller && outcome.is_ok() {
+                    (callers, took_ns) = (callers + 1, latency_ns);
                 }
                 match run.reply {
                     ProposalReply::Local(producer) => {
@@ -80,8 +79,8 @@ impl Shard {
                     ProposalReply::Forwarded(forwarded) => {
                         self.writes.finish_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
-                    ProposalReply::Watched(watched) => outcome.into_iter().for_each(|of| {
-                        self.writes.report_responses(&self.groups[idx], &watched, of, &self.cx, &mut self.peers)
+                    ProposalReply::Watched(watched) => outcome.into_iter().for_each(|committed| {
+                        self.writes.report_responses(&self.groups[idx], &watched, committed, &self.cx, &mut self.peers)
                     }),
                 }
             }
@@ -95,42 +94,33 @@ impl Shard {
     /// Queues the request if it must wait; otherwise returns it.
     pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
-        if !awaits_rewrite_hook(group, &self.cx, &self.groups) {
-            self.resume_group(group);
-            debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
-            return Some(request);
+        if awaits_rewrite_hook(group, &self.cx, &self.groups) {
+            // A request that does not fit is returned, and then rejected as overloaded because the hook is unavailable.
+            return self.writes.deferred.push(group, request, bytes);
         }
-        let group_bytes = self.writes.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
-        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.writes.deferred.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
-            // The hook is unavailable, so the group will reject the proposal as overloaded.
-            return Some(request);
-        }
-        mark(Mark::ProposalDeferred);
-        let (requests, group_bytes) = self.writes.deferred.groups.entry(group).or_default();
-        requests.push_back(request);
-        (*group_bytes, self.writes.deferred.bytes) = (*group_bytes + bytes, self.writes.deferred.bytes + bytes);
-        None
+        self.resume_group(group);
+        debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
+        Some(request)
     }
 
     /// Dispatches deferred requests whose state machine is back, or that have timed out.
     pub(crate) fn resume_deferred(&mut self) {
-        debug_assert_eq!(
-            self.writes.deferred.bytes,
-            self.writes.deferred.groups.values().map(|(_, bytes)| bytes).sum::<usize>()
-        );
-        for group in Vec::from_iter(self.writes.deferred.groups.keys().copied()) {
+        for group in self.writes.deferred.groups() {
             self.resume_group(group);
         }
     }
 
     fn resume_group(&mut self, group: GroupId) {
-        let (awaits, admission, now_ns) =
-            (awaits_rewrite_hook(group, &self.cx, &self.groups), self.writes.admission, self.cx.now_ns);
-        while let Some(request) =
-            self.writes.deferred.pop(group, |since_ns| !awaits || admission.has_timed_out(since_ns, now_ns))
-        {
+        let awaits = awaits_rewrite_hook(group, &self.cx, &self.groups);
+        let (admission, now_ns) = (self.writes.admission, self.cx.now_ns);
+        let is_ready = |submitted_ns| !awaits || admission.has_timed_out(submitted_ns, now_ns);
+        while let Some(request) = self.writes.deferred.pop(group, is_ready) {
             self.dispatch(group, request);
         }
+    }
+
+    fn admit(&self, idx: GroupIdx, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
+        self.writes.admit(&self.groups[idx], bytes, submitted_ns, &self.cx, &self.peers, &self.storage)
     }
 
     /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
@@ -141,11 +131,9 @@ impl Shard {
         session: Option<(u64, u64)>,
         mut run: ProposalRun,
         permit: Option<LargePermit>,
-    ) -> Result<(), (ProposalRun, Rejection)> {
+    ) -> Result<(), Rejected> {
         if self.groups[idx].proposals.rewrites_proposals && !self.groups[idx].is_repeated(session, entries.len()) {
-            if let Err(rejection) =
-                self.writes.admit(&self.groups[idx], 0, run.submitted_ns, &self.cx, &self.peers, &self.storage)
-            {
+            if let Err(rejection) = self.admit(idx, 0, run.submitted_ns) {
                 return Err((run, rejection));
             }
             match self.groups[idx].rewrite_entries(&entries) {
@@ -153,7 +141,7 @@ impl Shard {
                 Ok(None) => {}
                 Err(rejection) => {
                     if let (ProposalReply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
-                        forwarded.refused = rejected_positions(idx, &entries, &mut self.groups);
+                        forwarded.refused = self.groups[idx].rejected_positions(&entries);
                     }
                     return Err((run, rejection));
                 }
@@ -174,23 +162,16 @@ impl Shard {
         session: Option<(u64, u64)>,
         run: ProposalRun,
         permit: Option<LargePermit>,
-    ) -> Result<(), (ProposalRun, Rejection)> {
+    ) -> Result<(), Rejected> {
         assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
         let SplitLimits { part_bytes, .. } = self.writes.large.split_limits;
-        let refused = match self.writes.admit(
-            &self.groups[idx],
-            part_bytes,
-            run.submitted_ns,
-            &self.cx,
-            &self.peers,
-            &self.storage,
-        ) {
+        let rejection = match self.admit(idx, part_bytes, run.submitted_ns) {
             Err(rejection) => Some(rejection),
             Ok(()) if entries.bytes.len().div_ceil(part_bytes) > PARTS_MAX => Some(Rejection::TooLarge),
             Ok(()) if self.writes.large.waiting() >= LARGE_ENTRIES_MAX => Some(self.writes.overloaded(Overload::Large)),
             Ok(()) => None,
         };
-        if let Some(rejection) = refused {
+        if let Some(rejection) = rejection {
             return Err((run, rejection));
         }
         mark(Mark::LargeEntry);
@@ -203,23 +184,16 @@ impl Shard {
             _permit: permit,
             _counter: Rc::clone(&self.writes.large.counter),
         };
-        let weight = large.weight();
-        let session = self.groups[idx].convert_session_id(session);
-        let batch = OpenBatch {
-            runs: [run].into(),
-            session,
-            opened_ns: self.cx.now_ns,
-            large: Some(Box::new(large)),
-            ..Default::default()
-        };
-        self.groups[idx].proposals.open.push_back(batch);
-        self.writes.add_queued_bytes(idx, weight, &mut self.groups);
+        let (group, weight) = (&mut self.groups[idx], large.weight());
+        let (session, large) = (group.convert_session_id(session), Some(Box::new(large)));
+        let batch = OpenBatch { runs: [run].into(), session, opened_ns: self.cx.now_ns, large, ..Default::default() };
+        group.proposals.open.push_back(batch);
+        self.writes.add_queued_bytes(idx, weight, group);
         Ok(())
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
     fn close_part(&mut self, idx: GroupIdx) {
-        let now_ns = self.cx.now_ns;
         let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
         let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
@@ -227,19 +201,12 @@ impl Shard {
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
         assert!(part.number < part.count && !range.is_empty());
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
-        assert!(group.proposals.in_flight_batches.len() < PARTS_IN_FLIGHT_MAX);
+        assert!(group.proposals.in_flight.len() < PARTS_IN_FLIGHT_MAX);
         large.next += 1;
         large.origin = Some(origin);
         let (client, sequence) = batch.session.unwrap_or((0, 0));
-        let header = BatchHeader {
-            entries: 1,
-            bytes: range.len() as u32,
-            crc: body_crc(&[&large.bytes[range.clone()]]),
-            client,
-            sequence,
-            part: Some(part),
-        };
-        let bytes = range.len();
+        let (bytes, crc) = (range.len(), body_crc(&[&large.bytes[range.clone()]]));
+        let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };
         let payload = Payload::new(header, PayloadLocation::Part(Rc::clone(&large.bytes), range));
         let (opened, mut runs) = (batch.opened_ns, Default::default());
         if part.is_last() {
@@ -249,23 +216,10 @@ impl Shard {
             group.proposals.open_bytes -= weight;
             self.writes.proposals.dirty_bytes -= weight;
         }
-        let slot = group.replica.log().last().next();
-        let times = SlotTimes { opened, closed: now_ns, ..SlotTimes::default() };
-        self.writes.proposals.slots += 1;
-        self.writes.proposals.slot_bytes += bytes;
-        self.writes.proposals.rounds.add(now_ns);
-        let entries = u32::from(part.is_last());
-        group.proposals.in_flight_batches.push_back(InFlightBatch {
-            slot,
-            origin,
-            runs,
-            entries,
-            bytes,
-            acks: 0,
-            times,
-        });
-        self.step_replica(idx, &[], |r, out| {
-            r.propose(payload, out);
+        let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
+        self.writes.add_in_flight(group, runs, u32::from(part.is_last()), bytes, times);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.propose(payload, out);
         });
     }
 
@@ -276,19 +230,12 @@ impl Shard {
         entries: &Entries,
         session: Option<(u64, u64)>,
         run: ProposalRun,
-    ) -> Result<(), (ProposalRun, Rejection)> {
+    ) -> Result<(), Rejected> {
         let uses_reserve = session.is_some_and(frees_space);
         let admitted = if uses_reserve {
             self.writes.admit_command(&self.groups[idx], &self.cx, &self.peers, &self.storage)
         } else {
-            self.writes.admit(
-                &self.groups[idx],
-                entries.body_bytes(),
-                run.submitted_ns,
-                &self.cx,
-                &self.peers,
-                &self.storage,
-            )
+            self.admit(idx, entries.body_bytes(), run.submitted_ns)
         };
         if let Err(rejection) = admitted {
             return Err((run, rejection));
@@ -301,7 +248,7 @@ impl Shard {
         debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
         batch.entries.append(entries);
         batch.runs.push(run);
-        self.writes.add_queued_bytes(idx, bytes, &mut self.groups);
+        self.writes.add_queued_bytes(idx, bytes, &mut self.groups[idx]);
         Ok(())
     }
 
@@ -315,44 +262,26 @@ impl Shard {
     ) -> Result<(), Rejection> {
         let now_ns = self.cx.now_ns;
         let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.split_limits;
-        self.writes.admit(
-            &self.groups[idx],
-            if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 },
-            now_ns,
-            &self.cx,
-            &self.peers,
-            &self.storage,
-        )?;
+        self.admit(idx, if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 }, now_ns)?;
         let entry = &*self.groups[idx].rewrite_entry(entry)?;
+        let reply = ProposalReply::Local(producer);
+        let run = || ProposalRun { reply, tag, count: 1, submitted_ns: now_ns, handle: None };
         if entry.len() > entry_bytes_max {
             let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge)?;
             let permit = self.writes.large.budget.admit(&entries)?;
-            let run = ProposalRun {
-                reply: ProposalReply::Local(producer),
-                tag,
-                count: 1,
-                submitted_ns: now_ns,
-                handle: None,
-            };
-            return self.propose_large(idx, entries, None, run, permit).map_err(|(_, rejection)| rejection);
+            return self.propose_large(idx, entries, None, run(), permit).map_err(|(_, rejection)| rejection);
         }
         let batch = self.writes.batch_for(&mut self.groups[idx], (1, entry.len()), None, &self.cx);
         batch.entries.append_one(entry);
         match batch.runs.last_mut() {
-            Some(ProposalRun { reply: ProposalReply::Local(of), tag: first, count, submitted_ns, handle: None })
-                if *of == producer && *first + u64::from(*count) == tag && *submitted_ns == now_ns =>
+            Some(ProposalRun { reply: ProposalReply::Local(last), tag: first, count, submitted_ns, handle: None })
+                if *last == producer && *first + u64::from(*count) == tag && *submitted_ns == now_ns =>
             {
                 *count += 1;
             }
-            _ => batch.runs.push(ProposalRun {
-                reply: ProposalReply::Local(producer),
-                tag,
-                count: 1,
-                submitted_ns: now_ns,
-                handle: None,
-            }),
+            _ => batch.runs.push(run()),
         }
-        self.writes.add_queued_bytes(idx, entry.len() + 4, &mut self.groups);
+        self.writes.add_queued_bytes(idx, entry.len() + 4, &mut self.groups[idx]);
         Ok(())
     }
 
@@ -373,10 +302,7 @@ impl Shard {
             if self.storage.frames().open() < 2 && !delays {
                 self.close_batches();
             }
-            if self.storage.format_failed() {
-                return;
-            }
-            if self.storage.frames().open() == 0 {
+            if self.storage.format_failed() || self.storage.frames().open() == 0 {
                 return;
             }
             // No earlier slots await votes, so blocking the thread on this write delays nothing.
@@ -385,6 +311,7 @@ impl Shard {
         }
     }
 
+    /// Closes the next batch of each queued group, as far as the WAL frame and the replication windows have room.
     fn close_batches(&mut self) {
         let dirty = std::mem::take(&mut self.writes.proposals.dirty);
         let mut requeued = Vec::new();
@@ -477,42 +404,28 @@ impl Shard {
         }
     }
 
+    /// Proposes a batch in the group's next slot.
     fn close_batch(&mut self, idx: GroupIdx, batch: OpenBatch) {
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
         let group = &mut self.groups[idx];
-        group.proposals.open_bytes -= entries.body_bytes() - 4;
-        self.writes.proposals.dirty_bytes -= entries.body_bytes() - 4;
+        let (count, bytes) = (entries.len() as u32, entries.body_bytes());
+        group.proposals.open_bytes -= bytes - 4;
+        self.writes.proposals.dirty_bytes -= bytes - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
         let crc = entries.with_parts(body_crc);
-        let count = entries.len() as u32;
-        let header =
-            BatchHeader { entries: count, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
-        let local: u64 =
-            runs.iter().filter(|r| matches!(r.reply, ProposalReply::Local(_))).map(|r| u64::from(r.count)).sum();
+        let header = BatchHeader { entries: count, bytes: bytes as u32, crc, client, sequence, part: None };
+        let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
+        let local: u64 = local_runs.map(|run| u64::from(run.count)).sum();
         if local > 0 {
             // Local producers append directly to the batch, so their queueing time is 0.
             self.cx.phases.queue.record_weighted(0, local);
         }
-        let origin = group.replica.epoch().expect("only a leader proposes");
-        let slot = group.replica.log().last().next();
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
-        let bytes = entries.body_bytes();
-        self.writes.proposals.slots += 1;
-        self.writes.proposals.slot_bytes += bytes;
-        self.writes.proposals.rounds.add(self.cx.now_ns);
-        group.proposals.in_flight_batches.push_back(InFlightBatch {
-            slot,
-            origin,
-            runs,
-            entries: count,
-            bytes,
-            acks: 0,
-            times,
-        });
+        self.writes.add_in_flight(group, runs, count, bytes, times);
         let payload = Payload::new(header, PayloadLocation::Closed(entries));
-        self.step_replica(idx, &[], |r, out| {
-            r.propose(payload, out);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.propose(payload, out);
         });
     }
 
@@ -522,7 +435,7 @@ impl Shard {
         idx: GroupIdx,
         request: SessionRequest,
         run: ProposalRun,
-    ) -> Result<(), (ProposalRun, Rejection)> {
+    ) -> Result<(), Rejected> {
         let group = &self.groups[idx];
         // At `sessions_max` a new session replaces another.
         let adds =
@@ -535,11 +448,14 @@ impl Shard {
         }
         let command = match request {
             SessionRequest::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
-            SessionRequest::Close(session) => {
-                Command::Close { session: session ^ self.groups[idx].kind.session_id_prefix() }
-            }
+            SessionRequest::Close(session) => Command::Close { session: session ^ group.kind.session_id_prefix() },
             SessionRequest::Keep(keep) => Command::Keep(keep),
         };
+        self.propose_session_command(idx, command, run)
+    }
+
+    /// A command is a batch with one empty entry: the header carries the command.
+    fn propose_session_command(&mut self, idx: GroupIdx, command: Command, run: ProposalRun) -> Result<(), Rejected> {
         self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }
 
@@ -574,8 +490,7 @@ impl Shard {
         if self.groups[idx].epoch().is_some() {
             let reply = ProposalReply::Callback(Box::new(|_| ()));
             let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
-            let _ =
-                self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run);
+            let _ = self.propose_session_command(idx, command, run);
         }
     }
 }

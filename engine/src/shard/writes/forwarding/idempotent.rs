@@ -180,7 +180,7 @@ impl IdempotentRequests {
     }
 
     /// Fails the submissions that `matches` selects, each with the most specific error known.
-    pub(crate) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
+    pub(super) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
         let timeout_error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
         self.fail_where(|request| {
             matches(&request.submission).then_some(match request.outcome {

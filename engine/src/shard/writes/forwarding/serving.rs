@@ -27,7 +27,7 @@ pub(crate) struct ForwardedAttempt {
     pub(super) group: GroupId,
     pub(super) attempt: Attempt,
     /// The positions of the entries that `before_propose` rejected.
-    pub(in crate::shard) refused: Vec<u32>,
+    pub(in crate::shard::writes) refused: Vec<u32>,
 }
 
 /// A batch whose responses a submitter awaits.
@@ -101,14 +101,15 @@ impl Writes {
         let group = &groups[idx];
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
-            groups[idx].convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
+            group.convert_session_id(Some((attempt.session, attempt.sequence))).expect("a session was passed");
         let is_decided = match attempt.request() {
             Some(key) => !matches!(group.apply.request_status(key), RequestStatus::First | RequestStatus::Follows(_)),
             None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
         };
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
-            matches!(body, Some(Body::Batch(batch)) if (batch.header().client, batch.header().sequence) == (session, sequence))
+            let Some(Body::Batch(batch)) = body else { return false };
+            (batch.header().client, batch.header().sequence) == (session, sequence)
         };
         let is_deferred = |request: &ShardRequest| match request {
             ShardRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
@@ -149,9 +150,8 @@ impl Writes {
         committed: Committed,
         cx: &Context,
     ) -> Option<ProposalRun> {
-        let (id, (session, sequence)) =
-            (group.ids.id, group.convert_session_id(Some((header.client, header.sequence)))?);
-        let origin = self.forwarding.find_watcher(id, session, sequence, position(committed))?;
+        let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
+        let origin = self.forwarding.find_watcher(group.ids.id, session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
         (0..u64::from(committed.count))
             .for_each(|next| group.delivery.responses().expect(committed.first_index + next));
@@ -212,7 +212,8 @@ pub(super) fn obstacle_to_request(
     let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
     let replicas = peers.replica_peers(&groups[idx]);
     let highest_node_with = |support| {
-        replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == support).map(|peer| peers[*peer].node).max()
+        let matching = replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == support);
+        matching.map(|peer| peers[*peer].node).max()
     };
     if let Some(node) = highest_node_with(Some(false)) {
         return Some(Obstacle::OldReplica(node));

@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: routing submissions and serving forwarded ones.
+//! Forwarding's steps that span parts: sending the submitters' attempts, handling peers' messages, and proposing an
+//! attempt on the leader.
 
 use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
 use super::submitter::Submitter;
@@ -20,9 +21,9 @@ use crate::state::requests::RequestStatus;
 impl Shard {
     /// Sends the attempts that are due. Called once per turn.
     pub(crate) fn step_submitters(&mut self) {
-        let now_ns = self.cx.now_ns;
-        for (group, attempt, verdict) in std::mem::take(&mut self.writes.forwarding.verdicts) {
-            self.writes.forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
+        let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
+        for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
+            forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
         if self.writes.proposals.refill.wait(now_ns).is_some() {
             return;
@@ -91,19 +92,16 @@ impl Shard {
         {
             self.writes.forwarding.number += 1;
             match route.peer {
-                Some((peer, _)) => send_forwarding_with(
-                    peer,
-                    group,
-                    &ForwardMessage::Propose(attempt),
-                    &entries,
-                    &self.cx,
-                    &mut self.peers,
-                ),
+                Some((peer, _)) => {
+                    let message = ForwardMessage::Propose(attempt);
+                    send_forwarding_with(peer, group, &message, &entries, &self.cx, &mut self.peers);
+                }
                 None => self.on_attempt(SubmitterOrigin::Here, group, attempt, entries),
             }
         }
     }
 
+    /// Handles a forwarding message from a peer.
     pub(crate) fn on_forwarding(&mut self, peer: usize, connection: u64, body: &[u8]) -> Result<(), Malformed> {
         let (group, message, tail) = ForwardMessage::decode(body)?;
         let (now_ns, node) = (self.cx.now_ns, self.peers[peer].node);
@@ -142,46 +140,35 @@ impl Shard {
         Ok(())
     }
 
+    /// Proposes an attempt, or sends its verdict at once.
     fn on_attempt(&mut self, origin: SubmitterOrigin, group: GroupId, attempt: Attempt, entries: Entries) {
-        if self.groups.leader_epoch(group) != Some(attempt.epoch) {
-            return self.writes.send_verdict(
-                origin,
-                group,
-                attempt.number,
-                Verdict::NotLeader,
-                &self.cx,
-                &mut self.peers,
-            );
+        let Self { cx, groups, peers, storage, applier, writes, .. } = self;
+        if groups.leader_epoch(group) != Some(attempt.epoch) {
+            return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, cx, peers);
         }
         let reply =
             ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, attempt, refused: Vec::new() }));
-        if let Some((key, idx)) = attempt.request().zip(self.groups.find(group)) {
-            let status = self.groups[idx].apply.request_status(key);
+        if let Some((key, idx)) = attempt.request().zip(groups.find(group)) {
+            let status = groups[idx].apply.request_status(key);
             let verdict = match status {
                 RequestStatus::Repeated(slot, first_index) => {
                     mark(Mark::RequestRepeated);
-                    let count = entries.len() as u32;
-                    let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
-                    return self.writes.queue_outcome(
-                        idx,
-                        run,
-                        Ok(Committed { slot: slot.0, first_index, count }),
-                        &mut self.groups,
-                        &self.applier,
-                    );
+                    let committed = Committed { slot: slot.0, first_index, count: entries.len() as u32 };
+                    let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: cx.now_ns, handle: None };
+                    return writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
                 }
                 RequestStatus::Reused => Some(Verdict::IdReused),
                 RequestStatus::Outdated => Some(Verdict::IdOutdated),
                 RequestStatus::First | RequestStatus::Follows(_) => {
-                    obstacle_to_request(idx, status, &self.cx, &self.groups, &self.peers, &mut self.storage)
-                        .map(|obstacle| self.writes.rejection(group, attempt, obstacle, &self.groups))
+                    obstacle_to_request(idx, status, cx, groups, peers, storage)
+                        .map(|obstacle| writes.rejection(group, attempt, obstacle, groups))
                 }
             };
             if let Some(verdict) = verdict {
-                return self.writes.send_verdict(origin, group, attempt.number, verdict, &self.cx, &mut self.peers);
+                return writes.send_verdict(origin, group, attempt.number, verdict, cx, peers);
             }
         }
-        let (submitted_ns, session) = (self.cx.now_ns, Some((attempt.session, attempt.sequence)));
+        let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply },
             _ => ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit: None, reply },

@@ -79,7 +79,7 @@ impl SequencedBatch {
     }
 
     /// Fails the submissions that `matches` selects: outcome unknown, or committed with the response lost.
-    pub(crate) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
+    pub(super) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
         let is_open = self.state == BatchState::Open;
         for (submission, committed) in self.positions().filter(|(submission, _)| matches(submission)) {
             submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
@@ -117,6 +117,7 @@ pub(crate) struct Submitter {
     timeout_error: Option<SubmitError>,
     /// A lower bound on all deadlines.
     deadline_ns: u64,
+    /// The time of the last submission in the session.
     used_ns: u64,
     /// The leader and epoch found by the last lookup, and the earliest time for the next lookup.
     pub(super) located: Option<(NodeId, u64)>,
@@ -245,16 +246,8 @@ impl Submitter {
         }
         let (sequence, count, state) = (session.next_sequence, count as u32, BatchState::Open);
         session.next_sequence += u64::from(count);
-        let batch = SequencedBatch {
-            sequence,
-            count,
-            submissions,
-            created_ns: now_ns,
-            attempt: 0,
-            open_attempts: 0,
-            due_ns: 0,
-            state,
-        };
+        let (created_ns, attempt, open_attempts, due_ns) = (now_ns, 0, 0, 0);
+        let batch = SequencedBatch { sequence, count, submissions, created_ns, attempt, open_attempts, due_ns, state };
         let bytes = batch.bytes();
         (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
@@ -316,7 +309,7 @@ impl Submitter {
         self.in_flight.get_mut(i + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
     }
 
-    /// Handles a definite rejection: the batch at position `i` will never take effect, and so neither will later batches.
+    /// Handles a definite rejection: batch `i` will never take effect, and so neither will later batches.
     fn on_rejected(&mut self, i: usize, obstacle: &Obstacle, now_ns: u64) {
         debug_assert!(self.in_flight.iter().position(|batch| batch.state == BatchState::Open) == Some(i));
         mark(Mark::SubmissionRejected);
@@ -381,7 +374,8 @@ impl Submitter {
         self.forget_session();
     }
 
-    pub(crate) fn find(&self, session: u64, sequence: u64) -> Option<usize> {
+    /// The position of a batch in flight.
+    fn find(&self, session: u64, sequence: u64) -> Option<usize> {
         self.in_flight.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
     }
 
