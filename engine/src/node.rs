@@ -443,7 +443,7 @@ impl Node {
                     let (mut built, disk, spares, store) = build_shard(&shared, shard, options.machines.as_ref())?;
                     built.cx.listener = Some(events);
                     built.writes.share_large_budget(large);
-                    built.catalog.persist_migrations_by(Arc::new(move |noted| {
+                    built.catalog.set_meta_writer(Arc::new(move |noted| {
                         shared.directory.persist_migration(noted).map_err(|error| error.to_string())
                     }));
                     Ok((built, disk, spares, store))

@@ -2,8 +2,17 @@
 //!
 //! Sans-IO: the driver feeds in events (peer bytes, disk completions, proposals, ticks) with the current time, and
 //! carries out the resulting disk operations and sends. After each set of events it runs one *turn*:
-//! [`Shard::complete`] applies chosen slots and lets producers refill; [`Shard::flush`] closes batches, starts as many
-//! WAL frames as allowed, and packs messages for peers into wire frames.
+//! [`Shard::complete`], then [`Shard::flush`]. One commit spans several turns:
+//!
+//! 1. A proposal joins its group's open batch ([`writes`]).
+//! 2. The leader's [`Shard::flush`] closes the batch into a slot, and passes its Accept to the disk and the followers.
+//! 3. A follower appends the Accept ([`Shard::on_peer_frame`]), and votes once it is durable ([`Shard::on_disk`]).
+//! 4. The leader counts its own durable write and the followers' votes. With a quorum, the slot is chosen.
+//! 5. [`Shard::complete`] applies the slot and responds to the proposer, whose next proposal can join the same turn.
+//!
+//! The state is divided into parts, each of which imports only earlier ones: [`context`], [`groups`], [`peers`],
+//! [`clients`], [`storage`], [`apply`], [`catch_up`], [`writes`], [`leadership`], [`reads`], [`catalog`], [`requests`].
+//! [`group`] and [`request`] are shared data. Steps that span parts are methods of [`Shard`], in `steps.rs` files.
 //!
 //! Invariants:
 //! - A vote is sent only after the WAL frame with its record, and every earlier frame, is durable.
@@ -28,16 +37,15 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
-use synod_core::{Action, Message, Replica, Vote};
+use synod_core::{Action, Message, Record, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
-use synod_wal::record::{RECORD_HEADER_BYTES, Records, unchecked_uids};
+use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
 use synod_wal::writer::{WalError, WalEvent, Writer};
 
-use crate::api::limits::*;
+use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::shard_map::Placement;
-use crate::codec::wire;
-use crate::codec::wire::{ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, LANE, RECORDS};
+use crate::codec::wire::{self, ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, RECORDS, UDP_OFFER};
 use crate::config::Config;
 use crate::data_dir::meta::MigratedGroup;
 use crate::data_dir::seen::PeerWatermarks;
@@ -102,7 +110,6 @@ pub(crate) struct ShardParts<'a> {
     pub(crate) catch_up_limit: Option<RateLimit>,
     /// The assumed bound on clock drift between nodes.
     pub(crate) clock_drift_percent: u64,
-
     /// The current shard of every group on the node.
     pub(crate) placement: Arc<Placement>,
     /// The node's persisted records of migrated groups.
@@ -123,6 +130,7 @@ struct Shutdown {
     last_frame: u64,
 }
 
+/// A shard's parts. See the [module](self) for how they work together.
 pub(crate) struct Shard {
     pub(crate) cx: Context,
     pub(crate) groups: Groups,
@@ -136,6 +144,7 @@ pub(crate) struct Shard {
     pub(crate) reads: Reads,
     pub(crate) catalog: Catalog,
     pub(crate) producers: Producers,
+    /// A buffer for [`Self::step_replica`]; empty between events.
     actions: Vec<Action<Payload>>,
     sleepers: Sleepers,
     maintenance_due_ns: u64,
@@ -145,7 +154,7 @@ pub(crate) struct Shard {
 impl Shard {
     pub(crate) fn new(parts: ShardParts<'_>) -> Self {
         let cx = Context::new(parts.config, parts.shard, parts.placement, parts.seed);
-        let made = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
+        let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
         let retention = Retention::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         Self {
             groups: Groups::new(parts.groups, cx.shard_map, cx.shard),
@@ -157,7 +166,7 @@ impl Shard {
             writes: Writes::new(parts.admission, parts.split_limits, parts.expiry),
             leadership: Leadership::new(parts.clock_drift_percent),
             reads: Reads::default(),
-            catalog: Catalog::new(made),
+            catalog: Catalog::new(dynamic),
             cx,
             producers: Producers::default(),
             sleepers: Sleepers::default(),
@@ -177,6 +186,166 @@ impl Shard {
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         }
+    }
+
+    /// The first half of a turn: applies chosen slots, responds to their proposers, and lets producers refill.
+    ///
+    /// # Errors
+    /// The fatal error that stops this shard, such as a failed state machine.
+    pub(crate) fn complete(&mut self) -> Result<(), String> {
+        // Apply the chosen slots, and collect their proposals' outcomes.
+        self.resume_deferred();
+        self.apply_chosen();
+        self.step_reassemblies();
+        self.writes.release_deferred_outcomes(&mut self.groups, &self.applier);
+        self.writes.abort_stale_large(&mut self.groups);
+
+        // Create, delete and move groups as the applied catalog commands require.
+        self.reconcile_catalogs();
+        self.reconcile_replicas();
+
+        // Respond, unless the shard has failed. Producers and submitters may propose again at once.
+        self.cx.check_failure()?;
+        self.deliver_completions();
+        self.writes.refill().expire(self.cx.now_ns);
+        self.step_submitters();
+        self.catalog.complete_placement_commands(&self.cx, &self.groups);
+        self.serve_index_reads();
+
+        // Pass applied entries to the apply threads, and advance leadership transfers.
+        self.applier.start_apply_jobs(&mut self.groups);
+        self.step_transfers();
+        if self.writes.completions() > 0 {
+            // A stopping node has just rejected proposals that can no longer reach a quorum.
+            self.deliver_completions();
+        }
+        Ok(())
+    }
+
+    /// The second half of a turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is a fresh clock reading.
+    pub(crate) fn flush(&mut self, now_ns: u64) {
+        self.writes.record_completed(now_ns, &mut self.cx);
+        self.cx.now_ns = now_ns;
+        self.send_queued_learns();
+
+        // Close batches into slots, and submit WAL frames. Their Accepts are queued for the followers.
+        self.storage.write_summaries(&self.groups);
+        self.start_wal_frames();
+        self.storage.evict_cache(&self.cx, &mut self.groups);
+
+        // Send: one batch of messages per peer.
+        self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
+        (0..self.peers.len()).for_each(|peer| self.flush_peer(peer));
+    }
+
+    /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
+    fn flush_peer(&mut self, peer: usize) {
+        let (now_us, log_end) = (self.cx.now_us(), self.storage.writer().durable_through());
+        let fits = self.peers[peer].flush(now_us, log_end);
+        if let (true, Some(connection)) = (self.peers[peer].send_stalled, self.peers[peer].connection) {
+            self.peers[peer].close_reason = Some("send stalled: the peer is connected but is not reading");
+            self.cx.notices.push(Notice::Close(connection));
+        } else if !fits {
+            mark(Mark::OutboxFull);
+            self.peers.pause_peer(peer, &mut self.groups);
+        } else if self.peers[peer].outbox_full && self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
+            mark(Mark::OutboxDrained);
+            self.peers[peer].outbox_full = false;
+            self.groups.indexes().for_each(|idx| self.notify_connected(idx, peer));
+            self.peers[peer].flush(now_us, log_end);
+        }
+    }
+
+    /// Whether the last turn deferred work for fairness, so that another turn is needed even without an event.
+    pub(crate) fn wants_turn(&self) -> bool {
+        self.applier.reassembly().has_more_work() || self.writes.wants_turn(self.cx.now_ns)
+    }
+
+    /// The outbox of a connection to a peer or a client.
+    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
+        if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
+            return Some(&mut peer.outbox);
+        }
+        self.clients.outbox(connection)
+    }
+
+    /// Runs timers and periodic work. Most of it waits until the WAL is open.
+    pub(crate) fn tick(&mut self) {
+        self.writes.forwarding().tick();
+        self.sleepers.wake(self.cx.now_ns);
+        self.retry_preallocation();
+        if !self.cx.started {
+            return;
+        }
+        self.storage.replenish_spares(&self.cx, &self.peers);
+
+        // Detect failures, elect leaders, and maintain leadership.
+        self.check_peer_timeouts();
+        self.deliver_announcements();
+        self.fire_timers();
+        self.send_heartbeats();
+        if self.cx.now_ns >= self.maintenance_due_ns {
+            self.maintenance_due_ns = self.cx.now_ns + MAINTENANCE_TICK_NS;
+            self.maintenance_tick();
+        }
+
+        // Time out requests, and advance admin commands.
+        self.writes.expire_queues(&self.cx, &mut self.groups);
+        self.expire_reads();
+        self.reads.expire_hint_subscriptions(self.cx.now_ns);
+        self.clients.expire_uploads(&self.cx);
+        self.step_membership_changes();
+        self.step_drops();
+        self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);
+        self.expire_sessions();
+
+        // Background work: checkpoints, compaction, and moving groups.
+        let Self { cx, groups, peers, storage, applier, catch_up, catalog, .. } = self;
+        catch_up.take_checkpoints(cx, groups, peers, storage, applier);
+        storage.step_compaction(catalog.is_migrating(), cx, groups);
+        catch_up.tick_checkpoint_transfers(cx, groups, peers);
+        self.reconcile_migrations();
+        self.step_migrations();
+        self.step_placement();
+        self.storage.append_idle_marker(&self.cx);
+    }
+
+    /// The maintenance tick: leaders without a quorum, commit announcements, and reclaiming memory and WAL space.
+    fn maintenance_tick(&mut self) {
+        self.check_quorums();
+        self.announce_commits();
+        self.storage.evict_out_of_order(&mut self.groups);
+        self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
+        self.scan_retention();
+        self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
+        self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
+    }
+
+    /// The deadline of the next tick; 0 while busy. Timers not considered here wait for an idle shard's periodic tick.
+    pub(crate) fn next_tick_ns(&self) -> u64 {
+        if self.is_busy() {
+            return 0;
+        }
+        let peers = self.peers.iter().flat_map(|peer| {
+            let lost = (!peer.lost).then_some(peer.heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS));
+            lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
+        });
+        let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);
+        peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether any part has work in progress that needs every tick.
+    fn is_busy(&self) -> bool {
+        self.cx.stopping
+            || self.storage.is_busy()
+            || self.applier.is_busy()
+            || self.catch_up.is_busy()
+            || self.writes.is_busy()
+            || self.leadership.is_busy()
+            || self.reads.is_busy()
+            || self.catalog.is_busy()
+            || self.producers.are_any()
+            || self.sleepers.has_timers()
     }
 
     /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
@@ -203,67 +372,58 @@ impl Shard {
         report_leader(&mut self.groups[idx], &mut self.cx);
     }
 
+    /// Performs one of a replica's actions. Sets `rearm` if its timer must restart.
     fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
+        let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {
             Action::Persist { seq, chosen, record } => {
-                if let synod_core::Record::Accept { .. } = record {
-                    self.catch_up.note_live_traffic(&self.cx);
+                if let Record::Accept { .. } = record {
+                    catch_up.record_live_traffic(cx);
                 }
-                if let Some(spare) =
-                    self.storage.persist(idx, (seq, chosen), &record, received, &mut self.cx, &mut self.groups)
-                {
-                    self.writes.recycle(spare);
+                if let Some(spare) = storage.persist(idx, (seq, chosen), &record, received, cx, groups) {
+                    writes.recycle(spare);
                 }
             }
-            Action::Send { to, message: Message::Accept { ballot, first, slot, chosen, value } } => {
-                self.storage.send_accept(
-                    &mut self.groups[idx],
-                    to,
-                    Message::Accept { ballot, first, slot, chosen, value },
-                    &self.cx,
-                    &mut self.peers,
-                );
+            Action::Send { to, message: accept @ Message::Accept { .. } } => {
+                storage.send_accept(&mut groups[idx], to, accept, cx, peers)
             }
             Action::Send { to, message: Message::LearnRequest { .. } } => {
-                self.catch_up.request_learn(idx, to, &self.cx, &mut self.groups, &mut self.peers)
+                catch_up.request_learn(idx, to, cx, groups, peers)
             }
-            Action::Send { to, message } => self.peers.send_message(&self.groups[idx], to, &message, &self.cx),
+            Action::Send { to, message } => peers.send_message(&groups[idx], to, &message, cx),
             Action::SendAfter { seq, to, vote } => {
-                let Some(peer) = self.peers.peer_of(&self.groups[idx], to) else { return };
-                self.storage.send_vote_after(idx, seq, (peer as u16, vote), &self.cx, &self.groups, &mut self.peers);
+                let Some(peer) = peers.peer_of(&groups[idx], to) else { return };
+                storage.send_vote_after(idx, seq, (peer as u16, vote), cx, groups, peers);
             }
             Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
-                if let Some(peer) = self
-                    .peers
-                    .peer_of(&self.groups[idx], to)
-                    .filter(|peer| self.peers.peer_has_replica(&self.groups[idx], *peer))
+                if let Some(peer) = peers.peer_of(&groups[idx], to)
+                    && peers.peer_has_replica(&groups[idx], peer)
                 {
                     self.serve_learn(idx, peer as u16, from, bytes as usize);
                 }
             }
             Action::Elected { ballot } => {
-                let group = &mut self.groups[idx];
+                let group = &mut groups[idx];
                 group.election.on_elected();
                 tracing::debug!(group = group.ids.id, %ballot, "elected leader");
-                self.writes.expiry().on_leadership(idx, group.apply.slot, self.cx.now_ns);
-                self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
-                self.leadership.mark_active(idx, &mut self.groups);
+                writes.expiry().on_leadership(idx, group.apply.slot, cx.now_ns);
+                leadership.track_unpreferred(idx, cx, groups);
+                leadership.mark_active(idx, groups);
             }
             Action::SteppedDown { ballot } => {
-                tracing::debug!(group = self.groups[idx].ids.id, %ballot, "stepped down as leader");
-                self.writes.fail_in_flight(idx, &mut self.groups);
+                tracing::debug!(group = groups[idx].ids.id, %ballot, "stepped down as leader");
+                writes.fail_in_flight(idx, groups);
             }
             Action::Follows { ballot } => {
-                let peer = self.peers.peer_of(&self.groups[idx], ballot.member);
+                let peer = peers.peer_of(&groups[idx], ballot.member);
                 if let Some(peer) = peer {
                     // A message from this leader has just arrived.
-                    self.peers.mark_peer_up(peer, &self.cx);
+                    peers.mark_peer_up(peer, cx);
                 }
-                let group = &mut self.groups[idx];
-                group.follow(peer);
+                groups[idx].follow(peer);
             }
-            Action::Reconfigured => on_reconfigured(&self.groups[idx], &self.cx),
+            Action::Reconfigured => on_reconfigured(&groups[idx], cx),
             Action::CaughtUp { learner } => self.promote_learner(idx, learner),
             Action::RestartTimer => *rearm = true,
         }
@@ -271,44 +431,48 @@ impl Shard {
 
     /// Handles a complete wire frame from a peer.
     pub(crate) fn on_peer_frame(&mut self, connection: u64, kind: u8, body: &[u8]) {
-        let Some(idx) = self.peers.peer_by_connection(connection) else { return };
-        self.peers[idx].received_ns = self.cx.now_ns;
+        let Some(peer) = self.peers.peer_by_connection(connection) else { return };
+        self.peers[peer].received_ns = self.cx.now_ns;
         let handled = match kind {
-            RECORDS => self.on_records(idx, body),
-            ACKS => self.on_acks(idx, body),
-            HEARTBEAT => self.on_heartbeat(idx, body, HeartbeatPath::Connection),
+            RECORDS => self.on_records(peer, body),
+            ACKS => self.on_acks(peer, body),
+            HEARTBEAT => self.on_heartbeat(peer, body, HeartbeatPath::Connection),
             HEARTBEAT_ACK => Heartbeat::decode(body).map(|ack| {
-                self.peers.on_heartbeat_response(idx, ack.support, ack.sent_ns, &self.cx);
-                self.peers.warn_if_udp_blocked(idx);
+                self.peers.on_heartbeat_response(peer, ack.support, ack.sent_ns, &self.cx);
+                self.peers.warn_if_udp_blocked(peer);
             }),
-            LANE => self.peers.on_udp_offer(idx, body, &self.cx),
-            wire::read_index::ROUND..=wire::read_index::POINTS_ANSWER => self.on_read_index_message(idx, kind, body),
-            wire::registrations::INTRODUCTIONS => self.peers.on_registrations(body, &mut self.cx),
-            wire::placement::PLACEMENT => self.on_placement(idx, body),
-            wire::forwarding::FORWARDING => self.on_forwarding(idx, connection, body),
+            UDP_OFFER => self.peers.on_udp_offer(peer, body, &self.cx),
+            wire::read_index::ROUND..=wire::read_index::READ_INDEX_RESPONSE => {
+                self.on_read_index_message(peer, kind, body)
+            }
+            wire::registrations::REGISTRATIONS => self.peers.on_registrations(body, &mut self.cx),
+            wire::placement::PLACEMENT => self.on_placement(peer, body),
+            wire::forwarding::FORWARDING => self.on_forwarding(peer, connection, body),
             _ => Err(wire::Malformed("the kind of frame")),
         };
         if let Err(malformed) = handled {
-            tracing::debug!(peer = self.peers[idx].node, %malformed, "closing a connection");
-            self.peers[idx].close_reason = Some("the peer sent a malformed message: run the same release at both ends");
+            tracing::debug!(peer = self.peers[peer].node, %malformed, "closing a connection");
+            self.peers[peer].close_reason =
+                Some("the peer sent a malformed message: run the same release at both ends");
             self.cx.notices.push(Notice::Close(connection));
         }
     }
 
+    /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
-        let votes = self.storage.may_vote(&self.cx, &self.peers);
-        let groups = self.groups.resolve_uids(unchecked_uids(body));
-        let group = |step: usize| *groups.get(step)?;
+        let may_vote = self.storage.may_vote(&self.cx, &self.peers);
+        let resolved = self.groups.resolve_uids(unchecked_uids(body));
+        let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
-            self.groups.prefetch(PrefetchFor::Event, step, group);
+            self.groups.prefetch(PrefetchFor::Event, step, idx_at);
             let (header, record_body, range) = record.map_err(|_| wire::Malformed("a record"))?;
             let start = range.start + RECORD_HEADER_BYTES;
             let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
-            if let Incoming::Named(replica) = incoming {
+            if let Incoming::ReplicaId(replica) = incoming {
                 self.on_replica_id(peer, header.uid, replica)?;
                 continue;
             }
-            let Some(idx) = self.groups.find_uid_again(header.uid, group(step)) else {
+            let Some(idx) = self.groups.find_uid_again(header.uid, idx_at(step)) else {
                 if header.uid == wire::placement::GREETING {
                     on_greeting(peer, &self.cx, &mut self.peers);
                 }
@@ -318,36 +482,14 @@ impl Shard {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             match incoming {
                 _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
-                Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {
+                Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
                     self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
                 }
-                Incoming::Vote(..) | Incoming::Hint(_) if !votes => {}
+                Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
                 Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
-                Incoming::Message(message)
-                    if self.leadership.withholds_message(
-                        &mut self.groups[idx],
-                        peer,
-                        &message,
-                        &self.cx,
-                        &self.peers,
-                        &self.storage,
-                    ) => {}
-                Incoming::Message(message) if !self.storage.has_disk_for(&self.groups[idx], &message, &self.cx) => {}
                 Incoming::Vote(vote, _)
                     if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
-                Incoming::Message(message) => {
-                    // Backpressure: drop values while memory is full. The sender retransmits them.
-                    if self.storage.has_memory_for(&self.groups[idx], &message) {
-                        let progress = CatchUpProgress::of(&message, &header);
-                        self.catch_up.account_learned(&mut self.groups[idx], progress, range.len(), &self.cx);
-                        pin_if_manual_transfer(&mut self.groups[idx], &message, &self.peers);
-                        self.step_replica(idx, body, |r, out| r.receive(member, message, out));
-                        self.update_catch_up(idx, member, progress);
-                        self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
-                    } else {
-                        mark(Mark::MemoryFull);
-                    }
-                }
+                Incoming::Message(message) => self.on_message(idx, peer, message, (&header, range.len()), body),
                 Incoming::Vote(vote, log_end) => {
                     self.peers.record_peer_log_end(peer, log_end);
                     self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
@@ -360,20 +502,49 @@ impl Shard {
                 Incoming::Applied { slot, chain } => {
                     on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
                 }
-                Incoming::Named(_) => unreachable!("Named is handled above"),
+                Incoming::ReplicaId(_) => unreachable!("Named is handled above"),
             }
         }
         Ok(())
     }
 
+    /// Passes a peer's message to a replica, unless a lease or backpressure forbids it: the sender retransmits.
+    /// `header` and `bytes` describe the message's record in the `received` buffer.
+    fn on_message(
+        &mut self,
+        idx: GroupIdx,
+        peer: usize,
+        message: Message<Payload>,
+        (header, bytes): (&RecordHeader, usize),
+        received: &[u8],
+    ) {
+        let Self { cx, groups, peers, storage, catch_up, leadership, .. } = self;
+        let member = peers.member_id_of(&groups[idx], peer);
+        if leadership.withholds_message(&mut groups[idx], peer, &message, cx, peers, storage)
+            || !storage.has_disk_for(&groups[idx], &message, cx)
+        {
+            return;
+        }
+        if !storage.has_memory_for(&groups[idx], &message) {
+            return mark(Mark::MemoryFull);
+        }
+        let progress = CatchUpProgress::from_message(&message, header);
+        catch_up.account_learned(&mut groups[idx], progress, bytes, cx);
+        pin_if_manual_transfer(&mut groups[idx], &message, peers);
+        self.step_replica(idx, received, |r, out| r.receive(member, message, out));
+        self.update_catch_up(idx, member, progress);
+        self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
+    }
+
+    /// Handles a wire frame of acknowledgements: followers' votes for Accepts.
     fn on_acks(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let (log_end, acks) = Ack::decode_all(body)?;
         self.peers.record_peer_log_end(peer, log_end);
-        let groups = self.groups.resolve_uids(acks.clone().map(|ack| ack.uid));
-        let group = |step: usize| *groups.get(step)?;
+        let resolved = self.groups.resolve_uids(acks.clone().map(|ack| ack.uid));
+        let idx_at = |step: usize| *resolved.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.groups.prefetch(PrefetchFor::Event, step, group);
-            let Some(idx) = self.groups.find_uid_again(ack.uid, group(step)) else { continue };
+            self.groups.prefetch(PrefetchFor::Event, step, idx_at);
+            let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) else { continue };
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             let group = &mut self.groups[idx];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
@@ -383,57 +554,6 @@ impl Shard {
             self.leadership.end_lingering(idx, &mut self.groups);
         }
         Ok(())
-    }
-
-    /// Runs timers and periodic work.
-    pub(crate) fn tick(&mut self) {
-        self.writes.forwarding().tick();
-        self.sleepers.wake(self.cx.now_ns);
-        self.retry_preallocation();
-        if !self.cx.started {
-            return;
-        }
-        self.storage.replenish_spares(&self.cx, &self.peers);
-        self.check_peer_timeouts();
-        self.deliver_announcements();
-        self.fire_timers();
-        self.send_heartbeats();
-        if self.cx.now_ns >= self.maintenance_due_ns {
-            self.maintenance_due_ns = self.cx.now_ns + MAINTENANCE_TICK_NS;
-            self.maintenance_tick();
-        }
-        self.writes.expire_queues(&self.cx, &mut self.groups);
-        self.expire_reads();
-        self.reads.expire_hint_subscriptions(self.cx.now_ns);
-        self.clients.expire_uploads(&self.cx);
-        self.step_membership_changes();
-        self.step_drops();
-        self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);
-        self.expire_sessions();
-        self.catch_up.take_checkpoints(
-            &mut self.cx,
-            &mut self.groups,
-            &self.peers,
-            &mut self.storage,
-            &mut self.applier,
-        );
-        self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
-        self.catch_up.tick_checkpoint_transfers(&self.cx, &mut self.groups, &mut self.peers);
-        self.reconcile_migrations();
-        self.step_migrations();
-        self.step_placement();
-        self.storage.append_idle_marker(&self.cx);
-    }
-
-    /// The maintenance tick: leaders without a quorum, commit announcements, and reclaiming memory and WAL space.
-    fn maintenance_tick(&mut self) {
-        self.check_quorums();
-        self.announce_commits();
-        self.storage.evict_out_of_order(&mut self.groups);
-        self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
-        self.scan_retention();
-        self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
-        self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
     }
 
     /// Handles a disk completion.
@@ -450,12 +570,7 @@ impl Shard {
                 WalEvent::Rolled { generation } => {
                     self.storage.on_rolled(&self.groups);
                     if !self.cx.started {
-                        tracing::info!(generation, "the log is open");
-                        self.cx.started = true;
-                        self.install_local_checkpoints();
-                        for idx in self.groups.indexes() {
-                            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
-                        }
+                        self.on_wal_open(generation);
                     }
                 }
             }
@@ -463,16 +578,27 @@ impl Shard {
         Ok(())
     }
 
+    /// Starts the groups' timers, once the WAL can persist promises.
+    fn on_wal_open(&mut self, generation: u64) {
+        tracing::info!(generation, "the log is open");
+        self.cx.started = true;
+        self.install_local_checkpoints();
+        for idx in self.groups.indexes() {
+            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+        }
+    }
+
+    /// Reports durable records to their replicas, and sends the votes that waited for them.
     fn on_durable(&mut self, through: u64) {
-        while let Some(InFlightFrame { id, submitted_ns, waits, .. }) = self.storage.pop_durable(through) {
-            self.catalog.note_durable(id);
+        while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.pop_durable(through) {
+            self.catalog.on_durable(id);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
-            self.leadership.note_sync(sync_ns);
+            self.leadership.record_sync_time(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
-            for (step, (idx, seq)) in waits.last_records.iter().copied().enumerate() {
-                self.groups
-                    .prefetch(PrefetchFor::Durable, step, |step| waits.last_records.get(step).map(|(idx, _)| *idx));
+            let idx_at = |step: usize| waiters.last_records.get(step).map(|(idx, _)| *idx);
+            for (step, (idx, seq)) in waiters.last_records.iter().copied().enumerate() {
+                self.groups.prefetch(PrefetchFor::Durable, step, idx_at);
                 let group = &mut self.groups[idx];
                 group.records.set_durable(seq);
                 group.proposals.record_durable_time(submitted_ns, self.cx.now_ns);
@@ -481,7 +607,7 @@ impl Shard {
                 }
                 self.catch_up.restore_state_machine(idx, &mut self.groups);
             }
-            for (peer, idx, vote) in &waits.votes {
+            for (peer, idx, vote) in &waiters.votes {
                 self.storage.send_vote(&self.groups[*idx], *peer, vote, wal_us, &self.cx, &mut self.peers);
             }
         }
@@ -521,102 +647,6 @@ impl Shard {
         self.writes.abandon();
         self.catalog.abandon();
         self.groups.abandon();
-    }
-
-    /// The outbox of a connection to a peer or a client.
-    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
-        if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
-            return Some(&mut peer.outbox);
-        }
-        self.clients.outbox(connection)
-    }
-
-    /// The first half of a turn: applies chosen slots, responds to their proposers, and lets producers refill.
-    ///
-    /// # Errors
-    /// The fatal error that stops this shard, such as a failed state machine.
-    pub(crate) fn complete(&mut self) -> Result<(), String> {
-        self.resume_deferred();
-        self.apply_chosen();
-        self.step_reassemblies();
-        self.writes.release_deferred_outcomes(&mut self.groups, &self.applier);
-        self.writes.abort_stale_large(&mut self.groups);
-        self.reconcile_catalogs();
-        self.reconcile_replicas();
-        self.cx.check_failure()?;
-        self.deliver_completions();
-        self.writes.refill().expire(self.cx.now_ns);
-        self.step_submitters();
-        self.catalog.complete_placement_commands(&self.cx, &self.groups);
-        self.serve_index_reads();
-        self.applier.start_apply_jobs(&mut self.groups);
-        self.step_transfers();
-        if self.writes.completions() > 0 {
-            // A stopping node has just rejected proposals that can no longer reach a quorum.
-            self.deliver_completions();
-        }
-        Ok(())
-    }
-
-    /// Whether the last turn deferred work for fairness, so that another turn is needed even without an event.
-    pub(crate) fn wants_turn(&self) -> bool {
-        self.applier.reassembly().has_more_work() || self.writes.wants_turn(self.cx.now_ns)
-    }
-
-    /// The second half of a turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is a fresh clock reading.
-    pub(crate) fn flush(&mut self, now_ns: u64) {
-        self.writes.record_completed(now_ns, &mut self.cx);
-        self.cx.now_ns = now_ns;
-        self.send_queued_learns();
-        self.storage.write_summaries(&self.groups);
-        self.start_wal_frames();
-        self.storage.evict_cache(&self.cx, &mut self.groups);
-        self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
-        let (now_us, log_end) = (self.cx.now_us(), self.storage.writer().durable_through());
-        for idx in 0..self.peers.len() {
-            let fits = self.peers[idx].flush(now_us, log_end);
-            if let (true, Some(connection)) = (self.peers[idx].send_stalled, self.peers[idx].connection) {
-                self.peers[idx].close_reason = Some("send stalled: the peer is connected but is not reading");
-                self.cx.notices.push(Notice::Close(connection));
-                continue;
-            }
-            if !fits {
-                mark(Mark::OutboxFull);
-                self.peers.pause_peer(idx, &mut self.groups);
-            } else if self.peers[idx].outbox_full && self.peers[idx].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
-                mark(Mark::OutboxDrained);
-                self.peers[idx].outbox_full = false;
-                self.groups.indexes().for_each(|group| self.notify_connected(group, idx));
-                self.peers[idx].flush(now_us, log_end);
-            }
-        }
-    }
-
-    /// The deadline of the next tick; 0 while any work is in progress, which needs every tick. Timers not considered
-    /// here wait for the idle shard's periodic tick.
-    pub(crate) fn next_tick_ns(&self) -> u64 {
-        if self.is_busy() {
-            return 0;
-        }
-        let peers = self.peers.iter().flat_map(|peer| {
-            let lost = (!peer.lost).then_some(peer.heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS));
-            lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
-        });
-        let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);
-        peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
-    }
-
-    fn is_busy(&self) -> bool {
-        self.cx.stopping
-            || self.storage.is_busy()
-            || self.applier.is_busy()
-            || self.catch_up.is_busy()
-            || self.writes.is_busy()
-            || self.leadership.is_busy()
-            || self.reads.is_busy()
-            || self.catalog.is_busy()
-            || self.producers.are_any()
-            || self.sleepers.has_timers()
     }
 }
 

@@ -175,7 +175,7 @@ pub struct SimShard {
     shard: Shard,
     seen: Arc<PeerWatermarks>,
     /// Node registrations that peers have reported, until `take_heard`.
-    heard: Vec<Introduction>,
+    registrations: Vec<Introduction>,
 }
 
 /// The identity and settings of a [`SimShard`].
@@ -206,7 +206,7 @@ pub struct SimPlace {
 pub struct SimMoves {
     durable: Arc<Mutex<Vec<MigratedGroup>>>,
     /// The number of attempts to persist an update.
-    notes: Arc<AtomicU64>,
+    updates: Arc<AtomicU64>,
     placement: Arc<Placement>,
 }
 
@@ -214,15 +214,15 @@ impl SimMoves {
     /// A record without migrations.
     pub fn new(config: &Config) -> Self {
         let placement = Arc::new(Placement::new(config.shard_map(), []));
-        Self { durable: Arc::default(), notes: Arc::default(), placement }
+        Self { durable: Arc::default(), updates: Arc::default(), placement }
     }
 
     /// The record after a restart, rebuilt from its durable part.
     #[must_use]
     pub fn started(&self, config: &Config) -> Self {
         let places = places(&self.moved(), config);
-        let (durable, notes) = (Arc::clone(&self.durable), Arc::clone(&self.notes));
-        Self { durable, notes, placement: Arc::new(Placement::new(config.shard_map(), places)) }
+        let (durable, updates) = (Arc::clone(&self.durable), Arc::clone(&self.updates));
+        Self { durable, updates, placement: Arc::new(Placement::new(config.shard_map(), places)) }
     }
 
     /// Records that a shard's WAL was replaced: all groups on the shard now have this replica id.
@@ -262,11 +262,11 @@ impl SimMoves {
     }
 
     /// Fails every fourth time: alternately with the update persisted anyway, and with the update lost.
-    fn note(&self, noted: MigrationUpdate) -> Result<(), String> {
-        let number = self.notes.fetch_add(1, Ordering::Relaxed);
+    fn persist(&self, update: MigrationUpdate) -> Result<(), String> {
+        let number = self.updates.fetch_add(1, Ordering::Relaxed);
         let fails = number % 4 == 1;
         if !fails || number % 8 == 1 {
-            apply_migration_update(&mut self.durable.lock().expect("no holder panics"), noted);
+            apply_migration_update(&mut self.durable.lock().expect("no holder panics"), update);
         }
         if fails { Err("a simulated error".into()) } else { Ok(()) }
     }
@@ -313,7 +313,7 @@ impl SimStore {
     /// Executes operations in order.
     pub fn carry_out(&mut self, ops: impl IntoIterator<Item = SimStoreOp>) -> Vec<SimStoreDone> {
         let mut dones = Vec::new();
-        self.0.carry_out(ops.into_iter().map(|op| op.0), |done| dones.push(SimStoreDone(done)));
+        self.0.execute(ops.into_iter().map(|op| op.0), |done| dones.push(SimStoreDone(done)));
         dones
     }
 }
@@ -334,7 +334,7 @@ impl SimShard {
             place;
         let memory = MemoryLimits::new(config.cache_mib << 20);
         let memory = if tight_memory { memory.tight() } else { memory };
-        let cutting = if part_bytes > 0 { SplitLimits::into(part_bytes) } else { SplitLimits::default() };
+        let split_limits = if part_bytes > 0 { SplitLimits::into(part_bytes) } else { SplitLimits::default() };
         let seen: Arc<PeerWatermarks> = Arc::default();
         let seen_here = Arc::clone(&seen);
         let moved = moves.moved();
@@ -348,7 +348,7 @@ impl SimShard {
             names,
             segment_bytes,
             memory,
-            split_limits: cutting,
+            split_limits,
             seed,
             initial_members: founders,
             seen: seen_here,
@@ -359,12 +359,12 @@ impl SimShard {
             AssembleError::Damaged(reason) => NoShard::Damaged(reason),
             AssembleError::Refused(reason) => NoShard::Refused(reason),
         })?;
-        shard.catalog.persist_migrations_by(Arc::new(move |noted| moves.note(noted)));
+        shard.catalog.set_meta_writer(Arc::new(move |update| moves.persist(update)));
         if tight_memory {
             shard.leadership.limit_elections(1);
             shard.peers.iter_mut().for_each(|peer| peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2));
         }
-        let mut shard = Self { shard, seen, heard: Vec::new() };
+        let mut shard = Self { shard, seen, registrations: Vec::new() };
         if tight_memory {
             shard.crowd();
         }
@@ -373,7 +373,7 @@ impl SimShard {
 
     /// Enables the code paths for shards with thousands of groups, however few this shard has.
     pub fn crowd(&mut self) {
-        self.shard.leadership.crowd();
+        self.shard.leadership.force_many_groups();
         self.shard.groups.prefetch_min = 0;
     }
 
@@ -647,7 +647,7 @@ impl SimShard {
         for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Migration(..))) {
             match notice {
                 Notice::Close(connection) => closed.push(connection),
-                Notice::Registrations(list) => self.heard.extend(list),
+                Notice::Registrations(list) => self.registrations.extend(list),
                 Notice::Forward(connection, ..) => panic!("connection {connection} is no client's"),
                 Notice::Migration(..) => unreachable!("these stay"),
             }
@@ -672,7 +672,7 @@ impl SimShard {
 
     /// Takes the node registrations that peers had reported as of the last [`take_closed`](Self::take_closed).
     pub fn take_heard(&mut self) -> Vec<Introduction> {
-        std::mem::take(&mut self.heard)
+        std::mem::take(&mut self.registrations)
     }
 
     /// Tells the shard which registrations the node has persisted.
@@ -699,7 +699,7 @@ impl SimShard {
 
     /// This shard's view of a group.
     pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
-        self.place(group).map(|at| self.shard.group_info(at))
+        self.group_idx(group).map(|idx| self.shard.group_info(idx))
     }
 
     /// Discards lease grants, as when the process detects that its host was paused.
@@ -709,17 +709,17 @@ impl SimShard {
 
     /// A group's uid, which identifies it in records.
     pub fn uid(&self, group: GroupId) -> Option<u128> {
-        self.place(group).map(|at| self.shard.groups[at].ids.uid)
+        self.group_idx(group).map(|idx| self.shard.groups[idx].ids.uid)
     }
 
     /// The epoch in which this shard accepts proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch())
+        self.shard.groups.find(group).and_then(|idx| self.shard.groups[idx].epoch())
     }
 
     /// The votes that a group's replica holds in memory, which may not be durable yet.
     pub fn held(&self, group: GroupId) -> Option<HeldVotes> {
-        let replica = &self.shard.groups[self.place(group)?].replica;
+        let replica = &self.shard.groups[self.group_idx(group)?].replica;
         let log = replica.log();
         let value = |slot: u64| {
             let entry = log.get(Slot(slot))?;
@@ -736,13 +736,13 @@ impl SimShard {
 
     /// Simulates a memory fault by corrupting a group's chained checksum.
     pub fn spoil_chain(&mut self, group: GroupId) {
-        let at = self.place(group).expect("the group is here");
-        self.shard.groups[at].apply.chain ^= 1;
+        let idx = self.group_idx(group).expect("the group is here");
+        self.shard.groups[idx].apply.chain ^= 1;
     }
 
     /// The slot up to which this shard knows that every voter has persisted the group's chosen values.
     pub fn low(&self, group: GroupId) -> Option<u64> {
-        Some(self.shard.groups[self.place(group)?].replica.low().0)
+        Some(self.shard.groups[self.group_idx(group)?].replica.low().0)
     }
 
     /// Requests a change of a group's voters, provided that the configuration still has this `version`.
@@ -751,15 +751,15 @@ impl SimShard {
         group: GroupId,
         version: u64,
         change: MembershipChange,
-        patience_ns: u64,
+        timeout_ns: u64,
         reply: Box<dyn FnOnce(MembershipOutcome) + Send>,
     ) {
-        let until_ns = self.shard.cx.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + timeout_ns;
         self.shard.change_membership(group, version, change, until_ns, ReplyTo::Callback(reply));
     }
 
     /// The index of a group, or of the shard's catalog.
-    fn place(&self, group: GroupId) -> Option<GroupIdx> {
+    fn group_idx(&self, group: GroupId) -> Option<GroupIdx> {
         if group >= DIRECTORIES {
             self.shard.groups.catalog(self.shard.cx.shard as u64)
         } else {
@@ -772,11 +772,11 @@ impl SimShard {
         &mut self,
         group: GroupId,
         create: Option<u16>,
-        patience_ns: u64,
+        timeout_ns: u64,
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
         let change = create.map_or(GroupChange::Drop(group, None), |phase_2| GroupChange::Create(group, phase_2));
-        let until_ns = self.shard.cx.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + timeout_ns;
         self.shard.change_groups(change, until_ns, ReplyTo::Callback(reply));
     }
 
@@ -785,16 +785,16 @@ impl SimShard {
         &mut self,
         group: GroupId,
         shard: usize,
-        patience_ns: u64,
+        timeout_ns: u64,
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
-        let until_ns = self.shard.cx.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + timeout_ns;
         self.shard.change_groups(GroupChange::Migrate(group, shard), until_ns, ReplyTo::Callback(reply));
     }
 
     /// Executes a placement command.
-    pub fn order(&mut self, order: &Order, patience_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
-        self.shard.execute_placement(order, self.shard.cx.now_ns + patience_ns, Box::new(reply));
+    pub fn order(&mut self, order: &Order, timeout_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
+        self.shard.execute_placement(order, self.shard.cx.now_ns + timeout_ns, Box::new(reply));
     }
 
     /// The placement of all groups. Only for a node with one shard.
@@ -810,12 +810,12 @@ impl SimShard {
 
     /// Whether any record that a group's replica has written since startup is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
-        self.place(group).is_some_and(|at| self.shard.groups[at].records.durable().0 > 0)
+        self.group_idx(group).is_some_and(|idx| self.shard.groups[idx].records.durable().0 > 0)
     }
 
     /// A group's voters as (node, replica id), and this node's replica incarnation.
     pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
-        let group = &self.shard.groups[self.place(group)?];
+        let group = &self.shard.groups[self.group_idx(group)?];
         Some((
             group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(),
             group.incarnation,

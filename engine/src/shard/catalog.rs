@@ -1,5 +1,11 @@
 //! Which groups exist and where: follows the replicated catalogs, migrates groups between shards, and moves replicas
 //! between nodes.
+//!
+//! Invariants (each module states its own in detail):
+//! - A node runs at most one group per id, and that group votes on at most one of the node's shards.
+//! - Recovery finds all of a replica's votes or none: its creation is recorded before its first vote, and its deletion
+//!   is durable before any of its records are reclaimed.
+//! - Only a catalog's leader proposes changes. Each node then reconciles its replicas with its own copy of the catalog.
 
 pub(crate) mod dynamic_groups;
 pub(crate) mod migration;
@@ -7,14 +13,15 @@ pub(crate) mod placement;
 pub(crate) mod receipts;
 pub(crate) mod steps;
 
-use crate::api::outcome::{GroupId, NodeId};
-use dynamic_groups::DynamicGroups;
-use migration::MetaWriter;
-use migration::Migrations;
-use placement::PlacementState;
-use receipts::Receipts;
 use synod_core::Slot;
 
+use crate::api::outcome::{GroupId, NodeId};
+use dynamic_groups::DynamicGroups;
+use migration::{MetaWriter, Migrations};
+use placement::PlacementState;
+use receipts::Receipts;
+
+/// A shard's progress in following its catalogs. Their replicated contents are in [`crate::state::catalog`].
 pub(crate) struct Catalog {
     dynamic: DynamicGroups,
     migrations: Migrations,
@@ -22,35 +29,36 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) fn new(made: DynamicGroups) -> Self {
-        Self { dynamic: made, migrations: Migrations::default(), placing: PlacementState::default() }
+    pub(crate) fn new(dynamic: DynamicGroups) -> Self {
+        Self { dynamic, migrations: Migrations::default(), placing: PlacementState::default() }
     }
 
     /// Sets how the node persists a group's migration.
-    pub(crate) fn persist_migrations_by(&mut self, note: MetaWriter) {
-        self.migrations.write_meta = Some(note);
+    pub(crate) fn set_meta_writer(&mut self, write_meta: MetaWriter) {
+        self.migrations.write_meta = Some(write_meta);
     }
 
     /// The readers' cursors that the driver must set or drop, after replicas have moved.
-    pub(crate) fn take_readers(&mut self) -> impl Iterator<Item = (GroupId, String, Option<u64>)> {
-        self.placing.readers.drain(..)
+    pub(crate) fn take_cursor_updates(&mut self) -> impl Iterator<Item = (GroupId, String, Option<u64>)> {
+        self.placing.cursor_updates.drain(..)
     }
 
     pub(crate) fn receipts(&self) -> &Receipts {
         &self.dynamic.receipts
     }
 
-    /// Schedules a catalog, which has applied a change, to be followed in this turn.
-    pub(crate) fn note_catalog_changed(&mut self, number: u64) {
-        self.dynamic.on_catalog_changed(number);
+    /// Schedules a catalog, which has applied a change, to be reconciled in this turn.
+    pub(crate) fn on_catalog_changed(&mut self, number: u64) {
+        self.dynamic.changed.insert(number);
     }
 
-    pub(crate) fn note_durable(&mut self, frame: u64) {
-        self.dynamic.on_durable(frame);
+    /// Allows segments to be reclaimed again once the WAL frame with the latest deletions is durable.
+    pub(crate) fn on_durable(&mut self, frame: u64) {
+        self.dynamic.deleting.take_if(|deleting| *deleting <= frame);
     }
 
     /// Sets the number of other nodes that new replicas know.
-    pub(crate) fn set_nodes(&mut self, nodes: usize) {
+    pub(crate) fn set_node_count(&mut self, nodes: usize) {
         self.dynamic.factory.peers = nodes;
     }
 
@@ -69,6 +77,7 @@ impl Catalog {
         self.dynamic.is_busy() || self.migrations.is_busy() || self.placing.is_busy()
     }
 
+    /// Drops the placement commands in flight, and with them their callers.
     pub(crate) fn abandon(&mut self) {
         self.placing = PlacementState::default();
     }

@@ -339,7 +339,7 @@ fn a_state_machine_that_cannot_be_made_keeps_its_node_from_starting() {
             panic!("it starts without its machine")
         };
         let said = error.to_string();
-        assert!(said.contains("the state machine of group 1 cannot be made: its data is damaged"), "{said}");
+        assert!(said.contains("cannot create the state machine of group 1: its data is damaged"), "{said}");
     }
     // Nothing is lost by that.
     cluster.start_node(1);

@@ -243,7 +243,7 @@ fn check_syncs(io: synod::IoDriver, lone_write: LoneWrite) {
 #[test]
 fn a_group_that_moves_on_a_full_disk_loses_nothing() {
     // The room left in the other shard's log is enough for the first case, but not for the second.
-    for (count, says) in [(10_000_u32, "it cannot be noted on which shard"), (50_000, "a group stays on its shard")] {
+    for (count, says) in [(10_000_u32, "cannot record a migration"), (50_000, "migration aborted")] {
         let dir = temporary();
         let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 160) else { return };
         let mut cluster = TestCluster::start_with(1, 2, 2, |config| {
@@ -257,7 +257,7 @@ fn a_group_that_moves_on_a_full_disk_loses_nothing() {
         run(&["group", "move", "--cluster", arg(&file), "--group", "1", "--to-shard", "0"]).success();
         cluster.wait_log(1, says);
         disk.free().unwrap();
-        cluster.wait_log(1, "a group has come from another shard");
+        cluster.wait_log(1, "group migrated to this shard");
         cluster.check_tails(1, &lines);
         cluster.kill(1);
         cluster.serve(1);

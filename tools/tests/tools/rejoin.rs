@@ -118,7 +118,7 @@ fn with_a_guest(group: u64) -> (TestCluster, Vec<u8>) {
     }
     let mut all = append_lines(&cluster, group, 0..10);
     run(&[&["group", "move"][..], &of_group, &["--to-shard", "0"]].concat()).success();
-    let arrived = format!("a group has come from another shard group={group} ");
+    let arrived = format!("group migrated to this shard group={group} ");
     (1..=3).for_each(|node| cluster.wait_log(node, &arrived));
     cluster.wait_leaders();
     all.extend(append_lines(&cluster, group, 10..15));
@@ -193,5 +193,5 @@ fn a_guest_whose_directory_is_damaged_stays() {
     cluster.check_tails(5, &all);
     let dropped = run(&["group", "drop", "--cluster", arg(&file), "--group", "5"]).success();
     assert!(String::from_utf8(dropped).unwrap().ends_with(" is dropped\n"));
-    (1..=3).for_each(|node| cluster.wait_log(node, "a group is dropped group=5 "));
+    (1..=3).for_each(|node| cluster.wait_log(node, "group dropped group=5 "));
 }

@@ -83,7 +83,7 @@ impl Driver {
         shard.catch_up.store_ops().drain(..).for_each(|op| self.checkpoint_thread.submit(op));
         self.ticks.borrow_mut().need(shard.next_tick_ns());
         let notices = std::mem::take(&mut shard.cx.notices);
-        for (group, name, index) in shard.catalog.take_readers() {
+        for (group, name, index) in shard.catalog.take_cursor_updates() {
             self.pins.queue_update(CursorUpdate { group, name, index, reply: Box::new(drop) });
         }
         for (node, needed) in shard.peers.take_needed_changes() {

@@ -1,7 +1,7 @@
 //! Dynamic groups: creates and drops groups at run time, as the shard's catalogs specify.
 //!
 //! After a catalog ([`crate::state::catalog`]) applies commands or installs a peer's state, the shard reconciles its
-//! groups with it at the end of the turn. For a group that has migrated ([`super::moving`]), the catalog's shard keeps
+//! groups with it at the end of the turn. For a group that has migrated ([`super::migration`]), the catalog's shard keeps
 //! notifying the hosting shard until that shard has complied.
 //!
 //! Invariants:
@@ -63,12 +63,12 @@ impl GroupFactory {
     /// Builds a replica from its recovered state. `genesis` is `None` while the initial members are unknown.
     pub(crate) fn replica(
         &self,
-        name: ReplicaId,
+        replica: ReplicaId,
         genesis: Option<Configuration>,
         state: Recovered<Payload>,
     ) -> Replica<Payload> {
         let config = synod_core::Config {
-            replica: name,
+            replica,
             genesis: genesis.unwrap_or_default(),
             peers: self.peers,
             window_slots: WINDOW_SLOTS,
@@ -78,9 +78,9 @@ impl GroupFactory {
     }
 
     /// An inert placeholder for an absent group: it has no voters or peers, and no lookup returns it.
-    pub(crate) fn tombstone(&self, names: GroupIds) -> Group {
+    pub(crate) fn tombstone(&self, ids: GroupIds) -> Group {
         let config = synod_core::Config {
-            replica: self.replica_id(names.uid, names.home),
+            replica: self.replica_id(ids.uid, ids.home),
             genesis: Configuration::default(),
             peers: 0,
             window_slots: 1,
@@ -88,7 +88,7 @@ impl GroupFactory {
         };
         let replica = Replica::new(config, Recovered::default());
         let log = Default::default();
-        let tombstone = Group::new(names, replica, ApplyState::default(), log, None, GroupCheckpoints::default(), 0);
+        let tombstone = Group::new(ids, replica, ApplyState::default(), log, None, GroupCheckpoints::default(), 0);
         Group { kind: GroupKind::Vacant, ..tombstone }
     }
 
@@ -98,10 +98,10 @@ impl GroupFactory {
     /// If the user's factory fails.
     pub(crate) fn machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
         // A witness applies nothing.
-        let Some(make) = &self.machines else {
+        let Some(factory) = &self.machines else {
             return Ok(None);
         };
-        make(id).map_err(|error| format!("the state machine of group {id} cannot be made: {error}"))
+        factory(id).map_err(|error| format!("cannot create the state machine of group {id}: {error}"))
     }
 
     /// Creates an empty state machine for a group with nothing in the WAL. Existing data is deleted: it belongs to an
@@ -116,8 +116,8 @@ impl GroupFactory {
         }
         match self.machine(id)? {
             Some(machine) if machine.durable_index() > 0 => Err(format!(
-                "the state machine of the new group {id} holds index {} already: delete its data, which is that of an \
-                 earlier group of this number (`StateMachine::dropped` should have)",
+                "the state machine of new group {id} is already at index {}: delete its data, which belongs to an \
+                 earlier group with this id and should have been deleted by `StateMachine::dropped`",
                 machine.durable_index()
             )),
             machine => Ok(machine),
@@ -167,23 +167,22 @@ pub(crate) struct DynamicGroups {
 
 impl DynamicGroups {
     pub(crate) fn new(
-        maker: GroupFactory,
+        factory: GroupFactory,
         groups: &[Group],
-        moved: &[MigratedGroup],
+        entries: &[MigratedGroup],
         (shard_map, shard): (ShardMap, usize),
     ) -> Self {
-        let made = |moved: &MigratedGroup| (shard_map.catalog(moved.group), moved.made());
-        let guests =
-            migrated_dynamic_groups(moved, shard_map, shard).map(|(moved, _, birth)| (made(moved), birth.clone()));
-        let is_home = |moved: &&MigratedGroup| moved.is_on(shard) && shard_map.shard(moved.group) == shard;
-        let noted = moved.iter().filter(is_home).filter(|moved| moved.made.is_some());
-        let mut made = Self {
-            factory: maker,
+        let key = |entry: &MigratedGroup| (shard_map.catalog(entry.group), entry.made());
+        let migrated =
+            migrated_dynamic_groups(entries, shard_map, shard).map(|(entry, _, initial)| (key(entry), initial.clone()));
+        let is_home = |entry: &&MigratedGroup| entry.is_on(shard) && shard_map.shard(entry.group) == shard;
+        let returned = entries.iter().filter(is_home).filter(|entry| entry.made.is_some());
+        let mut dynamic = Self {
+            factory,
             receipts: Receipts::default(),
-
             by_slot: BTreeMap::new(),
-            migrated: guests.collect(),
-            migrated_home: noted.map(|moved| (made(moved), (moved.group, moved.number))).collect(),
+            migrated: migrated.collect(),
+            migrated_home: returned.map(|entry| (key(entry), (entry.group, entry.number))).collect(),
             // Startup skips groups that are on other shards.
             unfinished: shard_map.catalogs(shard).collect(),
             initial_members: BTreeMap::new(),
@@ -195,52 +194,52 @@ impl DynamicGroups {
             finish_drop_retry_ns: BTreeMap::new(),
         };
         for (idx, group) in groups.iter().enumerate() {
-            made.register(GroupIdx::new(idx), group);
+            dynamic.register(GroupIdx::new(idx), group);
         }
-        made
+        dynamic
     }
 
-    pub(crate) fn register(&mut self, idx: GroupIdx, group: &Group) {
+    fn register(&mut self, idx: GroupIdx, group: &Group) {
         let GroupKind::Dynamic(slot) = group.kind else { return };
-        let made = (group.ids.home, slot);
-        if !self.migrated.contains_key(&made) {
-            self.by_slot.insert(made, idx);
-            self.migrated_home.remove(&made);
+        let key = (group.ids.home, slot);
+        if !self.migrated.contains_key(&key) {
+            self.by_slot.insert(key, idx);
+            self.migrated_home.remove(&key);
         }
         if group.dropping {
-            self.dropping.insert(made, idx);
+            self.dropping.insert(key, idx);
         }
     }
 
-    /// Registers a group that has migrated here. `birth` is given if its catalog is on another shard.
-    pub(super) fn register_migrated(&mut self, idx: GroupIdx, group: &Group, birth: Option<InitialConfig>) {
-        if let (GroupKind::Dynamic(slot), Some(birth)) = (group.kind, birth) {
-            self.migrated.insert((group.ids.home, slot), birth);
+    /// Registers a group that has migrated here. `initial` is given if its catalog is on another shard.
+    pub(super) fn register_migrated(&mut self, idx: GroupIdx, group: &Group, initial: Option<InitialConfig>) {
+        if let (GroupKind::Dynamic(slot), Some(initial)) = (group.kind, initial) {
+            self.migrated.insert((group.ids.home, slot), initial);
         }
         self.register(idx, group);
         self.on_migration_ended(group.ids.home);
     }
 
     /// Unregisters a group that was deleted or has left this shard.
-    pub(super) fn unregister(&mut self, made: (u64, Slot)) {
-        self.by_slot.remove(&made);
-        self.migrated.remove(&made);
-        self.dropping.remove(&made);
-        self.finish_drop_retry_ns.remove(&made);
+    pub(super) fn unregister(&mut self, key: (u64, Slot)) {
+        self.by_slot.remove(&key);
+        self.migrated.remove(&key);
+        self.dropping.remove(&key);
+        self.finish_drop_retry_ns.remove(&key);
     }
 
     /// Unregisters a replica that moves to another node. Its `meta` entry, if any, remains until the group is dropped.
     pub(super) fn unregister_moved(&mut self, group: &Group, slot: Slot) {
-        let (id, made) = (group.ids.id, (group.ids.home, slot));
-        self.unregister(made);
+        let (id, key) = (group.ids.id, (group.ids.home, slot));
+        self.unregister(key);
         if group.migration > 0 {
-            self.migrated_home.insert(made, (id, group.migration));
+            self.migrated_home.insert(key, (id, group.migration));
         }
     }
 
     /// Schedules a reconciliation after a migration ends: catalog changes were ignored during the migration.
-    pub(super) fn on_migration_ended(&mut self, directory: u64) {
-        self.changed.insert(directory);
+    pub(super) fn on_migration_ended(&mut self, number: u64) {
+        self.changed.insert(number);
     }
 
     /// Schedules a retry of incomplete reconciliations.
@@ -253,19 +252,8 @@ impl DynamicGroups {
         self.initial_members.get(&first_shard)
     }
 
-    pub(super) fn set_initial_members(&mut self, first_shard: usize, founders: &Configuration) {
-        self.initial_members.insert(first_shard as u64, founders.clone());
-    }
-
-    /// Schedules a reconciliation after a catalog has applied a command or installed a state.
-    pub(crate) fn on_catalog_changed(&mut self, directory: u64) {
-        self.changed.insert(directory);
-    }
-
-    pub(crate) fn on_durable(&mut self, frame: u64) {
-        if self.deleting.is_some_and(|deleting| deleting <= frame) {
-            self.deleting = None;
-        }
+    pub(super) fn set_initial_members(&mut self, first_shard: usize, members: &Configuration) {
+        self.initial_members.insert(first_shard as u64, members.clone());
     }
 
     /// Whether a command is in flight or a group is being dropped.
@@ -275,12 +263,7 @@ impl DynamicGroups {
 
     /// Whether a command for this group is in flight.
     pub(super) fn has_command_for(&self, id: GroupId) -> bool {
-        self.commands.iter().any(|order| order.change.group() == id)
-    }
-
-    /// Whether the deletion of a group is not durable yet.
-    pub(super) fn is_deleting(&self) -> bool {
-        self.deleting.is_some()
+        self.commands.iter().any(|command| command.change.group() == id)
     }
 }
 
@@ -291,28 +274,29 @@ impl Catalog {
         &mut self,
         id: GroupId,
         slot: Slot,
-        stay: u64,
+        incarnation: u64,
         cx: &mut Context,
         groups: &mut Groups,
         storage: &Storage,
     ) -> Option<GroupIdx> {
-        let (maker, home, kind) = (&self.dynamic.factory, cx.shard_map.home(id), GroupKind::from_creation_slot(slot));
-        let uid = cx.config.uid_of_group(id, slot);
-        let machine = if kind == GroupKind::Static { maker.machine(id) } else { maker.new_machine(id) };
+        debug_assert!(groups.find(id).is_none(), "an earlier group with this id is removed first");
+        let (factory, kind) = (&self.dynamic.factory, GroupKind::from_creation_slot(slot));
+        let (uid, home) = (cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
+        let machine = if kind == GroupKind::Static { factory.machine(id) } else { factory.new_machine(id) };
         let machine = machine.map_err(|reason| cx.fail(reason)).ok()?;
-        let founders = self.dynamic.initial_members.get(&cx.shard_map.catalog(id)).cloned();
+        let members = self.dynamic.initial_members.get(&cx.shard_map.catalog(id)).cloned();
         let genesis = match kind {
-            GroupKind::Static => founders.and_then(|founders| founders.with_phase_2(cx.config.phase_2)),
+            GroupKind::Static => members.and_then(|members| members.with_phase_2(cx.config.phase_2)),
             _ => self
                 .initial_config_of(home, slot, groups)
-                .and_then(|birth| birth.genesis().or(founders.map(|of| birth.sized(of)))),
+                .and_then(|initial| initial.genesis().or(members.map(|members| initial.sized(members)))),
         };
-        let replica = maker.replica(replica_in(maker.replica_id(uid, home), stay), genesis, Recovered::default());
+        let replica_id = replica_in(factory.replica_id(uid, home), incarnation);
+        let replica = factory.replica(replica_id, genesis, Recovered::default());
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), None);
-        let log = Default::default();
-        let names = GroupIds { id, uid, home };
-        let mut group = Group::new(names, replica, ApplyState::default(), log, machine, checkpoints, 0);
-        (group.kind, group.incarnation) = (kind, stay);
+        let (ids, log) = (GroupIds { id, uid, home }, Default::default());
+        let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
+        (group.kind, group.incarnation) = (kind, incarnation);
         group.retention.begin_in(storage.writer().newest_generation());
         group.migration = self.dynamic.migrated_home.get(&(home, slot)).map_or(0, |(_, number)| *number);
         group.prefer(&cx.config);
@@ -324,19 +308,20 @@ impl Catalog {
     /// The creation parameters of a dynamic group, if known on this shard.
     pub(super) fn initial_config_of<'a>(
         &'a self,
-        directory: u64,
-        made: Slot,
+        number: u64,
+        slot: Slot,
         groups: &'a Groups,
     ) -> Option<&'a InitialConfig> {
-        match groups.catalog(directory) {
-            Some(place) => groups[place].apply.catalog.get(made).map(|made| &made.initial),
-            None => self.dynamic.migrated.get(&(directory, made)),
+        match groups.catalog(number) {
+            Some(idx) => groups[idx].apply.catalog.get(slot).map(|group| &group.initial),
+            None => self.dynamic.migrated.get(&(number, slot)),
         }
     }
 
+    /// Makes a group reject new proposals. Its leader then proposes the final slot, on a tick.
     pub(super) fn begin_drop(&mut self, idx: GroupIdx, groups: &mut Groups, writes: &mut Writes) {
         let group = &mut groups[idx];
-        let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only these end") };
+        let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only dynamic groups are dropped") };
         self.dynamic.dropping.insert((group.ids.home, slot), idx);
         if !std::mem::replace(&mut group.dropping, true) {
             writes.reject_open(idx, Rejection::GroupDropped, groups);
@@ -345,63 +330,64 @@ impl Catalog {
 
     /// Responds to the commands that have completed or timed out. Called on ticks.
     pub(crate) fn complete_group_commands(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
-        for order in std::mem::take(&mut self.dynamic.commands) {
-            match self.group_command_outcome(&order, cx, groups) {
-                None => self.dynamic.commands.push(order),
-                Some(outcome) => clients.send_response(order.reply, outcome, cx),
+        for command in std::mem::take(&mut self.dynamic.commands) {
+            match self.group_command_outcome(&command, cx, groups) {
+                None => self.dynamic.commands.push(command),
+                Some(outcome) => clients.send_response(command.reply, outcome, cx),
             }
         }
     }
 
+    /// A command's outcome, or `None` if it must keep waiting.
     fn group_command_outcome(
         &self,
-        order: &PendingGroupCommand,
+        command: &PendingGroupCommand,
         cx: &Context,
         groups: &Groups,
     ) -> Option<GroupOutcome> {
-        let late = cx.now_ns >= order.deadline_ns || cx.stopping;
-        let directory = &groups[order.catalog];
-        let list = &directory.apply.catalog;
-        let id = order.change.group();
-        let told = *order.outcome.lock().expect("no holder panics");
-        let named = |made, ending| describe_group(id, made, ending, cx);
-        match (told, order.created_slot) {
+        let timed_out = cx.now_ns >= command.deadline_ns || cx.stopping;
+        let (id, catalog) = (command.change.group(), &groups[command.catalog].apply.catalog);
+        let outcome = *command.outcome.lock().expect("no holder panics");
+        let describe = |slot, dropping| describe_group(id, slot, dropping, cx);
+        match (outcome, command.created_slot) {
             (Some(Err(ProposeError::Rejected(rejection))), _) => Some(Err(rejection.into())),
             (Some(Err(ProposeError::Superseded)), _) => Some(Err(GroupError::Superseded)),
             (Some(Err(_)), _) => Some(Err(GroupError::Unknown)),
-            (Some(Ok(idx)), made) if matches!(order.change, GroupChange::Migrate(..)) => {
-                let placed = list.placed_by(id, made).is_some_and(|slot| slot.0 >= idx.slot);
-                let refused = if made.is_some() { GroupError::UnknownGroup(id) } else { GroupError::TooManyPlaced };
-                Some(placed.then(|| named(made.unwrap_or(Slot::ZERO), false)).ok_or(refused))
+            (Some(Ok(done)), created) if matches!(command.change, GroupChange::Migrate(..)) => {
+                let placed = catalog.placed_by(id, created).is_some_and(|slot| slot.0 >= done.slot);
+                let error = if created.is_some() { GroupError::UnknownGroup(id) } else { GroupError::TooManyPlaced };
+                Some(placed.then(|| describe(created.unwrap_or(Slot::ZERO), false)).ok_or(error))
             }
-            (Some(Ok(idx)), None)
-                if list.get(Slot(idx.slot)).is_some() || self.dynamic.receipts.covers(id, Slot(idx.slot)) =>
+            (Some(Ok(done)), None)
+                if catalog.get(Slot(done.slot)).is_some() || self.dynamic.receipts.covers(id, Slot(done.slot)) =>
             {
-                Some(Ok(named(Slot(idx.slot), false)))
+                Some(Ok(describe(Slot(done.slot), false)))
             }
-            (Some(Ok(_)), None) if list.find(id).is_some() => Some(Err(GroupError::Exists(id))),
-            (Some(Ok(_)), None) if list.is_full() => Some(Err(GroupError::TooMany)),
+            (Some(Ok(_)), None) if catalog.find(id).is_some() => Some(Err(GroupError::Exists(id))),
+            (Some(Ok(_)), None) if catalog.is_full() => Some(Err(GroupError::TooMany)),
             // The group may have been created and already dropped.
             (Some(Ok(_)), None) => Some(Err(GroupError::Unknown)),
-            (Some(Ok(_)), Some(Slot::ZERO)) if !list.is_dropping(id) => Some(Err(GroupError::Busy)),
-            (Some(Ok(_)), Some(Slot::ZERO)) if list.assignment(id).is_some_and(|of| of.stage != Stage::Settled) => {
-                late.then_some(Err(GroupError::Ending))
+            (Some(Ok(_)), Some(Slot::ZERO)) if !catalog.is_dropping(id) => Some(Err(GroupError::Busy)),
+            (Some(Ok(_)), Some(Slot::ZERO))
+                if catalog.assignment(id).is_some_and(|placed| placed.stage != Stage::Settled) =>
+            {
+                timed_out.then_some(Err(GroupError::Ending))
             }
-            (Some(Ok(_)), Some(made)) if list.get(made).is_none() => Some(Ok(named(made, true))),
-            (Some(Ok(_)), Some(_)) => late.then_some(Err(GroupError::Ending)),
-            (None, _) => late.then_some(Err(GroupError::Unknown)),
+            (Some(Ok(_)), Some(created)) if catalog.get(created).is_none() => Some(Ok(describe(created, true))),
+            (Some(Ok(_)), Some(_)) => timed_out.then_some(Err(GroupError::Ending)),
+            (None, _) => timed_out.then_some(Err(GroupError::Unknown)),
         }
     }
 }
 
 /// If a drop names a uid and another group now has the id, returns that group. Only on the catalog's leader.
 pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<MadeGroup> {
-    let GroupChange::Drop(id, Some(meant)) = change else { return None };
-    let (_, list) = groups.catalog_of(id).filter(|(place, _)| groups[*place].epoch().is_some())?;
-    let made = list.find(id).map(|(slot, _)| slot).or(list.assignment(id).map(|_| Slot::ZERO))?;
-    Some(describe_group(id, made, list.is_dropping(id), cx)).filter(|found| found.uid != meant)
+    let GroupChange::Drop(id, Some(uid)) = change else { return None };
+    let (_, catalog) = groups.catalog_of(id).filter(|(idx, _)| groups[*idx].epoch().is_some())?;
+    let slot = catalog.find(id).map(|(slot, _)| slot).or(catalog.assignment(id).map(|_| Slot::ZERO))?;
+    Some(describe_group(id, slot, catalog.is_dropping(id), cx)).filter(|found| found.uid != uid)
 }
 
-pub(super) fn describe_group(id: GroupId, made: Slot, ending: bool, cx: &Context) -> MadeGroup {
-    MadeGroup { group: id, uid: cx.config.uid_of_group(id, made), ending }
+pub(super) fn describe_group(id: GroupId, slot: Slot, ending: bool, cx: &Context) -> MadeGroup {
+    MadeGroup { group: id, uid: cx.config.uid_of_group(id, slot), ending }
 }

@@ -3,9 +3,9 @@
 //! The catalog ([`crate::state::catalog`]) assigns a group to the same shard on all nodes. Each node migrates its
 //! replica independently, by messages between the two shards:
 //!
-//! 1. The source shard (`depart`) freezes the group: it steps down, stops sending and receiving, and waits until its
+//! 1. The source shard ([`depart`]) freezes the group: it steps down, stops sending and receiving, and waits until its
 //!    records are durable.
-//! 2. The target shard (`arrive`) copies the group's summary, WAL records and newest checkpoint.
+//! 2. The target shard ([`arrive`]) copies the group's summary, WAL records and newest checkpoint.
 //! 3. Once the copy is durable and recovers to the same state, the node's `meta` file is updated to name the target.
 //!    **This is the commit point.** Recovery uses the shard named in `meta` and ignores the other copy.
 //! 4. The source passes the state machine to the target, and the group resumes as the same replica.
@@ -86,7 +86,7 @@ pub(crate) struct MigrationMessage {
 
 impl std::fmt::Debug for MigrationMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let what = match &self.body {
+        let kind = match &self.body {
             MigrationBody::Start { .. } => "order",
             MigrationBody::Begin(_) => "begin",
             MigrationBody::More => "more",
@@ -99,14 +99,14 @@ impl std::fmt::Debug for MigrationMessage {
             MigrationBody::FinalSlotChosen { .. } => "ended",
             MigrationBody::Submitter(_) => "submitter",
         };
-        write!(f, "move {} of group {}: {what}", self.number, self.group)
+        write!(f, "move {} of group {}: {kind}", self.number, self.group)
     }
 }
 
 /// The body of a migration message.
 pub(crate) enum MigrationBody {
-    /// Catalog's shard to source: migrate the group to shard `to`. `made` is its creation slot, or 0 if it is static.
-    Start { made: Slot, to: usize },
+    /// Catalog's shard to source: migrate the group to shard `to`. `created_slot` is 0 for a static group.
+    Start { created_slot: Slot, to: usize },
     /// Source to target: the frozen group's state.
     Begin(Box<Handoff>),
     /// Target to source: everything sent so far is durable.
@@ -122,9 +122,9 @@ pub(crate) enum MigrationBody {
     /// Target to source: the migration is aborted.
     Aborted { reason: String },
     /// Catalog's shard to hosting shard: the status of a migrated dynamic group.
-    DropStatus { made: Slot, fate: DropStatus },
+    DropStatus { created_slot: Slot, status: DropStatus },
     /// Hosting shard to catalog's shard: the group's final slot is chosen.
-    FinalSlotChosen { made: Slot },
+    FinalSlotChosen { created_slot: Slot },
     /// To the group's new shard: entries that were submitted on its old shard.
     Submitter(Box<Submitter>),
 }
@@ -174,7 +174,7 @@ pub(crate) struct Migrations {
     meta_deletions: Vec<MetaDeletion>,
     /// Migrated groups that a local catalog has forgotten, and the WAL frame that records this.
     dropped_frames: BTreeMap<(u64, Slot), u64>,
-    pub(crate) write_meta: Option<MetaWriter>,
+    pub(super) write_meta: Option<MetaWriter>,
 }
 
 /// A dropped group whose `meta` entry has yet to be deleted.
@@ -194,11 +194,6 @@ impl Migrations {
         self.departing.contains_key(&group) || self.arriving.contains_key(&group)
     }
 
-    /// Whether `meta` still has entries of groups that no longer exist.
-    fn has_meta_deletions(&self) -> bool {
-        !self.meta_deletions.is_empty()
-    }
-
     /// Whether any migration is in progress.
     pub(crate) fn is_busy(&self) -> bool {
         !self.departing.is_empty() || !self.arriving.is_empty()
@@ -215,71 +210,59 @@ impl Catalog {
     fn drop_status(
         &mut self,
         id: GroupId,
-        made: Slot,
+        created_slot: Slot,
         cx: &Context,
         groups: &Groups,
         storage: &mut Storage,
     ) -> Option<DropStatus> {
         let number = cx.shard_map.catalog(id);
-        let place = groups.catalog(number)?;
-        let group = &groups[place];
-        let ApplyState { slot, catalog: directory, .. } = &group.apply;
-        if let Some(made) = directory.get(made) {
-            return made.dropping.then_some(DropStatus::Dropping);
+        let idx = groups.catalog(number)?;
+        let ApplyState { slot: applied, catalog, .. } = &groups[idx].apply;
+        if let Some(group) = catalog.get(created_slot) {
+            return group.dropping.then_some(DropStatus::Dropping);
         }
         // A catalog that lost its log knows nothing about creations that it has not relearned yet.
-        if made > *slot {
+        if created_slot > *applied {
             return None;
         }
         // Persist the catalog first. Otherwise recovery would look for the deleted group on its home shard.
-        let noted = self.migrations.dropped_frames.get(&(number, made)).copied();
-        let frame = noted.unwrap_or_else(|| storage.push_summary(place, groups));
-        self.migrations.dropped_frames.insert((number, made), frame);
+        let frame = self.migrations.dropped_frames.entry((number, created_slot));
+        let frame = *frame.or_insert_with(|| storage.push_summary(idx, groups));
         (storage.is_durable(frame) || is(Bug::GuestsGoEarly)).then_some(DropStatus::Dropped)
     }
 
-    /// Schedules the deletion of a dropped group's `meta` entry, once WAL frame `after` has made the drop durable.
-    pub(super) fn schedule_meta_deletion(&mut self, idx: GroupIdx, group: GroupId, made: Slot, after: Option<u64>) {
-        self.migrations.meta_deletions.push(MetaDeletion {
-            idx,
-            group,
-            created_slot: made,
-            after: after.unwrap_or(0),
-            submitted: false,
-        });
+    /// Schedules the deletion of a dropped group's `meta` entry, once the WAL has made the drop durable.
+    pub(super) fn schedule_meta_deletion(&mut self, idx: GroupIdx, group: GroupId, created_slot: Slot) {
+        let after = self.dynamic.deleting.unwrap_or(0);
+        self.migrations.meta_deletions.push(MetaDeletion { idx, group, created_slot, after, submitted: false });
         self.migrations.check_soon();
     }
 
     fn submit_meta_deletions(&mut self, storage: &mut Storage, catch_up: &mut CatchUp) {
-        for of in self.migrations.meta_deletions.iter_mut().filter(|of| !of.submitted) {
-            if !storage.is_durable(of.after) {
-                continue;
+        for deletion in &mut self.migrations.meta_deletions {
+            if !deletion.submitted && storage.is_durable(deletion.after) {
+                deletion.submitted = true;
+                let update = MigrationUpdate::Gone { group: deletion.group, made: deletion.created_slot };
+                catch_up.store_ops().push(meta_op(self.migrations.write_meta.as_ref(), deletion.idx, update));
             }
-            of.submitted = true;
-            let (note, group, made) = (
-                Arc::clone(self.migrations.write_meta.as_ref().expect("the driver has set it")),
-                of.group,
-                of.created_slot,
-            );
-            let note = Box::new(move || note(MigrationUpdate::Gone { group, made }));
-            catch_up.store_ops().push(StoreOp::Note { group: of.idx, note });
         }
     }
 
     /// Completes the deletion of a dropped group's `meta` entry.
     fn on_meta_deleted(&mut self, idx: GroupIdx, result: Result<(), String>, cx: &Context) {
-        let Some(place) = self.migrations.meta_deletions.iter().position(|of| of.idx == idx && of.submitted) else {
+        let deletions = &mut self.migrations.meta_deletions;
+        let Some(position) = deletions.iter().position(|deletion| deletion.idx == idx && deletion.submitted) else {
             return;
         };
+        let MetaDeletion { group, created_slot, .. } = deletions[position];
         if let Err(reason) = result {
-            let group = self.migrations.meta_deletions[place].group;
-            tracing::error!(group, reason, "it cannot be noted that a group is gone: this is tried again");
-            self.migrations.meta_deletions[place].submitted = false;
+            tracing::error!(group, reason, "cannot remove a dropped group from the `meta` file: retrying");
+            deletions[position].submitted = false;
             return;
         }
-        let MetaDeletion { group, created_slot: made, .. } = self.migrations.meta_deletions.remove(place);
+        deletions.remove(position);
         mark(Mark::MovedGroupForgotten);
-        cx.placement.forget(group, made);
+        cx.placement.forget(group, created_slot);
     }
 
     /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating.
@@ -294,7 +277,7 @@ impl Catalog {
         }
     }
 
-    /// Like [`Shard::absent_rejection`], for reads.
+    /// Like [`Self::absent_rejection`], for reads.
     pub(crate) fn absent_read_error(&self, id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> ReadError {
         match self.absent_rejection(id, cx, groups, peers) {
             Rejection::UnknownGroup => ReadError::UnknownGroup(id),
@@ -307,32 +290,39 @@ impl Catalog {
 
     /// Sends a peer this node's replica ids that do not follow from the handshake.
     pub(crate) fn send_replica_ids(&self, peer: usize, cx: &Context, peers: &mut Peers) {
-        let names: Vec<(u128, u128)> = self.dynamic.factory.replica_ids.named().collect();
-        for (uid, replica) in names {
+        for (uid, replica) in self.dynamic.factory.replica_ids.named() {
             peers.send_replica_id(peer, uid, replica, cx);
         }
     }
 
     /// Whether a group's deletion or migration is not durable yet.
     pub(crate) fn needs_old_segments(&self) -> bool {
-        self.dynamic.is_deleting() || self.is_migrating() || self.migrations.has_meta_deletions()
+        self.dynamic.deleting.is_some() || self.is_migrating() || !self.migrations.meta_deletions.is_empty()
     }
 
+    /// Whether any group is migrating to or from this shard.
     pub(crate) fn is_migrating(&self) -> bool {
         self.migrations.is_busy()
     }
 }
 
-fn migration_message(group: GroupId, number: u64, what: MigrationBody, cx: &Context) -> MigrationMessage {
-    MigrationMessage { group, number, from: cx.shard, body: what }
+/// The store operation that updates the `meta` file off the shard's thread. `idx` identifies its completion.
+fn meta_op(write_meta: Option<&MetaWriter>, idx: GroupIdx, update: MigrationUpdate) -> StoreOp {
+    let write_meta = Arc::clone(write_meta.expect("the driver has set the `meta` writer"));
+    StoreOp::PersistMigration { group: idx, note: Box::new(move || write_meta(update)) }
+}
+
+fn migration_message(group: GroupId, number: u64, body: MigrationBody, cx: &Context) -> MigrationMessage {
+    MigrationMessage { group, number, from: cx.shard, body }
 }
 
 /// Forwards submitted entries to their group's new shard.
 pub(crate) fn forward_submitter(group: GroupId, to: usize, submitter: Submitter, cx: &mut Context) {
-    post_pass(to, migration_message(group, 0, MigrationBody::Submitter(Box::new(submitter)), cx), cx);
+    post_message(to, migration_message(group, 0, MigrationBody::Submitter(Box::new(submitter)), cx), cx);
 }
 
-fn post_pass(to: usize, pass: MigrationMessage, cx: &mut Context) {
+/// Asks the driver to deliver a message to another shard.
+fn post_message(to: usize, message: MigrationMessage, cx: &mut Context) {
     assert_ne!(to, cx.shard, "a group migrates between two shards");
-    cx.notices.push(Notice::Migration(to, pass));
+    cx.notices.push(Notice::Migration(to, message));
 }

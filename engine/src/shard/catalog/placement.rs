@@ -1,8 +1,8 @@
 //! Placed groups, which have replicas on only some of the nodes. See `docs/internals/placement.md`.
 //!
-//! A catalog's leader handles admin commands ([`orders`]). Each node creates and deletes its [`replicas`] to match its
+//! A catalog's leader handles admin [`commands`]. Each node creates and deletes its [`replicas`] to match its
 //! copy of the catalog. A group's leader changes the [`voters`] to match, and reports completion. Nodes that share no
-//! group need no [`connections`]. This file holds the shared state and the message handling.
+//! group need no [`connections`]. This file holds the shared state and the greeting.
 
 pub(crate) mod commands;
 pub(crate) mod connections;
@@ -23,7 +23,7 @@ use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
-use crate::state::placements::{Assignment, Stage};
+use crate::state::placements::{Assignment, Command, Stage};
 use commands::PlacementCommands;
 
 /// The limits on replica incarnations per wire frame, and per peer.
@@ -32,7 +32,7 @@ const INCARNATIONS_MAX: usize = 1 << 20;
 
 /// A replica's view of its group's placement.
 pub(crate) struct ReplicaPlacement {
-    pub(super) assignment: Assignment,
+    assignment: Assignment,
     /// When to take the next step of a replica move.
     due_ns: u64,
     /// The commit index when this leader began to wait for new voters.
@@ -73,22 +73,25 @@ pub(crate) struct PlacementState {
     /// When to recompute which peers are needed.
     connections_due_ns: u64,
     /// For the driver: reader cursors to set, or to delete (`None`).
-    pub(crate) readers: Vec<(GroupId, String, Option<u64>)>,
+    pub(super) cursor_updates: Vec<(GroupId, String, Option<u64>)>,
 }
 
 impl PlacementState {
     pub(crate) fn is_busy(&self) -> bool {
-        self.commands.is_busy() || !self.deferred.is_empty() || !self.moving.is_empty()
+        !self.commands.pending.is_empty() || !self.deferred.is_empty() || !self.moving.is_empty()
     }
 
     /// Whether a command for this group is in flight.
     pub(super) fn has_command_for(&self, id: GroupId) -> bool {
-        self.commands.is_for(id)
+        self.commands.pending.iter().any(|pending| pending.group() == Some(id))
     }
 
     /// Whether a command that gives this node a replica is in flight.
     pub(super) fn has_command_naming(&self, node: NodeId) -> bool {
-        self.commands.names_node(node)
+        self.commands.pending.iter().any(|pending| match &pending.command {
+            Command::Create { nodes, .. } | Command::Set { nodes, .. } => nodes.contains(&node),
+            _ => false,
+        })
     }
 }
 
@@ -102,11 +105,11 @@ impl Catalog {
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
         peers[peer].incarnations.clear();
         peers[peer].push_control(append_greeting, now_us);
-        let stays = groups.iter().filter(|group| group.incarnation > 0).map(|group| (group.ids.uid, group.incarnation));
-        let stays: Vec<_> = stays.collect();
+        let moved = groups.iter().filter(|group| group.incarnation > 0);
+        let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();
         // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
-        for stays in stays.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
-            peers.send_placement(peer, &PlacementMessage::Stays(stays.to_vec()), cx);
+        for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
+            peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()), cx);
         }
         (peers[peer].needed_by_peer, peers[peer].needed_ns) = (true, cx.now_ns);
         if !peers[peer].needed {
@@ -126,13 +129,13 @@ impl Catalog {
     /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
     pub(crate) fn schedule_placed(
         &mut self,
-        directory: GroupIdx,
+        catalog_idx: GroupIdx,
         all: bool,
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let Some(placements) = groups[directory].apply.catalog.placements() else { return };
+        let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
         if all {
             self.placing.changed.extend(placements.groups.keys());
@@ -143,10 +146,11 @@ impl Catalog {
     }
 }
 
+/// This node's placement profile, as sent to peers.
 fn profile(cx: &Context) -> Profile {
     let config = &cx.config;
-    let directories = cx.shard_map.first_shards.div_ceil(cx.shards as u64);
-    let groups_max = config.segment_mib * GROUPS_PER_SEGMENT_MIB / directories;
+    let catalogs = cx.shard_map.first_shards.div_ceil(cx.shards as u64);
+    let groups_max = config.segment_mib * GROUPS_PER_SEGMENT_MIB / catalogs;
     Profile {
         zone: config.zone.clone(),
         capacity: config.capacity,
@@ -155,6 +159,7 @@ fn profile(cx: &Context) -> Profile {
     }
 }
 
+/// Responds to a peer's greeting with this node's profile.
 pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)), cx);
 }

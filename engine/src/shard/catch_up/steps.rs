@@ -1,20 +1,19 @@
-//! Steps that drive a replica or span many parts: fetching and installing what a replica lacks.
+//! The catch-up steps that drive a replica or span parts: handling checkpoint messages and store completions,
+//! installing checkpoints and apply states, and sending and serving learn requests.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
-use super::fetch::{CheckpointFetch, FETCH_TIMEOUT_NS, RETRIES_MAX, fetch_failed};
-use super::install::ENTRY_FETCH_TIMEOUT_NS;
-use super::install::MissingEntries;
+use super::fetch::fetch_failed;
+use super::install::{ENTRY_FETCH_TIMEOUT_NS, MissingEntries};
 use super::learners::polls_rarely;
-use super::limit::{CatchUpProgress, LearnState, Pacing};
-use super::on_demand::offer_demanded_checkpoint;
+use super::limit::{CatchUpProgress, Pacing};
 use super::serve::{offer_checkpoint, offer_newest, send_state, value_bytes};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
-use crate::checkpoint::{Kept, Part, StoreDone, StoreOp};
+use crate::checkpoint::{CheckpointInfo, FetchId, StoreDone};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
@@ -29,118 +28,71 @@ use crate::state::group_idx::GroupIdx;
 impl Shard {
     /// Responds to a replica that needs trimmed slots: offers a checkpoint, or sends just the apply state.
     fn offer_checkpoint_or_state(&mut self, idx: GroupIdx, peer: u16, from: u64) {
-        if self.cx.is_witness() {
-            return; // Nothing that a witness has would help.
+        let Self { cx, groups, peers, storage, catch_up, .. } = self;
+        if cx.is_witness() {
+            return; // A witness has neither values nor checkpoints.
         }
-        let of = &self.groups[idx].checkpoints;
-        if !of.supported || self.peers.replica_of(&self.groups[idx], peer as usize).is_witness() {
-            return send_state(idx, peer, &self.cx, &self.groups, &mut self.peers, &mut self.storage);
+        let checkpoints = &groups[idx].checkpoints;
+        if !checkpoints.supported || peers.replica_of(&groups[idx], peer as usize).is_witness() {
+            return send_state(idx, peer, cx, groups, peers, storage);
         }
-        if !self.catch_up.demand_checkpoint(idx, peer as usize, of.slot().0 >= from, &self.cx, &mut self.groups) {
+        if !catch_up.demand_checkpoint(idx, peer as usize, checkpoints.slot().0 >= from, cx, groups) {
             return;
         }
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
-        let group = &self.groups[idx];
-        let served = group.checkpoints.served_to(peer as usize, self.cx.now_ns);
+        let group = &mut groups[idx];
+        let served = group.checkpoints.served_to(peer as usize, cx.now_ns);
         match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.reclaimed_to()).cloned() {
-            Some(kept) => offer_checkpoint(&mut self.groups[idx], peer as usize, kept, &self.cx, &mut self.peers),
-            None => offer_newest(&mut self.groups[idx], peer as usize, &self.cx, &mut self.peers),
+            Some(kept) => offer_checkpoint(group, peer as usize, kept, cx, peers),
+            None => offer_newest(group, peer as usize, cx, peers),
         }
     }
 
     pub(crate) fn on_checkpoint_message(&mut self, idx: GroupIdx, peer: usize, message: CheckpointMessage) {
-        if self.cx.is_witness() || self.peers.replica_of(&self.groups[idx], peer).is_witness() {
+        let Self { cx, groups, peers, catch_up, .. } = self;
+        if cx.is_witness() || peers.replica_of(&groups[idx], peer).is_witness() {
             return; // A witness has no checkpoints and needs none.
         }
         match message {
             CheckpointMessage::Offer(offer) => self.on_offer(idx, peer, offer),
             CheckpointMessage::Want { index } => {
-                let reaches = self.groups[idx].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
-                if self.catch_up.demand_checkpoint(idx, peer, reaches, &self.cx, &mut self.groups) {
-                    offer_newest(&mut self.groups[idx], peer, &self.cx, &mut self.peers);
+                let is_recent = groups[idx].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
+                if catch_up.demand_checkpoint(idx, peer, is_recent, cx, groups) {
+                    offer_newest(&mut groups[idx], peer, cx, peers);
                 }
             }
             CheckpointMessage::Pull { part, offset, bytes } => {
-                self.catch_up.on_pull(idx, peer, (part, offset, bytes), &self.cx, &mut self.groups, &mut self.peers)
+                catch_up.on_pull(idx, peer, (part, offset, bytes), cx, groups, peers)
             }
             CheckpointMessage::Chunk { part, offset, bytes } => {
-                self.catch_up.on_chunk(idx, peer, (part, offset, bytes), &self.cx, &mut self.groups)
+                catch_up.on_chunk(idx, peer, (part, offset, bytes), cx, groups)
             }
         }
     }
 
-    fn on_offer(&mut self, idx: GroupIdx, peer: usize, offer: Kept) {
-        let now_ns = self.cx.now_ns;
-        let group = &mut self.groups[idx];
-        let behind = group.replica.can_install(offer.slot());
-        let lacks = group.checkpoints.needs_fetch && offer.index() + 1 >= group.first_index();
-        if !behind && !lacks {
+    fn on_offer(&mut self, idx: GroupIdx, peer: usize, offer: CheckpointInfo) {
+        let group = &self.groups[idx];
+        let is_behind = group.replica.can_install(offer.slot());
+        let fills_gap = group.checkpoints.needs_fetch && offer.index() + 1 >= group.first_index();
+        if !is_behind && !fills_gap {
             return;
         }
         // Installing discards the log up to the offer, so applied entries count only if they survive a restart without
         // the log.
         let durable = group.restored_index();
-        let needs = group.delivery.machine_next() <= offer.index()
+        let is_needed = group.delivery.machine_next() <= offer.index()
             || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
-        if !group.checkpoints.supported || !needs {
+        if !group.checkpoints.supported || !is_needed {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
         }
-        if group.checkpoints.restoring || group.checkpoints.restore.is_some() {
-            return;
+        if !group.checkpoints.restoring && group.checkpoints.restore.is_none() {
+            self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &mut self.groups, &mut self.peers);
         }
-        let part = Part { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
-        if let Some(fetch) = &mut group.checkpoints.fetch {
-            let silent = now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && !fetch.finishing;
-            let same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
-            if silent && same && fetch.peer != peer {
-                // Resume from another peer that has the same checkpoint.
-                mark(Mark::FetchGoesOnElsewhere);
-                (fetch.peer, fetch.requested, fetch.progress_ns, fetch.retries) = (peer, fetch.appended, now_ns, 0);
-            } else if silent && fetch.retries >= RETRIES_MAX {
-                mark(Mark::FetchGivenUp);
-                let silent_peer = fetch.peer;
-                group.checkpoints.fetch = None;
-                if silent_peer == peer {
-                    // This peer makes offers but sends no data: wait for the next offer.
-                    return;
-                }
-            } else {
-                return;
-            }
-        }
-        if group.checkpoints.fetch.is_none() {
-            mark(Mark::FetchBegins);
-            tracing::info!(
-                group = group.ids.id,
-                from = self.peers[peer].node,
-                slot = part.slot,
-                bytes = offer.bytes,
-                "the log no longer has what is missing here: a checkpoint is fetched"
-            );
-            group.checkpoints.fetch = Some(Box::new(CheckpointFetch {
-                peer,
-                offer,
-                part,
-                begun: false,
-                requested: 0,
-                appended: 0,
-                stored: 0,
-                finishing: false,
-                progress_ns: now_ns,
-                retries: 0,
-                retry_ns: now_ns + FETCH_TIMEOUT_NS,
-            }));
-            if !self.catch_up.checkpoints.transfers.fetching.contains(&idx) {
-                self.catch_up.checkpoints.transfers.fetching.push(idx);
-            }
-            self.catch_up.checkpoints.ops.push(StoreOp::Begin { group: idx, part });
-        }
-        self.catch_up.request_chunks(&mut self.groups[idx], &self.cx, &mut self.peers);
     }
 
-    fn on_fetch_finished(&mut self, idx: GroupIdx, part: Part, result: Result<Kept, String>) {
-        if self.groups[idx].fetch_of(part).is_none() {
+    fn on_fetch_finished(&mut self, idx: GroupIdx, part: FetchId, result: Result<CheckpointInfo, String>) {
+        if self.groups[idx].matching_fetch(part).is_none() {
             return;
         }
         match result {
@@ -149,27 +101,23 @@ impl Shard {
                 self.groups[idx].checkpoints.fetch = None;
                 self.install_checkpoint(idx, kept);
             }
-            Err(reason) => fetch_failed(idx, &reason, &mut self.groups, &self.peers),
+            Err(reason) => fetch_failed(&mut self.groups[idx], &reason, &self.peers),
         }
     }
 
     /// Installs a complete, durable checkpoint from a peer: records it in the WAL, then restores the state machine.
-    fn install_checkpoint(&mut self, idx: GroupIdx, kept: Kept) {
-        self.catch_up.register_checkpoint(&mut self.groups[idx], kept, &mut self.cx, &mut self.storage);
+    fn install_checkpoint(&mut self, idx: GroupIdx, kept: CheckpointInfo) {
         let group = &mut self.groups[idx];
+        self.catch_up.register_checkpoint(group, kept, &mut self.cx, &mut self.storage);
         // Always restore from the newest checkpoint, which may be one fetched just before a crash.
         let Some(newest) = group.checkpoints.newest() else { return };
         let (state, index) = (newest.state.clone(), newest.index());
-        let installs = group.replica.can_install(state.slot);
         // The state machine may have caught up from the log in the meantime.
-        let needed = group.delivery.machine_next() <= index;
-        if installs {
-            if !needed {
-                return self.install_state(idx, state);
-            }
+        let is_needed = group.delivery.machine_next() <= index;
+        if group.replica.can_install(state.slot) {
             self.install_state(idx, state);
         }
-        if needed {
+        if is_needed {
             let group = &mut self.groups[idx];
             group.checkpoints.restore = Some(group.records.appended());
             self.catch_up.restore_state_machine(idx, &mut self.groups);
@@ -185,33 +133,29 @@ impl Shard {
                 && group.replica.can_install(kept.slot())
             {
                 mark(Mark::CheckpointBeforeLog);
-                let state = kept.state.clone();
-                self.install_state(idx, state);
+                self.install_state(idx, kept.state.clone());
             }
         }
     }
 
     fn on_restored(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
         let group = &mut self.groups[idx];
+        let id = group.ids.id;
+        debug_assert!(group.checkpoints.restoring, "the store held the state machine");
         group.checkpoints.restoring = false;
         group.delivery.return_machine(machine, result.as_ref().ok().copied());
         match result {
             Ok(index) => {
                 mark(Mark::MachineRestored);
-
                 group.checkpoints.needs_fetch = false;
-                tracing::info!(group = group.ids.id, index, "the state machine is restored from a checkpoint");
-                let group = group.ids.id;
-                self.storage.require_formats_of_state(&self.groups[idx], &mut self.cx);
-                self.groups[idx].on_machine_progress();
-                self.cx.emit_event(Event::CheckpointInstalled { group, index });
+                tracing::info!(group = id, index, "restored the state machine from a checkpoint");
+                self.storage.require_formats_of_state(group, &mut self.cx);
+                group.on_machine_progress();
+                self.cx.emit_event(Event::CheckpointInstalled { group: id, index });
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             Err(reason) => {
-                self.cx.fail(format!(
-                    "the state machine of group {} cannot be restored from a checkpoint: {reason}",
-                    group.ids.id
-                ));
+                self.cx.fail(format!("the state machine of group {id} cannot be restored from a checkpoint: {reason}"));
             }
         }
     }
@@ -219,28 +163,25 @@ impl Shard {
     /// Updates the throttling state after the replica has handled a message.
     pub(crate) fn update_catch_up(&mut self, idx: GroupIdx, from: MemberId, progress: CatchUpProgress) {
         let group = &mut self.groups[idx];
-        let turn = &mut group.catch_up.pacing;
+        let pacing = &mut group.catch_up.pacing;
         match progress {
             CatchUpProgress::None => {}
             CatchUpProgress::Behind => self.on_peer_progress(idx, from),
-            CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => {
-                // The replica has caught up.
-                let queued = group.catch_up.queued;
-                group.catch_up = LearnState { queued, ..LearnState::default() };
-            }
+            // The replica has caught up.
+            CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => group.catch_up.reset(),
             CatchUpProgress::Learned { .. } => {}
             CatchUpProgress::Stalled(stalled) => {
-                let leads = group.replica.leader().is_some_and(|ballot| ballot.member == from);
-                match *turn {
-                    Pacing::Throttled | Pacing::Queued if leads && stalled && !is(Bug::LaggardsNeverHurry) => {
-                        let waits = std::mem::replace(turn, Pacing::Urgent) == Pacing::Queued;
-                        if let Some(to) = group.replica.learning_source().filter(|_| waits) {
+                let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member == from);
+                match *pacing {
+                    Pacing::Throttled | Pacing::Queued if is_from_leader && stalled && !is(Bug::LaggardsNeverHurry) => {
+                        let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;
+                        if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
                             mark(Mark::LearnHurries);
                             self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
                             self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                         }
                     }
-                    Pacing::Urgent if leads && !stalled => *turn = Pacing::Throttled,
+                    Pacing::Urgent if is_from_leader && !stalled => *pacing = Pacing::Throttled,
                     _ => {}
                 }
             }
@@ -251,125 +192,90 @@ impl Shard {
     pub(crate) fn send_queued_learns(&mut self) {
         while let Some(idx) = self.catch_up.limit.waiting.front().copied() {
             let group = &self.groups[idx];
-            let asked = group.replica.learning_source().filter(|_| group.catch_up.pacing == Pacing::Queued);
-            if asked.is_some() && !self.catch_up.may_send_learn(idx, &self.cx, &self.groups) {
+            let source = group.replica.learning_source().filter(|_| group.catch_up.pacing == Pacing::Queued);
+            if source.is_some() && !self.catch_up.may_send_learn(idx, &self.cx, &self.groups) {
                 return;
             }
             self.catch_up.limit.waiting.pop_front();
-            let asking = &mut self.groups[idx].catch_up;
-            asking.queued = false;
-            if let Some(to) = asked {
+            let state = &mut self.groups[idx].catch_up;
+            debug_assert!(state.queued, "a group is queued once");
+            state.queued = false;
+            if let Some(to) = source {
                 self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
                 self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
-            } else if asking.pacing == Pacing::Queued {
-                asking.pacing = Pacing::Throttled;
+            } else if state.pacing == Pacing::Queued {
+                state.pacing = Pacing::Throttled;
             }
         }
     }
 
     /// Handles a completion from the checkpoint store.
     pub(crate) fn on_store(&mut self, done: StoreDone) {
-        let done = match done {
-            StoreDone::Exported { group, result } => return self.on_exported(group, result),
-            StoreDone::Imported { group, result } => {
-                return self.catalog.on_imported(
-                    group,
-                    result,
-                    &mut self.cx,
-                    &self.groups,
-                    &mut self.storage,
-                    &mut self.catch_up,
-                );
-            }
-            StoreDone::Noted { group, result } => return self.catalog.on_meta_written(group, result, &mut self.cx),
-            done => done,
-        };
-        if let Some(group) = done.group()
-            && self.groups[group].is_vacant()
-        {
-            return self.catch_up.on_store_for_removed_group(group, done, &self.groups);
-        }
+        let Self { cx, groups, peers, storage, catch_up, catalog, .. } = self;
         match done {
-            StoreDone::Written { group, result } => {
-                self.catch_up.end_checkpoint(group, &mut self.groups);
-                match result {
-                    Ok(kept) => {
-                        mark(Mark::CheckpointWritten);
-                        let index = kept.index();
-                        self.catch_up.checkpoints.last_bytes = kept.bytes;
-                        self.catch_up.register_checkpoint(
-                            &mut self.groups[group],
-                            kept,
-                            &mut self.cx,
-                            &mut self.storage,
-                        );
-                        offer_demanded_checkpoint(&mut self.groups[group], &self.cx, &mut self.peers);
-                        self.cx.emit_event(Event::CheckpointTaken { group: self.groups[group].ids.id, index });
-                        let of = &mut self.groups[group].checkpoints;
-                        of.waiters.drain(..of.covered_waiters.min(of.waiters.len())).for_each(|reply| reply(Ok(index)));
-                        if !of.waiters.is_empty() {
-                            self.catch_up.schedule_checkpoint(group, &self.cx, &mut self.groups);
-                        }
-                        self.reclaim_segments();
-                    }
-                    Err(reason) => checkpoint_failed(&mut self.groups[group], &reason, &self.cx),
-                }
-                self.catch_up.take_due_checkpoints(
-                    &mut self.cx,
-                    &mut self.groups,
-                    &self.peers,
-                    &mut self.storage,
-                    &mut self.applier,
-                );
+            // These belong to migrations, in which the group may be a tombstone.
+            StoreDone::Exported { group, result } => self.on_exported(group, result),
+            StoreDone::Imported { group, result } => catalog.on_imported(group, result, cx, groups, storage, catch_up),
+            StoreDone::MigrationPersisted { group, result } => catalog.on_meta_written(group, result, cx),
+            done if done.group().is_some_and(|idx| groups[idx].is_vacant()) => {
+                catch_up.on_store_for_removed_group(done, groups)
             }
-            StoreDone::Read { request, result } => {
-                self.catch_up.on_checkpoint_read(request, result, &self.cx, &mut self.groups, &mut self.peers)
-            }
-            StoreDone::Begun { group, part, result } => {
-                self.catch_up.on_fetch_begun(group, part, result, &self.cx, &mut self.groups, &mut self.peers)
-            }
+            StoreDone::Written { group, result } => self.on_written(group, result),
+            StoreDone::Read { request, result } => catch_up.on_checkpoint_read(request, result, cx, groups, peers),
+            StoreDone::Begun { group, part, result } => catch_up.on_fetch_begun(group, part, result, cx, groups, peers),
             StoreDone::Appended { group, part, result } => {
-                self.catch_up.on_fetch_appended(group, part, result, &self.cx, &mut self.groups, &mut self.peers)
+                catch_up.on_fetch_appended(group, part, result, cx, groups, peers)
             }
             StoreDone::Finished { group, part, result } => self.on_fetch_finished(group, part, result),
             StoreDone::Restored { group, machine, result } => self.on_restored(group, machine, result),
-            StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::Noted { .. } => {
-                unreachable!("they are taken before")
-            }
         }
+    }
+
+    fn on_written(&mut self, idx: GroupIdx, result: Result<CheckpointInfo, String>) {
+        let Self { cx, groups, peers, storage, catch_up, .. } = self;
+        catch_up.end_checkpoint(idx, groups);
+        match result {
+            Ok(kept) => {
+                catch_up.on_checkpoint_written(idx, kept, cx, groups, peers, storage);
+                self.reclaim_segments();
+            }
+            Err(reason) => checkpoint_failed(&mut groups[idx], &reason, cx),
+        }
+        let Self { cx, groups, peers, storage, applier, catch_up, .. } = self;
+        catch_up.take_due_checkpoints(cx, groups, peers, storage, applier);
     }
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
     pub(crate) fn on_peer_state(&mut self, idx: GroupIdx, peer: usize, state: ApplyState) {
-        let sharers = self.peers.replica_peers(&self.groups[idx]);
+        let replica_peers = self.peers.replica_peers(&self.groups[idx]);
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind = self.applier.is_applying(idx, &self.groups)
             && self.groups[idx].delivery.machine_next() < self.groups[idx].apply.next_index;
         let group = &mut self.groups[idx];
-        let is_restored = group.checkpoints.restoring || group.checkpoints.restore.is_some();
-        if !group.replica.can_install(state.slot) || is_restored || is_behind {
+        let is_restoring = group.checkpoints.restoring || group.checkpoints.restore.is_some();
+        if !group.replica.can_install(state.slot) || is_restoring || is_behind {
             return;
         }
         // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
-        let begins = if group.has_machine() { group.delivery.machine_next() } else { group.apply.next_index };
-        if begins < state.next_index && !group.replica.is_witness() {
+        let first_missing = if group.has_machine() { group.delivery.machine_next() } else { group.apply.next_index };
+        if first_missing < state.next_index && !group.replica.is_witness() {
             let now_ns = self.cx.now_ns;
-            let (has_machine, lacking) = (group.has_machine(), &mut group.missing);
-            if lacking.from != begins {
-                *lacking = MissingEntries {
-                    from: begins,
+            let (has_machine, missing) = (group.has_machine(), &mut group.missing);
+            if missing.from != first_missing {
+                *missing = MissingEntries {
+                    from: first_missing,
                     since_ns: now_ns,
                     trimmed_by: Default::default(),
                     lowest_first_index: u64::MAX,
                 };
             }
-            let is_new_report = lacking.trimmed_by.insert(peer);
-            lacking.lowest_first_index = lacking.lowest_first_index.min(state.next_index);
-            let is_nearest = lacking.lowest_first_index == state.next_index;
-            let (without, since_ns) = (&lacking.trimmed_by, lacking.since_ns);
-            let is_without = |idx: usize| without.contains(&idx);
+            let is_new_report = missing.trimmed_by.insert(peer);
+            missing.lowest_first_index = missing.lowest_first_index.min(state.next_index);
+            let has_longest_log = missing.lowest_first_index == state.next_index;
+            let (trimmed_by, since_ns) = (&missing.trimmed_by, missing.since_ns);
+            let has_trimmed = |peer: usize| trimmed_by.contains(&peer);
             if has_machine {
-                if !sharers.into_iter().all(is_without) {
+                if !replica_peers.into_iter().all(has_trimmed) {
                     return;
                 }
                 if group.placed.is_some() && !group.replica.votes() {
@@ -382,12 +288,10 @@ impl Shard {
                     }
                     return;
                 }
+                let (id, trimmed) = (group.ids.id, state.next_index - 1);
                 self.cx.fail(format!(
-                    "the state machine of group {} needs index {begins}, and the other replicas have trimmed their logs \
-                     up to index {}: restore its data from a backup that holds index {} or later",
-                    group.ids.id,
-                    state.next_index - 1,
-                    state.next_index - 1
+                    "the state machine of group {id} needs index {first_missing}, and the other replicas have trimmed \
+                     their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or later"
                 ));
                 return;
             }
@@ -395,18 +299,18 @@ impl Shard {
                 group.incarnation > 0 && placed.assignment().wants(self.cx.node) && !group.replica.votes()
             };
             // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
-            if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(without))
+            if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(trimmed_by))
                 && now_ns < since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS
             {
                 return;
             }
             // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-            let may_have = |idx: usize| self.peers[idx].connection.is_some() && !is_without(idx);
-            if now_ns < since_ns + ENTRY_FETCH_TIMEOUT_NS && sharers.into_iter().any(may_have) {
+            let may_have = |peer: usize| self.peers[peer].connection.is_some() && !has_trimmed(peer);
+            if now_ns < since_ns + ENTRY_FETCH_TIMEOUT_NS && replica_peers.into_iter().any(may_have) {
                 return;
             }
             // The peer whose log begins earliest is preferred.
-            if now_ns < since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !is_nearest {
+            if now_ns < since_ns + 2 * ENTRY_FETCH_TIMEOUT_NS && !has_longest_log {
                 return;
             }
         }
@@ -417,6 +321,7 @@ impl Shard {
     fn install_state(&mut self, idx: GroupIdx, mut state: ApplyState) {
         self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
         let group = &mut self.groups[idx];
+        debug_assert!(group.replica.can_install(state.slot), "the state is ahead of the commit index");
         // Checkpoints, and states from older releases, lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
@@ -431,7 +336,7 @@ impl Shard {
         });
         let group = &self.groups[idx];
         if group.kind == GroupKind::Catalog {
-            self.catalog.note_catalog_changed(group.ids.home);
+            self.catalog.on_catalog_changed(group.ids.home);
         }
     }
 
@@ -441,7 +346,7 @@ impl Shard {
     fn on_peer_progress(&mut self, idx: GroupIdx, from: MemberId) {
         // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
         let group = &self.groups[idx];
-        if polls_rarely(&self.groups[idx], &self.cx, &self.peers)
+        if polls_rarely(group, &self.cx, &self.peers)
             || group.kind == GroupKind::Catalog && group.catch_up.known_chosen <= group.replica.log().chosen()
         {
             self.groups[idx].catch_up.timeouts = 0;
@@ -459,24 +364,18 @@ impl Shard {
         let group = &self.groups[idx];
         let log = group.replica.log();
         if from <= log.floor() {
-            let places = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);
-            let places: Vec<RecordPlace> = places
-                .take_while({
-                    let mut next = from.0;
-                    move |(slot, _)| {
-                        next += 1;
-                        // Slots above the floor may not be on disk yet.
-                        *slot + 1 == next && *slot <= log.floor().0
-                    }
-                })
-                .map(|(_, place)| place.record())
+            let records = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);
+            // Stop at a gap, and at the floor: slots above it may not be on disk yet.
+            let locations: Vec<RecordPlace> = (from.0..=log.floor().0)
+                .zip(records)
+                .take_while(|(expected, (slot, _))| slot == expected)
+                .map(|(_, (_, location))| location.record())
                 .collect();
-            if places.is_empty() {
-                self.offer_checkpoint_or_state(idx, peer, from.0);
-                return;
+            if locations.is_empty() {
+                return self.offer_checkpoint_or_state(idx, peer, from.0);
             }
             mark(Mark::LearnFromLog);
-            self.storage.read_disk(places, ReadPurpose::Learn { group: idx, peer });
+            self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer });
             return;
         }
         mark(Mark::LearnFromMemory);
@@ -484,7 +383,7 @@ impl Shard {
         let mut bytes = 0;
         let last = if is(Bug::UnchosenIsServed) { log.last() } else { log.chosen() };
         for slot in (from.0..=last.0).map(Slot) {
-            bytes += log.get(slot).map_or(0, |e| value_bytes(&e.value.body));
+            bytes += log.get(slot).map_or(0, |entry| value_bytes(&entry.value.body));
             if bytes > bytes_max && slot > from {
                 break;
             }
@@ -492,11 +391,8 @@ impl Shard {
         }
         let mut records = Vec::new();
         for slot in (from.0..=through.0).map(Slot) {
-            let value = self.peers.value_for_peer(
-                &self.groups[idx],
-                peer,
-                &log.get(slot).expect("slots above the floor are in memory").value,
-            );
+            let entry = log.get(slot).expect("slots above the floor are in memory");
+            let value = self.peers.value_for_peer(group, peer, &entry.value);
             wire::append_learned(&mut records, group.ids.uid, slot, through, log.chosen(), &value);
         }
         self.peers.send_records(peer, records, &self.cx);

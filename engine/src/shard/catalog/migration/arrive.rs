@@ -5,10 +5,10 @@ use synod_core::{Configuration, Recovered, ReplicaId, Slot};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
-use super::{MigrationBody, RETRY_NS, migration_message, post_pass};
+use super::{MigrationBody, RETRY_NS, meta_op, migration_message, post_message};
 use crate::api::outcome::GroupId;
 use crate::api::shard_map::MigratedTo;
-use crate::checkpoint::{Kept, StoreOp};
+use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
@@ -31,7 +31,7 @@ pub(crate) struct Arriving {
     pub(super) idx: GroupIdx,
     pub(super) from: usize,
     pub(super) number: u64,
-    pub(super) names: GroupIds,
+    pub(super) ids: GroupIds,
     /// For a dynamic group: its creation slot and parameters.
     pub(super) creation: Option<(Slot, InitialConfig)>,
     pub(super) replica: ReplicaId,
@@ -45,7 +45,7 @@ pub(crate) struct Arriving {
     /// The newest segment when the migration began. Older segments hold none of its records.
     pub(super) first_generation: u64,
     pub(super) stage: ArrivalStage,
-    pub(super) checkpoint: Option<Kept>,
+    pub(super) checkpoint: Option<CheckpointInfo>,
     /// The checkpoint is being copied.
     pub(super) importing: bool,
 }
@@ -59,17 +59,17 @@ pub(crate) enum ArrivalStage {
     Committing {
         found: Box<(Recovered<Payload>, RecoveredGroup)>,
         /// When to retry a failed update.
-        again_ns: Option<u64>,
+        retry_ns: Option<u64>,
     },
 }
 
 impl Arriving {
     /// Whether recovery would reproduce the group's state on the source shard.
     fn matches_source(&self) -> bool {
-        let Some(found) = self.recoverer.group(self.names.uid) else { return false };
-        let votes = found.summary();
-        let settled = Summary { apply: votes.apply.at_entry_boundary(), ..votes };
-        self.recoverer.malformed.is_none() && found.hole().is_none() && settled == self.summary
+        let Some(found) = self.recoverer.group(self.ids.uid) else { return false };
+        let summary = found.summary();
+        let summary = Summary { apply: summary.apply.at_entry_boundary(), ..summary };
+        self.recoverer.malformed.is_none() && found.hole().is_none() && summary == self.summary
     }
 }
 
@@ -83,7 +83,7 @@ impl Catalog {
         groups: &Groups,
         storage: &mut Storage,
     ) {
-        let arriving = self.migrations.arriving.get_mut(&id).expect("the caller has seen it");
+        let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
         arriving.frame = storage.append_migrated(arriving.idx, header, body, groups);
         arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
     }
@@ -100,18 +100,20 @@ impl Catalog {
         let Some(arriving) = self.migrations.arriving.get_mut(&id).filter(|arriving| arriving.number == number) else {
             return;
         };
+        debug_assert!(matches!(arriving.stage, ArrivalStage::AwaitingRecords), "records are sent only on request");
         arriving.stage = ArrivalStage::Persisting { last };
         for (header, body) in records {
             self.push_arriving(id, &header, &body, groups, storage);
         }
     }
 
+    /// Requests more records, or commits, once the previous ones are durable. Retries failed commits.
     pub(super) fn step_arrivals(&mut self, cx: &mut Context, storage: &mut Storage, catch_up: &mut CatchUp) {
         let ids: Vec<GroupId> = self.migrations.arriving.keys().copied().collect();
         for id in ids {
-            let arriving = self.migrations.arriving.get_mut(&id).expect("it is one of them");
-            if let ArrivalStage::Committing { again_ns, .. } = &mut arriving.stage
-                && again_ns.take_if(|again_ns| *again_ns <= cx.now_ns).is_some()
+            let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
+            if let ArrivalStage::Committing { retry_ns, .. } = &mut arriving.stage
+                && retry_ns.take_if(|retry_ns| *retry_ns <= cx.now_ns).is_some()
             {
                 self.persist_migration(id, cx, catch_up);
                 continue;
@@ -123,8 +125,7 @@ impl Catalog {
             let (from, number) = (arriving.from, arriving.number);
             if !last {
                 arriving.stage = ArrivalStage::AwaitingRecords;
-                let pass = migration_message(id, number, MigrationBody::More, cx);
-                post_pass(from, pass, cx);
+                post_message(from, migration_message(id, number, MigrationBody::More, cx), cx);
             } else if !arriving.importing {
                 self.commit_migration(id, cx, storage, catch_up);
             }
@@ -133,46 +134,37 @@ impl Catalog {
 
     /// Verifies the durable copy and starts the commit.
     fn commit_migration(&mut self, id: GroupId, cx: &mut Context, storage: &mut Storage, catch_up: &mut CatchUp) {
-        let arriving = self.migrations.arriving.get_mut(&id).expect("the caller has seen it");
-        let (uid, number) = (arriving.names.uid, arriving.number);
-        let whole = arriving.matches_source().then(|| arriving.recoverer.finish(id, uid).ok()).flatten();
-        let Some(found) = whole else {
-            return self.abort_arrival(
-                id,
-                number,
-                "what was copied is not the same group: this is a bug",
-                cx,
-                storage,
-                catch_up,
-            );
+        let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
+        let (uid, number) = (arriving.ids.uid, arriving.number);
+        let recovered = arriving.matches_source().then(|| arriving.recoverer.finish(id, uid).ok()).flatten();
+        let Some(found) = recovered else {
+            let reason = "the copy does not recover to the source's state: this is a bug";
+            return self.abort_arrival(id, number, reason, cx, storage, catch_up);
         };
-        arriving.stage = ArrivalStage::Committing { found: Box::new(found), again_ns: None };
+        arriving.stage = ArrivalStage::Committing { found: Box::new(found), retry_ns: None };
         self.persist_migration(id, cx, catch_up);
     }
 
     /// Updates the node's `meta` file to name this shard for the group.
     fn persist_migration(&self, id: GroupId, cx: &Context, catch_up: &mut CatchUp) {
         let arriving = &self.migrations.arriving[&id];
-        let made = arriving.creation.as_ref().map(|(slot, birth)| (slot.0, birth.clone()));
+        assert!(matches!(arriving.stage, ArrivalStage::Committing { .. }), "only a verified copy is committed");
+        let made = arriving.creation.as_ref().map(|(slot, initial)| (slot.0, initial.clone()));
         let (number, shard, replica) = (arriving.number, cx.shard as u32, arriving.replica.0);
-        let moved = MigratedGroup { group: id, made, number, renewed: false, shard, replica };
-        let note = std::sync::Arc::clone(self.migrations.write_meta.as_ref().expect("the driver has set it"));
-        let note = Box::new(move || note(MigrationUpdate::Moved(moved)));
-        catch_up.store_ops().push(StoreOp::Note { group: arriving.idx, note });
+        let update = MigrationUpdate::Moved(MigratedGroup { group: id, made, number, renewed: false, shard, replica });
+        catch_up.store_ops().push(meta_op(self.migrations.write_meta.as_ref(), arriving.idx, update));
     }
 
     fn arriving_at(&mut self, idx: GroupIdx) -> Option<(GroupId, &mut Arriving)> {
-        self.migrations
-            .arriving
-            .iter_mut()
-            .find(|(_, arriving)| arriving.idx == idx)
-            .map(|(id, arriving)| (*id, arriving))
+        let (id, arriving) = self.migrations.arriving.iter_mut().find(|(_, arriving)| arriving.idx == idx)?;
+        Some((*id, arriving))
     }
 
+    /// Completes the copy of an incoming group's checkpoint.
     pub(crate) fn on_imported(
         &mut self,
         idx: GroupIdx,
-        result: Result<Kept, String>,
+        result: Result<CheckpointInfo, String>,
         cx: &mut Context,
         groups: &Groups,
         storage: &mut Storage,
@@ -182,15 +174,8 @@ impl Catalog {
         match (self.arriving_at(idx), result) {
             (Some((_, arriving)), Ok(kept)) => (arriving.checkpoint, arriving.importing) = (Some(kept), false),
             (Some((id, arriving)), Err(reason)) => {
-                let number = arriving.number;
-                self.abort_arrival(
-                    id,
-                    number,
-                    &format!("its checkpoint cannot be copied: {reason}"),
-                    cx,
-                    storage,
-                    catch_up,
-                );
+                let (number, reason) = (arriving.number, format!("its checkpoint cannot be copied: {reason}"));
+                self.abort_arrival(id, number, &reason, cx, storage, catch_up);
             }
             // The migration was aborted in the meantime.
             (None, Ok(kept)) => catch_up.store_ops().push(StoreOp::Remove { uid, slot: kept.slot().0 }),
@@ -200,22 +185,20 @@ impl Catalog {
 
     /// Completes an update of the `meta` file. After an error, the file may hold either version.
     pub(crate) fn on_meta_written(&mut self, idx: GroupIdx, result: Result<(), String>, cx: &mut Context) {
-        let now_ns = cx.now_ns;
         let Some((id, arriving)) = self.arriving_at(idx) else { return self.on_meta_deleted(idx, result, cx) };
         let (from, number) = (arriving.from, arriving.number);
-        let made = arriving.creation.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot);
+        let created_slot = arriving.creation.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot);
         if let Err(reason) = result {
             // Recovery might use either shard, so the only safe step is to retry. The group stays frozen until then.
             mark(Mark::MoveNotedAgain);
-            tracing::error!(group = id, reason, "it cannot be noted on which shard a group is: this is tried again");
-            if let ArrivalStage::Committing { again_ns, .. } = &mut arriving.stage {
-                *again_ns = Some(now_ns + RETRY_NS);
+            tracing::error!(group = id, reason, "cannot record a migration in the `meta` file: retrying");
+            if let ArrivalStage::Committing { retry_ns, .. } = &mut arriving.stage {
+                *retry_ns = Some(cx.now_ns + RETRY_NS);
             }
             return;
         }
-        cx.placement.put(id, MigratedTo { created_slot: made, shard: cx.shard });
-        let pass = migration_message(id, number, MigrationBody::Committed, cx);
-        post_pass(from, pass, cx);
+        cx.placement.put(id, MigratedTo { created_slot, shard: cx.shard });
+        post_message(from, migration_message(id, number, MigrationBody::Committed, cx), cx);
     }
 
     /// Aborts an incoming migration, unless the commit has begun.
@@ -234,12 +217,12 @@ impl Catalog {
         if matches!(arriving.stage, ArrivalStage::Committing { .. }) {
             return;
         }
-        let Arriving { idx, from, names, checkpoint, .. } = self.migrations.arriving.remove(&id).expect("it is there");
-        storage.forget_records(idx, names.uid);
+        let Arriving { idx, from, ids, checkpoint, .. } =
+            self.migrations.arriving.remove(&id).expect("the group is arriving");
+        storage.forget_records(idx, ids.uid);
         if let Some(kept) = checkpoint {
-            catch_up.store_ops().push(StoreOp::Remove { uid: names.uid, slot: kept.slot().0 });
+            catch_up.store_ops().push(StoreOp::Remove { uid: ids.uid, slot: kept.slot().0 });
         }
-        let pass = migration_message(id, number, MigrationBody::Aborted { reason: reason.into() }, cx);
-        post_pass(from, pass, cx);
+        post_message(from, migration_message(id, number, MigrationBody::Aborted { reason: reason.into() }, cx), cx);
     }
 }

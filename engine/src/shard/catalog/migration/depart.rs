@@ -4,7 +4,7 @@ use synod_core::Slot;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::record::RecordHeader;
 
-use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message, post_pass};
+use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message, post_message};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, readable_record};
 use crate::shard::apply::Applier;
@@ -49,22 +49,22 @@ impl Catalog {
         self.migrations.departing.remove(&id)
     }
 
+    /// Sets the stage of an outgoing migration, and restarts its timeout.
     pub(super) fn set_stage(&mut self, id: GroupId, stage: DepartureStage, cx: &Context) {
-        let now_ns = cx.now_ns;
         if let Some(departing) = self.migrations.departing.get_mut(&id) {
-            (departing.stage, departing.progress_ns) = (stage, now_ns);
+            (departing.stage, departing.progress_ns) = (stage, cx.now_ns);
         }
     }
 
     /// The outgoing migration of the group at this index.
     pub(crate) fn departing_at(&self, idx: GroupIdx) -> Option<(GroupId, Departing)> {
-        self.migrations.departing.iter().find(|(_, departing)| departing.idx == idx).map(|(id, of)| (*id, *of))
+        let (id, departing) = self.migrations.departing.iter().find(|(_, departing)| departing.idx == idx)?;
+        Some((*id, *departing))
     }
 
-    pub(super) fn send_to_new_shard(&self, id: GroupId, what: MigrationBody, cx: &mut Context) {
+    pub(super) fn send_to_new_shard(&self, id: GroupId, body: MigrationBody, cx: &mut Context) {
         let Departing { to, number, .. } = self.migrations.departing[&id];
-        let pass = migration_message(id, number, what, cx);
-        post_pass(to, pass, cx);
+        post_message(to, migration_message(id, number, body, cx), cx);
     }
 
     /// Sends the next records, now that the target has persisted the previous ones.
@@ -78,35 +78,32 @@ impl Catalog {
     ) {
         let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { idx, stage: DepartureStage::Waiting { next, runs }, .. }) = departing else { return };
-        let group = &groups[idx];
+        let (group, reclaimed_to) = (&groups[idx], groups[idx].retention.reclaimed_to());
         if next <= group.replica.log().last() {
-            let places = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
-            let mut places: Vec<RecordPlace> = places.map(|(_, place)| place.record()).collect();
-            if places.is_empty() {
-                return self.request_abort(id, format!("slot {next} is not in the log's index"), cx);
+            let locations = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
+            let mut locations: Vec<RecordPlace> = locations.map(|(_, location)| location.record()).collect();
+            if locations.is_empty() {
+                return self.request_abort(id, format!("slot {next} is not in the WAL index"), cx);
             }
             // Include the apply state before the first record, for lagging replicas.
-            let begin = group
-                .anchor_at(group.retention.reclaimed_to())
-                .filter(|_| next == group.retention.reclaimed_to().next());
-            places.splice(0..0, begin.map(|begin| begin.location));
+            let base = group.anchor_at(reclaimed_to).filter(|_| next == reclaimed_to.next());
+            locations.splice(0..0, base.map(|base| base.location));
             self.set_stage(id, DepartureStage::Reading { next }, cx);
-            storage.read_disk(places, ReadPurpose::Migration { group: idx });
+            storage.read_disk(locations, ReadPurpose::Migration { group: idx });
             return;
         }
-        let all = group.indexes.len();
-        let of = group.indexes.range(runs..(runs + READABLE_RUNS_MAX).min(all));
-        let of: Vec<_> = of.map(|(slot, index)| (*slot, group.indexes.slots(*slot), *index)).collect();
-        let (runs, records) =
-            (runs + of.len(), vec![readable_record(group.ids.uid, group.retention.reclaimed_to(), &of)]);
-        let last = runs == all;
+        let total = group.indexes.len();
+        let page = group.indexes.range(runs..(runs + READABLE_RUNS_MAX).min(total));
+        let page: Vec<_> = page.map(|(slot, index)| (*slot, group.indexes.slots(*slot), *index)).collect();
+        let (runs, records) = (runs + page.len(), vec![readable_record(group.ids.uid, reclaimed_to, &page)]);
+        let last = runs == total;
         self.set_stage(id, if last { DepartureStage::Sent } else { DepartureStage::Waiting { next, runs } }, cx);
         self.send_to_new_shard(id, MigrationBody::Records { records, last }, cx);
     }
 
     /// Asks the target to abort the migration, unless the commit has begun.
     pub(super) fn request_abort(&self, id: GroupId, reason: String, cx: &mut Context) {
-        tracing::error!(group = id, reason, "a group is not moved to another shard");
+        tracing::error!(group = id, reason, "migration failed");
         self.send_to_new_shard(id, MigrationBody::Abort { reason }, cx);
     }
 
@@ -128,16 +125,16 @@ impl Catalog {
                 Ok(record) => record,
                 Err(error) => return self.request_abort(id, error.to_string(), cx),
             };
-            let begin =
+            let base =
                 split_record(&record).filter(|(header, _)| header.uid == uid && split_value_record(&record).is_none());
-            if let Some((state, known)) = begin.and_then(|(header, body)| base_of(&header, body)) {
+            if let Some((state, known)) = base.and_then(|(header, body)| base_of(&header, body)) {
                 records.push(base_record(uid, &state, known));
                 continue;
             }
             let found =
                 split_value_record(&record).filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, next.0));
             let Some((header, body)) = found else {
-                return self.request_abort(id, format!("the record of slot {next} is not what the index says"), cx);
+                return self.request_abort(id, format!("the record of slot {next} does not match the WAL index"), cx);
             };
             records.push((header, body.to_vec()));
             next = next.next();
@@ -149,6 +146,6 @@ impl Catalog {
 
 /// Whether a frozen group has persisted and applied everything, and responded to its proposals and commands.
 pub(super) fn is_group_drained(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
-    let PendingWork { proposals, reads: _, admin_commands: orders, state } = groups[idx].pending_work();
-    !proposals && !orders && !state && !applier.is_applying(idx, groups)
+    let PendingWork { proposals, reads: _, admin_commands, state } = groups[idx].pending_work();
+    !proposals && !admin_commands && !state && !applier.is_applying(idx, groups)
 }

@@ -1,6 +1,8 @@
-//! Steps that drive a replica or span many parts: a group leaves this shard or arrives here.
+//! The steps of a migration: starting it, handling its messages, freezing and removing the group on the source shard,
+//! and resuming it on the target.
 
 use std::collections::HashSet;
+use std::collections::btree_map::Entry;
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Replica, Slot};
@@ -9,7 +11,7 @@ use super::arrive::{ArrivalStage, Arriving};
 use super::depart::{Departing, DepartureStage, is_group_drained};
 use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
-    STUCK_NS, migration_message, post_pass,
+    STUCK_NS, migration_message, post_message,
 };
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Rejection, TransferError};
@@ -41,31 +43,36 @@ impl Shard {
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
-        let mut orders = Vec::new();
+        let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
-            for ShardAssignment { id, made, on } in group.apply.catalog.placed() {
+            for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
                 // A placed group shares a WAL with its catalog.
                 let is_everywhere = group.apply.catalog.assignment(id).is_none();
                 let to =
                     on.among(self.cx.shards).filter(|_| is_everywhere).unwrap_or_else(|| self.cx.shard_map.shard(id));
-                let now = self.cx.placement.shard(id);
-                let is_known = (made == Slot::ZERO) == (id <= self.cx.shard_map.groups);
-                if now != to && is_known {
-                    orders.push((now, migration_message(id, 0, MigrationBody::Start { made, to }, &self.cx)));
+                let from = self.cx.placement.shard(id);
+                let is_known = (created_slot == Slot::ZERO) == (id <= self.cx.shard_map.groups);
+                if from != to && is_known {
+                    messages
+                        .push((from, migration_message(id, 0, MigrationBody::Start { created_slot, to }, &self.cx)));
                 }
             }
         }
-        let away = self.cx.placement.migrated_dynamic_groups();
-        let names: HashSet<(u64, Slot)> =
-            away.iter().map(|(id, of)| (self.cx.shard_map.catalog(*id), of.created_slot)).collect();
-        self.catalog.migrations.dropped_frames.retain(|made, _| names.contains(made));
-        for (id, MigratedTo { created_slot: made, shard }) in away {
-            if let Some(fate) = self.catalog.drop_status(id, made, &self.cx, &self.groups, &mut self.storage) {
-                orders.push((shard, migration_message(id, 0, MigrationBody::DropStatus { made, fate }, &self.cx)));
+        let migrated = self.cx.placement.migrated_dynamic_groups();
+        let keys: HashSet<(u64, Slot)> =
+            migrated.iter().map(|(id, to)| (self.cx.shard_map.catalog(*id), to.created_slot)).collect();
+        self.catalog.migrations.dropped_frames.retain(|key, _| keys.contains(key));
+        for (id, MigratedTo { created_slot, shard }) in migrated {
+            if let Some(status) = self.catalog.drop_status(id, created_slot, &self.cx, &self.groups, &mut self.storage)
+            {
+                messages.push((
+                    shard,
+                    migration_message(id, 0, MigrationBody::DropStatus { created_slot, status }, &self.cx),
+                ));
             }
         }
-        for (to, order) in orders {
-            self.send_migration(to, order);
+        for (to, message) in messages {
+            self.send_migration(to, message);
         }
     }
 
@@ -76,47 +83,44 @@ impl Shard {
             return;
         }
         let shard_map = self.cx.shard_map;
-        let order = |ShardAssignment { id, made, on: now }| {
-            let on = TargetShard { shard: (shard_map.home(id) % u64::from(now.shards)) as u16, ..now };
-            (on != now).then_some(if made == Slot::ZERO {
+        let recall = |ShardAssignment { id, made: slot, on: current }| {
+            let on = TargetShard { shard: (shard_map.home(id) % u64::from(current.shards)) as u16, ..current };
+            (on != current).then_some(if slot == Slot::ZERO {
                 CatalogCommand::MigrateStatic { id, on }
             } else {
-                CatalogCommand::MigrateDynamic { made, on }
+                CatalogCommand::MigrateDynamic { made: slot, on }
             })
         };
         for number in shard_map.catalogs(self.cx.shard) {
-            let idx = self.groups.catalog(number).expect("it is one of this shard's");
-            let directory = &self.groups[idx];
-            if directory.replica.epoch().is_some() && !directory.pending_work().proposals {
-                let orders: Vec<CatalogCommand> = directory.apply.catalog.placed().filter_map(order).collect();
+            let idx = self.groups.catalog(number).expect("the catalog is on this shard");
+            let group = &self.groups[idx];
+            if group.replica.epoch().is_some() && !group.pending_work().proposals {
+                let commands: Vec<CatalogCommand> = group.apply.catalog.placed().filter_map(recall).collect();
                 // Rejected commands are retried at the next check.
-                let _ = orders.into_iter().try_for_each(|order| self.propose_catalog_command(idx, order, drop));
+                let _ = commands.into_iter().try_for_each(|command| self.propose_catalog_command(idx, command, drop));
             }
         }
     }
 
     /// Notifies the catalog's shard that a dynamic group's final slot is chosen.
-    pub(crate) fn send_final_slot(&mut self, group: GroupId, made: Slot) {
-        let (to, pass) = (
-            self.cx.placement.catalog_shard(group),
-            migration_message(group, 0, MigrationBody::FinalSlotChosen { made }, &self.cx),
-        );
-        self.send_migration(to, pass);
+    pub(crate) fn send_final_slot(&mut self, group: GroupId, created_slot: Slot) {
+        let message = migration_message(group, 0, MigrationBody::FinalSlotChosen { created_slot }, &self.cx);
+        self.send_migration(self.cx.placement.catalog_shard(group), message);
     }
 
-    fn send_migration(&mut self, to: usize, pass: MigrationMessage) {
+    fn send_migration(&mut self, to: usize, message: MigrationMessage) {
         if to == self.cx.shard {
-            self.on_migration_message(pass);
+            self.on_migration_message(message);
         } else {
-            post_pass(to, pass, &mut self.cx);
+            post_message(to, message, &mut self.cx);
         }
     }
 
     /// Handles a migration message from a shard of this node.
-    pub(crate) fn on_migration_message(&mut self, pass: MigrationMessage) {
-        let MigrationMessage { group, number, from, body: what } = pass;
-        match what {
-            MigrationBody::Start { made, to } => self.start_migration((group, made), to),
+    pub(crate) fn on_migration_message(&mut self, message: MigrationMessage) {
+        let MigrationMessage { group, number, from, body } = message;
+        match body {
+            MigrationBody::Start { created_slot, to } => self.start_migration(group, created_slot, to),
             MigrationBody::Begin(handoff) => self.begin_arrival(group, number, from, *handoff),
             MigrationBody::More => {
                 self.catalog.send_next_records(group, number, &mut self.cx, &self.groups, &mut self.storage)
@@ -130,8 +134,8 @@ impl Shard {
                 self.catalog.abort_arrival(group, number, &reason, &mut self.cx, &mut self.storage, &mut self.catch_up)
             }
             MigrationBody::Aborted { reason } => self.abort_departure(group, number, &reason),
-            MigrationBody::DropStatus { made, fate } => self.on_drop_status(group, made, fate),
-            MigrationBody::FinalSlotChosen { made } => self.propose_finish_drop(group, made),
+            MigrationBody::DropStatus { created_slot, status } => self.on_drop_status(group, created_slot, status),
+            MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
             MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
         }
     }
@@ -144,12 +148,12 @@ impl Shard {
 
     /// Records a peer's replica id in a group.
     pub(crate) fn on_replica_id(&mut self, peer: usize, uid: u128, replica: u128) -> Result<(), wire::Malformed> {
-        let names = &mut self.peers[peer].replica_ids;
-        if names.override_of(uid) == Some(replica) {
+        let replica_ids = &mut self.peers[peer].replica_ids;
+        if replica_ids.override_of(uid) == Some(replica) {
             return Ok(());
         }
-        if names.override_count() >= REPLICA_IDS_MAX {
-            return Err(wire::Malformed("more names than there can be"));
+        if replica_ids.override_count() >= REPLICA_IDS_MAX {
+            return Err(wire::Malformed("too many replica ids"));
         }
         self.change_peer_replica(peer, uid, |peer| peer.replica_ids.set_override(uid, replica));
         Ok(())
@@ -173,29 +177,28 @@ impl Shard {
             && !self.storage.writer().bytes_over_limit()
             && !self.storage.memory_full();
         if is_here || !has_room || self.cx.stopping || self.storage.has_lost_votes() || !self.cx.started {
-            let reason = "its new shard cannot take it now".into();
-            let pass = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
-            return post_pass(from, pass, &mut self.cx);
+            let reason = "the target shard cannot accept the group now".into();
+            let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
+            return post_message(from, message, &mut self.cx);
         }
-        let Handoff { uid, home, creation: made, replica, initial_members: founders, summary: votes, checkpoint } =
-            handoff;
-        let (names, votes) = (GroupIds { id, uid, home }, Summary { arrival: number, ..votes });
-        let idx = self.groups.push(self.catalog.dynamic.factory.tombstone(names.clone()));
+        let Handoff { uid, home, creation, replica, initial_members, summary, checkpoint } = handoff;
+        let (ids, summary) = (GroupIds { id, uid, home }, Summary { arrival: number, ..summary });
+        let idx = self.groups.push(self.catalog.dynamic.factory.tombstone(ids.clone()));
         self.storage.forget_records(idx, uid);
         let importing = checkpoint.is_some();
         if let Some(from) = checkpoint {
             self.catch_up.store_ops().push(StoreOp::Import { group: idx, uid, from });
         }
-        let (summary, body) = votes.encode(uid);
+        let (header, body) = summary.encode(uid);
         let arriving = Arriving {
             idx,
             from,
             number,
-            names,
-            creation: made,
+            ids,
+            creation,
             replica,
-            initial_members: founders,
-            summary: votes,
+            initial_members,
+            summary,
             recoverer: Recoverer::default(),
             frame: 0,
             first_generation: self.storage.writer().newest_generation(),
@@ -205,58 +208,50 @@ impl Shard {
         };
         self.catalog.migrations.arriving.insert(id, arriving);
         self.catalog.push_arriving(id, &arrival_header(uid, number), &[], &self.groups, &mut self.storage);
-        self.catalog.push_arriving(id, &summary, &body, &self.groups, &mut self.storage);
+        self.catalog.push_arriving(id, &header, &body, &self.groups, &mut self.storage);
     }
 
     /// Resumes a migrated group on this shard.
     fn finish_arrival(&mut self, id: GroupId, number: u64, memory: HandoffMemory) {
-        if self.catalog.migrations.arriving.get(&id).is_none_or(|arriving| arriving.number != number) {
+        let Entry::Occupied(entry) = self.catalog.migrations.arriving.entry(id) else { return };
+        if entry.get().number != number {
             return;
         }
-        let Arriving {
-            idx,
-            names,
-            creation: made,
-            replica,
-            initial_members: founders,
-            checkpoint,
-            stage,
-            first_generation: begins,
-            ..
-        } = self.catalog.migrations.arriving.remove(&id).expect("it is there");
-        let ArrivalStage::Committing { found, .. } = stage else { unreachable!("memory follows the switch") };
-        mark(Mark::GroupArrived);
-        let (state, RecoveredGroup { apply, indexes, reclaimed_to: gone, .. }) = *found;
-        let HandoffMemory { machine, machine_next, pins, dropping: ending, promises_from_ns } = memory;
-        if let Some(founders) = &founders {
-            self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, founders);
-        }
-        let (uid, maker) = (names.uid, &mut self.catalog.dynamic.factory);
-        let genesis = match &made {
-            Some((_, birth)) => birth.genesis().or(founders.map(|founders| birth.sized(founders))),
-            None => founders.and_then(|founders| founders.with_phase_2(self.cx.config.phase_2)),
+        let Arriving { idx, ids, creation, replica, initial_members, checkpoint, stage, first_generation, .. } =
+            entry.remove();
+        let ArrivalStage::Committing { found, .. } = stage else {
+            unreachable!("the source sends its memory only after the commit")
         };
-        maker.replica_ids.set_override(uid, replica.0);
+        mark(Mark::GroupArrived);
+        let (state, RecoveredGroup { apply, indexes, reclaimed_to, .. }) = *found;
+        let HandoffMemory { machine, machine_next, pins, dropping, promises_from_ns } = memory;
+        if let Some(members) = &initial_members {
+            self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
+        }
+        let (uid, factory) = (ids.uid, &mut self.catalog.dynamic.factory);
+        let genesis = match &creation {
+            Some((_, initial)) => initial.genesis().or(initial_members.map(|members| initial.sized(members))),
+            None => initial_members.and_then(|members| members.with_phase_2(self.cx.config.phase_2)),
+        };
+        factory.replica_ids.set_override(uid, replica.0);
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
-
-        let (name, replica) = (replica.0, maker.replica(replica, genesis, state));
-
-        let mut group = Group::new(names, replica, apply, (indexes, gone), machine, checkpoints, machine_next - 1);
-        let kind = made.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
+        let (replica_id, replica) = (replica.0, factory.replica(replica, genesis, state));
+        let log = (indexes, reclaimed_to);
+        let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
+        let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
         let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
-        (group.kind, group.migration, group.dropping) = (kind, number, ending);
-        group.continue_migrated(&mut self.groups[idx], begins, pins);
+        (group.kind, group.migration, group.dropping) = (kind, number, dropping);
+        group.continue_migrated(&mut self.groups[idx], first_generation, pins);
         group.prefer(&self.cx.config);
         group.lease.withhold_promises_until(promises_from_ns);
         self.groups.replace_tombstone(idx, group);
         let is_home = self.cx.shard_map.shard(id) == self.cx.shard;
-
-        if let Some((_, birth)) = made {
-            self.catalog.dynamic.register_migrated(idx, &self.groups[idx], Some(birth).filter(|_| !is_home));
+        if let Some((_, initial)) = creation {
+            self.catalog.dynamic.register_migrated(idx, &self.groups[idx], Some(initial).filter(|_| !is_home));
         }
-        tracing::info!(group = id, number, shard = self.cx.shard, "a group has come from another shard");
+        tracing::info!(group = id, number, shard = self.cx.shard, "group migrated to this shard");
         for peer in 0..self.peers.len() {
-            self.peers.send_replica_id(peer, uid, name, &self.cx);
+            self.peers.send_replica_id(peer, uid, replica_id, &self.cx);
         }
         self.connect_group(idx);
         self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
@@ -265,18 +260,18 @@ impl Shard {
     }
 
     /// Freezes a group and starts its migration to shard `to`, if that is possible now.
-    fn start_migration(&mut self, (id, made): (GroupId, Slot), to: usize) {
+    fn start_migration(&mut self, id: GroupId, created_slot: Slot, to: usize) {
         let Some(idx) = self.groups.find(id) else { return };
         let group = &self.groups[idx];
-        let may = group.kind == GroupKind::from_creation_slot(made)
+        let may_start = group.kind == GroupKind::from_creation_slot(created_slot)
             && group.placed.is_none()
             && group.incarnation == 0
             && to < self.cx.shards
             && to != self.cx.shard
             && !group.frozen
             && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
-            && self.catalog.migrations.retry_ns.get(&id).is_none_or(|again| *again <= self.cx.now_ns);
-        if !may
+            && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
+        if !may_start
             || self.cx.stopping
             || self.storage.has_lost_votes()
             || !self.storage.may_vote(&self.cx, &self.peers)
@@ -284,11 +279,12 @@ impl Shard {
         {
             return;
         }
-        let number = self.groups[idx].migration + 1;
-        tracing::info!(group = id, number, from = self.cx.shard, to, "a group leaves for another shard");
+        let number = group.migration + 1;
+        tracing::info!(group = id, number, from = self.cx.shard, to, "migration started");
         self.freeze_group(idx);
         let departing = Departing { idx, to, number, stage: DepartureStage::Draining, progress_ns: self.cx.now_ns };
-        self.catalog.migrations.departing.insert(id, departing);
+        let earlier = self.catalog.migrations.departing.insert(id, departing);
+        assert!(earlier.is_none(), "a departing group is frozen, and starts no second migration");
     }
 
     /// Steps down and stops all of the group's messages.
@@ -296,16 +292,10 @@ impl Shard {
         self.step_replica(idx, &[], Replica::quorum_lost);
         // A frozen replica would miss its leader's failure, and follow it forever if the migration were aborted.
         self.step_replica(idx, &[], Replica::leader_lost);
-        self.writes.reject_open(idx, Rejection::NotLeader { leader: None }, &mut self.groups);
-        self.leadership.cancel_change(idx, MembershipError::Unknown, &mut self.cx, &mut self.groups, &mut self.clients);
-        self.leadership.cancel_transfer(
-            idx,
-            TransferError::Busy,
-            &mut self.cx,
-            &mut self.groups,
-            &mut self.clients,
-            &mut self.peers,
-        );
+        let Self { cx, groups, peers, clients, .. } = self;
+        self.writes.reject_open(idx, Rejection::NotLeader { leader: None }, groups);
+        self.leadership.cancel_change(idx, MembershipError::Unknown, cx, groups, clients);
+        self.leadership.cancel_transfer(idx, TransferError::Busy, cx, groups, clients, peers);
         self.fail_group_index_reads(idx, &ReadError::Moving);
         self.leadership.cancel_election(idx, &mut self.groups);
         let group = &mut self.groups[idx];
@@ -319,7 +309,7 @@ impl Shard {
     pub(crate) fn abort_departure(&mut self, id: GroupId, number: u64, reason: &str) {
         let Some(Departing { idx, .. }) = self.catalog.take_departing(id, number) else { return };
         mark(Mark::GroupStayed);
-        tracing::warn!(group = id, number, reason, "a group stays on its shard for now");
+        tracing::warn!(group = id, number, reason, "migration aborted: retrying later");
         self.catalog.migrations.retry_ns.insert(id, self.cx.now_ns + RETRY_NS);
         self.groups.set_frozen(idx, false);
         // The replica has missed messages while frozen.
@@ -333,10 +323,9 @@ impl Shard {
         self.catalog.dynamic.on_migration_ended(self.cx.shard_map.catalog(id));
     }
 
+    /// Starts the copy of each drained group, and aborts migrations that are stuck.
     fn step_departures(&mut self) {
-        let departing: Vec<(GroupId, Departing)> =
-            self.catalog.migrations.departing.iter().map(|(id, of)| (*id, *of)).collect();
-        for (id, Departing { idx, number, stage, progress_ns: moved_ns, .. }) in departing {
+        for (id, Departing { idx, number, stage, progress_ns, .. }) in self.catalog.migrations.departing.clone() {
             if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
                 let group = &self.groups[idx];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
@@ -347,8 +336,8 @@ impl Shard {
                     }
                     None => self.begin_departure(id, None),
                 }
-            } else if self.cx.now_ns >= moved_ns + STUCK_NS {
-                let reason = "it comes no further";
+            } else if self.cx.now_ns >= progress_ns + STUCK_NS {
+                let reason = "timed out without progress";
                 match stage {
                     DepartureStage::Draining | DepartureStage::Exporting { .. } => {
                         self.abort_departure(id, number, reason)
@@ -362,6 +351,7 @@ impl Shard {
         }
     }
 
+    /// Continues a migration once the group's checkpoint is open for the target.
     pub(crate) fn on_exported(&mut self, idx: GroupIdx, result: Result<Exported, FormatError>) {
         let Some((id, Departing { number, stage: DepartureStage::Exporting { slot }, .. })) =
             self.catalog.departing_at(idx)
@@ -377,32 +367,24 @@ impl Shard {
         }
     }
 
+    /// Sends a drained group's state to the target.
     fn begin_departure(&mut self, id: GroupId, checkpoint: Option<Exported>) {
-        let idx = self.catalog.migrations.departing[&id].idx;
+        let Departing { idx, number, .. } = self.catalog.migrations.departing[&id];
         let group = &self.groups[idx];
+        debug_assert!(group.frozen, "a group does not vote while it is copied");
         let GroupIds { uid, home, .. } = group.ids;
-        let made = match group.kind {
+        let creation = match group.kind {
             GroupKind::Dynamic(slot) => match self.catalog.initial_config_of(home, slot, &self.groups) {
-                Some(birth) => Some((slot, birth.clone())),
-                None => {
-                    let number = self.catalog.migrations.departing[&id].number;
-                    return self.abort_departure(id, number, "it is no more");
-                }
+                Some(initial) => Some((slot, initial.clone())),
+                None => return self.abort_departure(id, number, "the group was dropped"),
             },
             _ => None,
         };
-        let founders = self.catalog.dynamic.initial_members_of(self.cx.shard_map.catalog(id)).cloned();
+        let initial_members = self.catalog.dynamic.initial_members_of(self.cx.shard_map.catalog(id)).cloned();
         let replica = self.catalog.dynamic.factory.replica_id(uid, home);
         let next = group.retention.reclaimed_to().next();
-        let handoff = Handoff {
-            uid,
-            home,
-            creation: made,
-            replica,
-            initial_members: founders,
-            summary: group.to_summary(),
-            checkpoint,
-        };
+        let handoff =
+            Handoff { uid, home, creation, replica, initial_members, summary: group.to_summary(), checkpoint };
         self.catalog.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, &self.cx);
         self.catalog.send_to_new_shard(id, MigrationBody::Begin(Box::new(handoff)), &mut self.cx);
     }
@@ -410,6 +392,7 @@ impl Shard {
     /// Completes a committed migration: passes the in-memory state to the target and removes the group here.
     pub(crate) fn finish_departure(&mut self, id: GroupId, number: u64) {
         let Some(Departing { idx, to, .. }) = self.catalog.take_departing(id, number) else { return };
+        debug_assert!(self.groups[idx].frozen, "a group stays frozen until the commit");
         mark(Mark::GroupLeft);
         let promises_from_ns = self.leadership.lease_promised_until(&self.groups[idx], &self.cx, &self.peers);
         let waiters = self.reads.take_waiters(&mut self.groups[idx]);
@@ -425,21 +408,16 @@ impl Shard {
         };
         // Waiting readers get an empty response, retry, and are routed to the new shard.
         for request in waiters {
-            let first_index = request.from_index;
-            self.clients.send_response(
-                request.reply,
-                Ok(CommittedEntries { first_index, next_index, ..CommittedEntries::default() }),
-                &mut self.cx,
-            );
+            let empty = CommittedEntries { first_index: request.from_index, next_index, ..CommittedEntries::default() };
+            self.clients.send_response(request.reply, Ok(empty), &mut self.cx);
         }
         self.remove_group(idx, TransferError::Busy, MembershipError::Unknown, &ReadError::Moving);
         if let GroupKind::Dynamic(slot) = kind {
             self.catalog.dynamic.unregister((home, slot));
         }
-
         self.catalog.dynamic.factory.replica_ids.forget(uid);
         self.catalog.migrations.retry_ns.remove(&id);
-        let pass = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
-        post_pass(to, pass, &mut self.cx);
+        let message = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
+        post_message(to, message, &mut self.cx);
     }
 }

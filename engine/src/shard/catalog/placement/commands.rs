@@ -10,8 +10,8 @@ use synod_core::planted::{Bug, is};
 
 use super::profile;
 use crate::api::groups::{CATALOG_IDS_START, GroupError};
-use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
-use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
+use crate::api::limits::DIRECTORY_BYTES_MAX;
+use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
 use crate::api::placement::{NodeLayout, Order, PlacementError, PlacementOutcome};
 use crate::api::shard_map::ShardMap;
@@ -20,8 +20,6 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::request::Callback;
-use crate::shard::storage::Storage;
-use crate::shard::writes::Writes;
 use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Command;
@@ -60,6 +58,7 @@ pub(crate) struct CatalogUsage {
     pub(super) counts: Counts,
 }
 
+/// The placement commands in flight, and the cached usage of each catalog.
 #[derive(Default)]
 pub(crate) struct PlacementCommands {
     pub(super) pending: Vec<PendingPlacement>,
@@ -68,84 +67,52 @@ pub(crate) struct PlacementCommands {
 }
 
 impl PlacementCommands {
-    pub(crate) fn is_busy(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    pub(super) fn is_for(&self, id: GroupId) -> bool {
-        self.pending.iter().any(|of| of.group() == Some(id))
-    }
-
-    pub(crate) fn names_node(&self, node: NodeId) -> bool {
-        self.pending.iter().any(
-            |of| matches!(&of.command, Command::Create { nodes, .. } | Command::Set { nodes, .. } if nodes.contains(&node)),
-        )
-    }
-
     /// The nodes that in-flight commands will drain in a catalog.
-    fn draining(&self, directory: GroupIdx) -> impl Iterator<Item = NodeId> {
-        self.pending.iter().filter_map(move |of| match of.command {
-            Command::Drain { node, drained: true } if of.catalog == directory => Some(node),
+    fn draining(&self, idx: GroupIdx) -> impl Iterator<Item = NodeId> {
+        self.pending.iter().filter_map(move |pending| match pending.command {
+            Command::Drain { node, drained: true } if pending.catalog == idx => Some(node),
             _ => None,
         })
     }
 }
 
 impl Catalog {
-    /// The index of the catalog of group `key`, if it accepts a command on this node now.
-    pub(super) fn led_catalog_idx(
-        &self,
-        key: GroupId,
-        cx: &Context,
-        groups: &Groups,
-        peers: &Peers,
-        storage: &Storage,
-        writes: &Writes,
-    ) -> Result<GroupIdx, Rejection> {
-        let (place, _) = groups.catalog_of(key).ok_or(Rejection::UnknownGroup)?;
-        writes.admit_command(&groups[place], cx, peers, storage)?;
-        if self.placing.commands.pending.len() >= GROUP_ORDERS_MAX {
-            return Err(Overload::Group.rejection());
-        }
-        Ok(place)
-    }
-
     /// Marks nodes as full whose segments have no room for another group's summary.
     pub(super) fn mark_crowded(
         &self,
-        place: GroupIdx,
+        idx: GroupIdx,
         nodes: &mut [NodeLayout],
         cx: &Context,
         groups: &Groups,
         peers: &Peers,
     ) {
-        let counts = &self.placing.commands.usage[&place].counts;
+        let counts = &self.placing.commands.usage[&idx].counts;
         let others =
-            peers.counterparts(&groups[place]).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
+            peers.counterparts(&groups[idx]).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
         for (node, groups_max) in others.chain([(cx.node, profile(cx).groups_max)]) {
-            if let Ok(idx) = nodes.binary_search_by_key(&node, |of| of.node) {
-                nodes[idx].full |= counts.replicas(node) as u64 >= groups_max;
+            if let Ok(position) = nodes.binary_search_by_key(&node, |layout| layout.node) {
+                nodes[position].full |= counts.replicas(node) as u64 >= groups_max;
             }
         }
     }
 
-    pub(super) fn refresh_usage(&mut self, place: GroupIdx, groups: &Groups) {
-        let (state, PlacementCommands { pending, usage: censuses }) =
-            (&groups[place].apply, &mut self.placing.commands);
-        let census = censuses.entry(place).or_default();
-        if state.slot.0 < census.until {
+    /// Recounts a catalog's usage, including the creations in flight, if the cache has expired.
+    pub(super) fn refresh_usage(&mut self, idx: GroupIdx, groups: &Groups) {
+        let (state, commands) = (&groups[idx].apply, &mut self.placing.commands);
+        let usage = commands.usage.entry(idx).or_default();
+        if state.slot.0 < usage.until {
             return;
         }
         let bytes = 8 * state.catalog.encode_words().count();
-        *census = CatalogUsage { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
+        *usage = CatalogUsage { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
         for assignment in state.catalog.placements().iter().flat_map(|all| all.groups.values()) {
-            census.counts.add(assignment.wanted.iter().map(|of| of.node));
+            usage.counts.add(assignment.wanted.iter().map(|holder| holder.node));
         }
-        for of in pending.iter().filter(|of| of.catalog == place) {
-            if let Command::Create { id, nodes, .. } = &of.command
+        for pending in commands.pending.iter().filter(|pending| pending.catalog == idx) {
+            if let Command::Create { id, nodes, .. } = &pending.command
                 && state.catalog.find(*id).is_none()
             {
-                census.counts.add(nodes.iter().copied());
+                usage.counts.add(nodes.iter().copied());
             }
         }
     }
@@ -153,13 +120,13 @@ impl Catalog {
     /// Rejects a drain if nodes other than the `expected` ones are drained: its groups might have nowhere to move.
     pub(super) fn check_drain(
         &self,
-        place: GroupIdx,
+        idx: GroupIdx,
         nodes: &[NodeLayout],
         node: NodeId,
         expected: &[NodeId],
     ) -> Result<Command, String> {
-        let applied = nodes.iter().filter(|of| of.drained).map(|of| of.node);
-        let in_flight = self.placing.commands.draining(place).filter(|_| !is(Bug::DrainsInFlightAreIgnored));
+        let applied = nodes.iter().filter(|layout| layout.drained).map(|layout| layout.node);
+        let in_flight = self.placing.commands.draining(idx).filter(|_| !is(Bug::DrainsInFlightAreIgnored));
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
             // A retry finds the node already drained; the first attempt passed this check.
@@ -170,36 +137,37 @@ impl Catalog {
         }
     }
 
+    /// Checks that a group can be created (`is_new`) or placed now.
     pub(super) fn check_group(
         &self,
-        directory: &CatalogState,
-        census: &CatalogUsage,
+        catalog: &CatalogState,
+        usage: &CatalogUsage,
         id: GroupId,
         is_new: bool,
         cx: &Context,
         peers: &Peers,
     ) -> Result<(), String> {
-        let (is_configured, is_made) = (id <= cx.shard_map.groups, directory.find(id).is_some());
+        let (is_static, is_dynamic) = (id <= cx.shard_map.groups, catalog.find(id).is_some());
         let errors = [
             (id == 0 || id >= CATALOG_IDS_START, GroupError::BadNumber(id)),
-            (is_new && is_configured, GroupError::Configured(id)),
-            (is_new && is_made, GroupError::Exists(id)),
-            (self.placing.commands.is_for(id), GroupError::Busy),
-            (!is_new && !is_configured && !is_made || directory.is_dropping(id), GroupError::UnknownGroup(id)),
+            (is_new && is_static, GroupError::Configured(id)),
+            (is_new && is_dynamic, GroupError::Exists(id)),
+            (self.placing.has_command_for(id), GroupError::Busy),
+            (!is_new && !is_static && !is_dynamic || catalog.is_dropping(id), GroupError::UnknownGroup(id)),
         ];
         if let Some((_, error)) = errors.into_iter().find(|(holds, _)| *holds) {
             return Err(error.to_string());
         }
         let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_catalog(id);
-        let mut sizes = peers.other_shard_counts().chain([(cx.node, cx.shards)]);
-        if let Some((node, shards)) = sizes.find(|(_, shards)| is_apart(*shards)) {
+        let mut shard_counts = peers.other_shard_counts().chain([(cx.node, cx.shards)]);
+        if let Some((node, shards)) = shard_counts.find(|(_, shards)| is_apart(*shards)) {
             let first = cx.shard_map.first_shards;
             return Err(format!(
                 "group {id} of the config can be placed only while `shards` divides {first}, its first value: node \
                  {node} has {shards}"
             ));
         }
-        if census.bytes >= DIRECTORY_BYTES_MAX + directory.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
+        if usage.bytes >= DIRECTORY_BYTES_MAX + catalog.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
             return Err(format!("directory {} is full: drop some of its groups", cx.shard_map.catalog(id)));
         }
         Ok(())
@@ -207,31 +175,32 @@ impl Catalog {
 
     /// Responds to the commands that have completed or timed out.
     pub(crate) fn complete_placement_commands(&mut self, cx: &Context, groups: &Groups) {
-        let (now_ns, stopping) = (cx.now_ns, cx.stopping);
-        let is_over = |of: &mut PendingPlacement| of.outcome.get().is_some() || of.deadline_ns <= now_ns || stopping;
-        for of in self.placing.commands.pending.extract_if(.., is_over) {
-            let directory = &groups[of.catalog].apply.catalog;
-            let outcome = match (of.outcome.get(), of.group()) {
+        let is_done = |pending: &mut PendingPlacement| {
+            pending.outcome.get().is_some() || pending.deadline_ns <= cx.now_ns || cx.stopping
+        };
+        for pending in self.placing.commands.pending.extract_if(.., is_done) {
+            let catalog = &groups[pending.catalog].apply.catalog;
+            let outcome = match (pending.outcome.get(), pending.group()) {
                 // The group may have been moved or dropped since.
-                (Some(Ok(idx)), Some(id)) if self.dynamic.receipts.covers(id, Slot(idx.slot)) => Ok(idx.slot),
-                (Some(Ok(idx)), Some(id)) if directory.version_of(id) != idx.slot => {
+                (Some(Ok(done)), Some(id)) if self.dynamic.receipts.covers(id, Slot(done.slot)) => Ok(done.slot),
+                (Some(Ok(done)), Some(id)) if catalog.version_of(id) != done.slot => {
                     Err(PlacementError::Refused(version_conflict(id)))
                 }
-                (Some(Ok(idx)), _) => Ok(idx.slot),
+                (Some(Ok(done)), _) => Ok(done.slot),
                 (Some(Err(ProposeError::Rejected(rejection))), _) => Err((*rejection).into()),
                 (Some(Err(ProposeError::Superseded)), _) => Err(Rejection::NotLeader { leader: None }.into()),
                 _ => Err(PlacementError::Unknown),
             };
-            (of.reply)(outcome);
+            (pending.reply)(outcome);
         }
     }
 }
 
 /// Before a catalog's first placement, every node must have reported that it supports placement.
 pub(super) fn check_releases(
-    place: GroupIdx,
-    directory: &CatalogState,
-    order: &Order,
+    idx: GroupIdx,
+    catalog: &CatalogState,
+    request: &Order,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
@@ -242,15 +211,18 @@ pub(super) fn check_releases(
     if profile(cx).groups_everywhere {
         return Err(needs_all(cx.node));
     }
-    let gives_up = matches!(order, Order::Drain { node, drained: true, .. } | Order::DrainBeside { node, .. } if !peers.is_up(*node, cx));
-    for peer in peers.counterparts(&groups[place]) {
+    let drains_dead_node = match request {
+        Order::Drain { node, drained: true, .. } | Order::DrainBeside { node, .. } => !peers.is_up(*node, cx),
+        _ => false,
+    };
+    for peer in peers.counterparts(&groups[idx]) {
         let node = peer.node;
         match &peer.profile {
             Some(profile) if profile.groups_everywhere => return Err(needs_all(node)),
-            None if directory.placements().is_none() && peer.is_up() => {
+            None if catalog.placements().is_none() && peer.is_up() => {
                 return Err(format!("node {node} runs an older release: upgrade all nodes before you place groups"));
             }
-            None if directory.placements().is_none() && !gives_up => {
+            None if catalog.placements().is_none() && !drains_dead_node => {
                 return Err(format!(
                     "node {node} cannot be reached, and may run an older release: start it, or if it is gone for \
                      good, say so with `synod balance --drain {node}`"

@@ -7,13 +7,14 @@ use crate::shard::group::{Group, GroupKind};
 use crate::shard::peers::Peers;
 use crate::state::placements::Stage;
 
+/// How often to recompute which peers are needed.
 pub(super) const CHECK_NS: u64 = 1_000_000_000;
 /// How long an unneeded connection stays open.
 pub(super) const LINGER_NS: u64 = 5_000_000_000;
 
 /// Marks the nodes that a group needs. Returns false if it needs all.
 pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> bool {
-    let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|place| needed[place] = true);
+    let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|node_idx| needed[node_idx] = true);
     let voters = &group.replica.configuration().voters;
     voters.iter().for_each(|voter| mark(voter.node));
     match (group.kind, &group.placed) {

@@ -19,25 +19,24 @@ const REDIRECT_ROTATION_NS: u64 = 70_000_000;
 
 /// All nodes, sorted by id.
 pub(crate) fn node_layouts(
-    place: GroupIdx,
+    catalog_idx: GroupIdx,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
     storage: &Storage,
 ) -> Vec<NodeLayout> {
-    let group = &groups[place];
+    let group = &groups[catalog_idx];
     // Only a catalog's voters are connected to all nodes.
-    let (directory, decides) = (&group.apply.catalog, group.replica.votes());
+    let (catalog, is_voter) = (&group.apply.catalog, group.replica.votes());
     let own = (cx.node, Some(profile(cx)), true, storage.writer().out_of_space().is_some());
-    let others =
-        peers.counterparts(&groups[place]).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
+    let others = peers.counterparts(group).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
     let nodes = others.chain([own]).map(|(node, profile, up, full)| {
-        let known = directory.placements().and_then(|all| all.nodes.get(&node));
+        let known = catalog.placements().and_then(|all| all.nodes.get(&node));
         let drained = known.is_some_and(|known| known.drained);
-        let is_reached = up && profile.is_some() || !up && !drained && !decides && peers.is_up(node, cx);
+        let is_reachable = up && profile.is_some() || !up && !drained && !is_voter && peers.is_up(node, cx);
         NodeLayout {
             node,
-            up: is_reached && !peers.is_fenced(node, cx),
+            up: is_reachable && !peers.is_fenced(node, cx),
             capacity: profile.as_ref().map_or(0, |profile| profile.capacity),
             zone: profile.map_or_else(|| known?.zone.clone(), |profile| profile.zone),
             witness: cx.config.is_witness(node),
@@ -46,45 +45,47 @@ pub(crate) fn node_layouts(
         }
     });
     let mut nodes: Vec<NodeLayout> = nodes.collect();
-    nodes.sort_unstable_by_key(|of| of.node);
+    nodes.sort_unstable_by_key(|layout| layout.node);
     nodes
 }
 
+/// A group's nodes according to the catalog, or its voters if it is not placed.
 pub(super) fn group_layout(
-    directory: &CatalogState,
+    catalog: &CatalogState,
     group: GroupId,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
 ) -> GroupLayout {
-    let assignment = directory.assignment(group);
+    let assignment = catalog.assignment(group);
     let voters = || {
-        let idx = groups.find(group).filter(|_| !directory.is_dropping(group));
+        let idx = groups.find(group).filter(|_| !catalog.is_dropping(group));
         idx.map(|idx| membership(&groups[idx], cx, peers).voters).unwrap_or_default()
     };
-    let leaving = |of: &Assignment| match of.stage {
-        Stage::Everywhere => cx.config.nodes().into_iter().filter(|node| !of.wants(*node)).collect(),
-        Stage::Settled | Stage::Moving => of.leaving.iter().map(|of| of.node).collect(),
+    let leaving = |placed: &Assignment| match placed.stage {
+        Stage::Everywhere => cx.config.nodes().into_iter().filter(|node| !placed.wants(*node)).collect(),
+        Stage::Settled | Stage::Moving => placed.leaving.iter().map(|holder| holder.node).collect(),
     };
     GroupLayout {
         group,
-        version: directory.version_of(group),
-        policy: assignment.map(|of| of.policy),
-        nodes: assignment.map_or_else(voters, |of| of.nodes()),
+        version: catalog.version_of(group),
+        policy: assignment.map(|placed| placed.policy),
+        nodes: assignment.map_or_else(voters, |placed| placed.nodes()),
         leaving: assignment.map(leaving).unwrap_or_default(),
-        moving: assignment.is_some_and(|of| of.stage != Stage::Settled),
+        moving: assignment.is_some_and(|placed| placed.stage != Stage::Settled),
     }
 }
 
 /// The redirect for a placed group with no local replica: to a node that has one, normally its preferred leader.
 pub(crate) fn redirect(id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Rejection> {
-    let assignment = groups.assignment_of(id).filter(|of| !of.wanted.is_empty())?;
-    let others = assignment.holders().filter(|of| of.node != cx.node && peers.is_up(of.node, cx));
+    let assignment = groups.assignment_of(id).filter(|assignment| !assignment.wanted.is_empty())?;
+    let others = assignment.holders().filter(|holder| holder.node != cx.node && peers.is_up(holder.node, cx));
     // The target of a replica move in progress may have no data yet.
     let mut others: Vec<_> = others.collect();
-    others.sort_by_key(|of| assignment.stage != Stage::Settled && of.incarnation == assignment.version);
+    others.sort_by_key(|holder| assignment.stage != Stage::Settled && holder.incarnation == assignment.version);
     // Without a connection, this node cannot tell which nodes are down, so it rotates through them.
-    let is_seen = |node| peers.peers_on(node).any(|peer| peer.is_up());
-    let in_turn = || others.get((cx.now_ns / REDIRECT_ROTATION_NS) as usize % others.len().max(1));
-    Some(Rejection::NotLeader { leader: others.iter().find(|of| is_seen(of.node)).or_else(in_turn).map(|of| of.node) })
+    let is_connected = |node| peers.peers_on(node).any(|peer| peer.is_up());
+    let rotate = || others.get((cx.now_ns / REDIRECT_ROTATION_NS) as usize % others.len().max(1));
+    let holder = others.iter().find(|holder| is_connected(holder.node)).or_else(rotate);
+    Some(Rejection::NotLeader { leader: holder.map(|holder| holder.node) })
 }

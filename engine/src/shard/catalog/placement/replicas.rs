@@ -12,20 +12,16 @@ use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
 impl Catalog {
+    /// Whether a replica can be deleted now. The first call persists the catalog slot that removes it.
     pub(super) fn may_evict(
         &mut self,
-        directory: GroupIdx,
+        catalog_idx: GroupIdx,
         idx: GroupIdx,
         groups: &Groups,
         storage: &mut Storage,
     ) -> bool {
-        let frame = self
-            .placing
-            .evicting
-            .get(&idx)
-            .copied()
-            .unwrap_or_else(|| storage.persist_catalog_slot(&groups[directory]));
-        self.placing.evicting.insert(idx, frame);
+        let persist = || storage.persist_catalog_slot(&groups[catalog_idx]);
+        let frame = *self.placing.evicting.entry(idx).or_insert_with(persist);
         // A state machine that is returned after the eviction would delete the next incarnation's data.
         let group = &groups[idx];
         !group.checkpoints.is_in_progress() && !group.is_machine_in_job() && storage.is_durable(frame)

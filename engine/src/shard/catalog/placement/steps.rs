@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: placement commands, and the replica moves that follow them.
+//! The steps of placement: handling peers' messages and admin commands, creating and evicting replicas, changing voters,
+//! and closing unneeded connections.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,10 +9,9 @@ use synod_core::{Configuration, Slot, Voter};
 use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
 use super::connections::{CHECK_NS, LINGER_NS, mark_needed};
 use super::layout::{NODE_IDS_MAX, group_layout, node_layouts};
-
 use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, on_reached};
 use super::{INCARNATIONS_MAX, ReplicaPlacement};
-use crate::api::limits::GROUPS_TOLD_MAX;
+use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, Rejection, TransferError};
 use crate::api::placement::choice::choose;
@@ -24,17 +24,17 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
-use crate::shard::group::{GroupIds, GroupKind};
+use crate::shard::group::GroupKind;
 use crate::shard::leadership::elections::early_tries;
 use crate::shard::peers::peer::Peer;
 use crate::shard::request::{Callback, Notice};
 use crate::shard::storage::pins::PINS_MAX;
-use crate::state::catalog;
+use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Command, Holder, Stage};
 
 impl Shard {
-    /// Called on ticks.
+    /// Retries deferred reconciliations, advances replica moves and updates the needed peers. Called on ticks.
     pub(crate) fn step_placement(&mut self) {
         self.catalog.placing.changed.append(&mut self.catalog.placing.deferred);
         self.step_voters();
@@ -43,10 +43,10 @@ impl Shard {
 
     /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
     pub(crate) fn send_to_catalog(&mut self, id: GroupId, message: PlacementMessage) {
-        let Some((place, _)) = self.groups.catalog_of(id) else { return };
-        let knows_voters = !self.groups[place].replica.members().is_empty();
-        for peer in self.peers.replica_peers(&self.groups[place]) {
-            if !knows_voters || self.peers.member_id_of(&self.groups[place], peer).learner_peer().is_none() {
+        let Some((idx, _)) = self.groups.catalog_of(id) else { return };
+        let knows_voters = !self.groups[idx].replica.members().is_empty();
+        for peer in self.peers.replica_peers(&self.groups[idx]) {
+            if !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none() {
                 self.peers.send_placement(peer, &message, &self.cx);
             }
         }
@@ -57,16 +57,13 @@ impl Shard {
         match PlacementMessage::decode(body)? {
             PlacementMessage::Profile(profile) => self.peers[peer].profile = Some(profile),
             PlacementMessage::Stays(_) if self.peers[peer].incarnations.len() > INCARNATIONS_MAX => {
-                return Err(Malformed("more stays than there can be"));
+                return Err(Malformed("too many replica incarnations"));
             }
-            PlacementMessage::Stays(stays) => {
-                for (uid, stay) in stays {
-                    self.change_peer_replica(peer, uid, |peer| {
-                        if stay == 0 {
-                            peer.incarnations.remove(&uid)
-                        } else {
-                            peer.incarnations.insert(uid, stay)
-                        };
+            PlacementMessage::Stays(incarnations) => {
+                for (uid, incarnation) in incarnations {
+                    self.change_peer_replica(peer, uid, |peer| match incarnation {
+                        0 => _ = peer.incarnations.remove(&uid),
+                        _ => _ = peer.incarnations.insert(uid, incarnation),
                     });
                 }
             }
@@ -92,8 +89,8 @@ impl Shard {
             needed.fill(true);
         }
         let holders = self.writes.forwarding().groups().flat_map(|group| self.groups.assigned_nodes(group));
-        holders.filter_map(|node| self.peers.nodes().index_of(node)).for_each(|place| needed[place] = true);
-        needed.into_iter().enumerate().for_each(|(place, needed)| self.peers.set_needed(place, needed, &self.cx));
+        holders.filter_map(|node| self.peers.nodes().index_of(node)).for_each(|node_idx| needed[node_idx] = true);
+        needed.into_iter().enumerate().for_each(|(node_idx, needed)| self.peers.set_needed(node_idx, needed, &self.cx));
         for peer in self.peers.iter_mut() {
             if peer.needed || peer.needed_by_peer {
                 peer.needed_ns = self.cx.now_ns;
@@ -102,7 +99,7 @@ impl Shard {
             }
         }
         for number in self.cx.shard_map.catalogs(self.cx.shard) {
-            self.update_catalog_sources(self.groups.catalog(number).expect("it is one of this shard's"));
+            self.update_catalog_sources(self.groups.catalog(number).expect("the catalog is on this shard"));
         }
     }
 
@@ -112,40 +109,40 @@ impl Shard {
         let configuration = self.groups[idx].replica.configuration();
         let voters = configuration.voters.iter().filter_map(|voter| self.peers.peer_on(&self.groups[idx], voter.node));
         // A peer that needs this node may be a newer voter.
-        let callers = (0..self.peers.len()).filter(|peer| {
+        let dialers = (0..self.peers.len()).filter(|peer| {
             let peer = &self.peers[*peer];
             peer.is_up() && peer.needed_by_peer && !peer.needed
         });
-        let is_any_up = voters.clone().any(|peer| self.peers[peer].is_up());
-        let sources = voters.chain(callers).filter(|_| is_any_up).map(|peer| self.peers[peer].node_idx).collect();
-        let same = configuration
+        let is_voter_up = voters.clone().any(|peer| self.peers[peer].is_up());
+        let sources = voters.chain(dialers).filter(|_| is_voter_up).map(|peer| self.peers[peer].node_idx).collect();
+        let unchanged = configuration
             .resize(configuration.phase_2)
             .filter(|next| next.version == 1 && self.peers.has_quorums(&self.groups[idx], next, &self.cx));
         let group = &mut self.groups[idx];
         group.replica.learn_only_from(sources);
-        if let Some(same) =
-            same.filter(|_| group.replica.leads() && group.change.is_none() && group.proposals.open().is_empty())
+        if let Some(unchanged) =
+            unchanged.filter(|_| group.replica.leads() && group.change.is_none() && group.proposals.open().is_empty())
         {
-            self.reconfigure(idx, same);
+            self.reconfigure(idx, unchanged);
         }
     }
 
     /// The nodes, and up to `count` groups from id `from` on, in the catalog of group `key`.
     pub(crate) fn layout(&self, key: GroupId, from: GroupId, count: usize) -> Layout {
-        let (place, directory) = self.groups.catalog_of(key).expect("it was sent to the directory's shard");
+        let (idx, catalog) = self.groups.catalog_of(key).expect("routed to the catalog's shard");
         let (map, number) = (self.cx.shard_map, self.cx.shard_map.catalog(key));
-        let configured = (from.max(1)..=map.groups).filter(|id| map.catalog(*id) == number);
-        let ids = configured.chain(directory.ids_from(from)).take(count.min(GROUPS_TOLD_MAX));
-        let mut named = 0;
-        let fits = |of: &GroupLayout| {
-            named += of.nodes.len() + of.leaving.len();
-            named <= NODE_IDS_MAX
+        let static_ids = (from.max(1)..=map.groups).filter(|id| map.catalog(*id) == number);
+        let ids = static_ids.chain(catalog.ids_from(from)).take(count.min(GROUPS_TOLD_MAX));
+        let mut node_ids = 0;
+        let fits = |layout: &GroupLayout| {
+            node_ids += layout.nodes.len() + layout.leaving.len();
+            node_ids <= NODE_IDS_MAX
         };
         let page =
-            ids.map(|id| group_layout(directory, id, &self.cx, &self.groups, &self.peers)).take_while(fits).collect();
+            ids.map(|id| group_layout(catalog, id, &self.cx, &self.groups, &self.peers)).take_while(fits).collect();
         Layout {
             directories: map.first_shards,
-            nodes: node_layouts(place, &self.cx, &self.groups, &self.peers, &self.storage),
+            nodes: node_layouts(idx, &self.cx, &self.groups, &self.peers, &self.storage),
             groups: page,
         }
     }
@@ -169,173 +166,165 @@ impl Shard {
     ) -> Result<(), Rejection> {
         let pieces = command.pieces();
         let (last, others) = pieces.split_last().expect("a command has bytes");
-        others
-            .iter()
-            .try_for_each(|piece| self.propose_catalog_command(idx, catalog::CatalogCommand::Piece(*piece), drop))?;
-        self.propose_catalog_command_with(idx, catalog::CatalogCommand::Piece(*last), token, reply)
+        others.iter().try_for_each(|piece| self.propose_catalog_command(idx, CatalogCommand::Piece(*piece), drop))?;
+        self.propose_catalog_command_with(idx, CatalogCommand::Piece(*last), token, reply)
     }
 
     /// Executes an admin command, if this node leads the responsible catalog.
-    pub(crate) fn execute_placement(&mut self, order: &Order, until_ns: u64, reply: Callback<PlacementOutcome>) {
-        self.execute_placement_with(order, None, until_ns, reply);
+    pub(crate) fn execute_placement(&mut self, request: &Order, deadline_ns: u64, reply: Callback<PlacementOutcome>) {
+        self.execute_placement_with(request, None, deadline_ns, reply);
     }
 
     /// Executes an admin command with a client's idempotency token.
     pub(crate) fn execute_placement_with(
         &mut self,
-        order: &Order,
+        request: &Order,
         token: Option<u64>,
-        until_ns: u64,
+        deadline_ns: u64,
         reply: Callback<PlacementOutcome>,
     ) {
-        match self.command_for(order, None) {
-            Ok((directory, command)) => self.submit_placement(directory, command, token, until_ns, reply),
+        match self.command_for(request, None) {
+            Ok((idx, command)) => self.submit_placement(idx, command, token, deadline_ns, reply),
             Err(error) => reply(Err(error)),
         }
     }
 
     /// Handles a group leader's message to the catalog's leader. The sender retries until it sees the effect.
     fn on_catalog_message(&mut self, message: PlacementMessage) {
-        let heard = match message {
+        let validated = match message {
             PlacementMessage::Wish(wish) => self.command_for(&Order::Move(wish), Some(Policy::Pinned)).ok(),
-            PlacementMessage::Settled { id, version } => self
-                .catalog
-                .led_catalog_idx(id, &self.cx, &self.groups, &self.peers, &self.storage, &self.writes)
-                .ok()
-                .and_then(|place| {
-                    let assignment = self.groups[place].apply.catalog.assignment(id)?;
-                    let is_news = assignment.stage != Stage::Settled && !self.catalog.placing.commands.is_for(id);
-                    is_news.then_some((place, Command::Settle { id, version }))
-                }),
+            PlacementMessage::Settled { id, version } => self.led_catalog_idx(id).ok().and_then(|idx| {
+                let assignment = self.groups[idx].apply.catalog.assignment(id)?;
+                let is_needed = assignment.stage != Stage::Settled && !self.catalog.placing.has_command_for(id);
+                is_needed.then_some((idx, Command::Settle { id, version }))
+            }),
             _ => None,
         };
-        if let Some((directory, command)) = heard {
-            self.submit_placement(directory, command, None, self.cx.now_ns + INTERNAL_TIMEOUT_NS, Box::new(drop));
+        if let Some((idx, command)) = validated {
+            self.submit_placement(idx, command, None, self.cx.now_ns + INTERNAL_TIMEOUT_NS, Box::new(drop));
         }
     }
 
-    pub(crate) fn submit_placement(
+    /// Proposes a validated command, and tracks it until it has an outcome.
+    fn submit_placement(
         &mut self,
-        directory: GroupIdx,
+        catalog: GroupIdx,
         command: Command,
         token: Option<u64>,
-        until_ns: u64,
+        deadline_ns: u64,
         reply: Callback<PlacementOutcome>,
     ) {
-        let told = Arc::new(OnceLock::new());
-        let tell = Arc::clone(&told);
-        match self.propose_command_with(directory, &command, token, move |outcome| {
-            tell.set(outcome).expect("it is told once")
-        }) {
-            Ok(()) => self.catalog.placing.commands.pending.push(PendingPlacement {
-                catalog: directory,
-                command,
-                outcome: told,
-                deadline_ns: until_ns,
-                reply,
-            }),
+        let outcome = Arc::new(OnceLock::new());
+        let cell = Arc::clone(&outcome);
+        let on_outcome = move |result| cell.set(result).expect("a proposal has one outcome");
+        match self.propose_command_with(catalog, &command, token, on_outcome) {
+            Ok(()) => {
+                let pending = PendingPlacement { catalog, command, outcome, deadline_ns, reply };
+                let is_first = |id| !self.catalog.placing.has_command_for(id);
+                debug_assert!(pending.group().is_none_or(is_first), "one command per group is in flight");
+                self.catalog.placing.commands.pending.push(pending);
+            }
             Err(rejection) => reply(Err(rejection.into())),
         }
     }
 
-    fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(GroupIdx, Command), PlacementError> {
-        let place = self.catalog.led_catalog_idx(
-            order.key(),
-            &self.cx,
-            &self.groups,
-            &self.peers,
-            &self.storage,
-            &self.writes,
-        )?;
+    /// The index of the catalog of group `key`, if it accepts a command on this node now.
+    fn led_catalog_idx(&self, key: GroupId) -> Result<GroupIdx, Rejection> {
+        let (idx, _) = self.groups.catalog_of(key).ok_or(Rejection::UnknownGroup)?;
+        self.writes.admit_command(&self.groups[idx], &self.cx, &self.peers, &self.storage)?;
+        if self.catalog.placing.commands.pending.len() >= GROUP_ORDERS_MAX {
+            return Err(Overload::Group.rejection());
+        }
+        Ok(idx)
+    }
+
+    /// Validates a request and chooses nodes for it. Returns the catalog's index and the command to propose.
+    fn command_for(&mut self, request: &Order, policy: Option<Policy>) -> Result<(GroupIdx, Command), PlacementError> {
+        let idx = self.led_catalog_idx(request.key())?;
         let is_awaited = |peer: &Peer| {
             peer.is_up() && peer.profile.is_none() && self.cx.now_ns < peer.profile_requested_ns + GREETING_NS
         };
-        if self.groups[place].apply.catalog.placements().is_none()
-            && self.peers.counterparts(&self.groups[place]).any(is_awaited)
+        if self.groups[idx].apply.catalog.placements().is_none()
+            && self.peers.counterparts(&self.groups[idx]).any(is_awaited)
         {
             return Err(Overload::Wait.rejection().into());
         }
-        self.catalog.refresh_usage(place, &self.groups);
-        let mut nodes = node_layouts(place, &self.cx, &self.groups, &self.peers, &self.storage);
-        self.catalog.mark_crowded(place, &mut nodes, &self.cx, &self.groups, &self.peers);
-        let command = self.check_placement(place, &nodes, order, policy).map_err(PlacementError::Refused)?;
+        self.catalog.refresh_usage(idx, &self.groups);
+        let mut nodes = node_layouts(idx, &self.cx, &self.groups, &self.peers, &self.storage);
+        self.catalog.mark_crowded(idx, &mut nodes, &self.cx, &self.groups, &self.peers);
+        let command = self.check_placement(idx, &nodes, request, policy).map_err(PlacementError::Refused)?;
         if let Command::Create { nodes: chosen, .. } | Command::Set { nodes: chosen, .. } = &command {
-            for node in nodes.into_iter().filter(|of| of.up && chosen.contains(&of.node)) {
-                self.register_in_catalog(place, node);
+            for node in nodes.into_iter().filter(|layout| layout.up && chosen.contains(&layout.node)) {
+                self.register_in_catalog(idx, node);
             }
-            self.catalog.placing.commands.usage.entry(place).or_default().counts.add(chosen.iter().copied());
+            self.catalog.placing.commands.usage.entry(idx).or_default().counts.add(chosen.iter().copied());
         }
-        Ok((place, command))
+        Ok((idx, command))
     }
 
     /// Records a node's replica id and zone in the catalog, unless they are already recorded or in flight.
-    fn register_in_catalog(&mut self, place: GroupIdx, NodeLayout { node, zone, .. }: NodeLayout) {
-        let directory = &self.groups[place];
-        let peer = self.peers.peer_on(&self.groups[place], node).map(|peer| &self.peers[peer]);
+    fn register_in_catalog(&mut self, idx: GroupIdx, NodeLayout { node, zone, .. }: NodeLayout) {
+        let group = &self.groups[idx];
+        let peer = self.peers.peer_on(group, node).map(|peer| &self.peers[peer]);
         let replica =
-            peer.map_or(&self.catalog.dynamic.factory.replica_ids, |peer| &peer.replica_ids).of(directory.ids.home);
-        let known = directory.apply.catalog.placements().and_then(|all| all.nodes.get(&node));
+            peer.map_or(&self.catalog.dynamic.factory.replica_ids, |peer| &peer.replica_ids).of(group.ids.home);
+        let known = group.apply.catalog.placements().and_then(|all| all.nodes.get(&node));
         let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));
         let command = Command::Node { node, replica, zone };
         let pending = &self.catalog.placing.commands.pending;
-        if !is_known && !pending.iter().any(|of| (of.catalog, &of.command) == (place, &command)) {
-            self.submit_placement(place, command, None, self.cx.now_ns + INTERNAL_TIMEOUT_NS, Box::new(drop));
+        if !is_known && !pending.iter().any(|other| (other.catalog, &other.command) == (idx, &command)) {
+            self.submit_placement(idx, command, None, self.cx.now_ns + INTERNAL_TIMEOUT_NS, Box::new(drop));
         }
     }
 
     fn check_placement(
         &self,
-        place: GroupIdx,
+        idx: GroupIdx,
         nodes: &[NodeLayout],
-        order: &Order,
+        request: &Order,
         policy: Option<Policy>,
     ) -> Result<Command, String> {
-        let (id, directory) = (order.key(), &self.groups[place].apply.catalog);
-        check_releases(place, directory, order, &self.cx, &self.groups, &self.peers)?;
-        let replicas = match order {
-            Order::Drain { node, .. } | Order::DrainBeside { node, .. } if nodes.iter().all(|of| of.node != *node) => {
+        let (id, catalog) = (request.key(), &self.groups[idx].apply.catalog);
+        check_releases(idx, catalog, request, &self.cx, &self.groups, &self.peers)?;
+        let is_unknown = |node| nodes.iter().all(|layout| layout.node != node);
+        let replicas = match request {
+            Order::Drain { node, .. } | Order::DrainBeside { node, .. } if is_unknown(*node) => {
                 return Err(format!("there is no node {node}: see `synod status --placement`"));
             }
             &Order::Drain { node, drained, .. } => return Ok(Command::Drain { node, drained }),
-            Order::DrainBeside { node, drained, .. } => return self.catalog.check_drain(place, nodes, *node, drained),
+            Order::DrainBeside { node, drained, .. } => return self.catalog.check_drain(idx, nodes, *node, drained),
             Order::Create { replicas, .. } | Order::Place { replicas, .. } => replicas,
             Order::Move(Move { nodes, .. }) => &Replicas::Nodes(nodes.clone()),
         };
-        let census = &self.catalog.placing.commands.usage[&place];
-        self.catalog.check_group(
-            directory,
-            census,
-            id,
-            matches!(order, Order::Create { .. }),
-            &self.cx,
-            &self.peers,
-        )?;
+        let usage = &self.catalog.placing.commands.usage[&idx];
+        let is_new = matches!(request, Order::Create { .. });
+        self.catalog.check_group(catalog, usage, id, is_new, &self.cx, &self.peers)?;
         // Each catalog counts only its own groups, so each starts at different nodes to spread the load.
         let mut nodes = nodes.to_vec();
         let first = 3 * self.cx.shard_map.catalog(id) as usize % nodes.len();
         nodes.rotate_left(first);
-        if let Order::Create { phase_2, .. } = *order {
-            let nodes = choose(&nodes, &census.counts, (&[], phase_2), replicas)?;
+        if let Order::Create { phase_2, .. } = *request {
+            let nodes = choose(&nodes, &usage.counts, (&[], phase_2), replicas)?;
             return Ok(Command::Create { id, phase_2, policy: replicas.policy(), nodes });
         }
-        let now = group_layout(directory, id, &self.cx, &self.groups, &self.peers);
-        let (policy, replaces) = match order {
-            Order::Move(Move { version, .. }) if *version != now.version => return Err(version_conflict(id)),
+        let current = group_layout(catalog, id, &self.cx, &self.groups, &self.peers);
+        let (policy, replaces) = match request {
+            Order::Move(Move { version, .. }) if *version != current.version => return Err(version_conflict(id)),
             Order::Place { force, .. } => (replicas.policy(), *force),
             _ => {
-                let drains = nodes.iter().any(|of| of.drained && now.nodes.contains(&of.node));
-                (policy.or(now.policy).unwrap_or(Policy::Free), drains)
+                let drains = nodes.iter().any(|layout| layout.drained && current.nodes.contains(&layout.node));
+                (policy.or(current.policy).unwrap_or(Policy::Free), drains)
             }
         };
-        if now.moving && !replaces {
+        if current.moving && !replaces {
             return Err(format!("group {id} {ALREADY_MOVING}: wait for that, or replace the move (`--force`)"));
         }
         // Only a node with a replica knows the group's quorum sizes.
         let phase_2 = self.groups.find(id).map_or(0, |idx| self.groups[idx].replica.configuration().phase_2);
         let holders: Vec<NodeId> =
-            directory.assignment(id).map_or(now.nodes, |of| of.holders().map(|of| of.node).collect());
-        let nodes = choose(&nodes, &census.counts, (&holders, phase_2), replicas)?;
-        Ok(Command::Set { id, version: now.version, policy, nodes })
+            catalog.assignment(id).map_or(current.nodes, |placed| placed.holders().map(|holder| holder.node).collect());
+        let nodes = choose(&nodes, &usage.counts, (&holders, phase_2), replicas)?;
+        Ok(Command::Set { id, version: current.version, policy, nodes })
     }
 
     /// Reconciles the changed groups. Called once a turn.
@@ -349,49 +338,54 @@ impl Shard {
 
     /// Reconciles one group. Returns false if it must be retried.
     fn reconcile_replica(&mut self, id: GroupId) -> bool {
-        let Some((place, directory)) = self.groups.catalog_of(id) else {
-            return true;
-        };
-        let Some(assignment) = directory.assignment(id).cloned() else { return true };
+        let Some((catalog_idx, catalog)) = self.groups.catalog_of(id) else { return true };
+        let Some(assignment) = catalog.assignment(id).cloned() else { return true };
         if let Err(reason) = self.cx.shard_map.check_with_catalog(id) {
             self.cx.fail(reason);
             return true;
         }
-        let made = directory.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
+        let slot = catalog.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
         // The group must first migrate back to its home shard.
         if self.catalog.migrations.is_migrating(id) || self.cx.placement.away(id).is_some() {
             return false;
         }
-        let stay = assignment.incarnation_of(self.cx.node);
+        let incarnation = assignment.incarnation_of(self.cx.node);
         if let Some(idx) = self.groups.find(id) {
             let group = &self.groups[idx];
-            if group.kind != GroupKind::from_creation_slot(made) {
+            if group.kind != GroupKind::from_creation_slot(slot) {
                 return false;
             }
-            if stay == Some(group.incarnation) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
+            if incarnation == Some(group.incarnation) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
                 self.assign(idx, assignment);
                 return true;
             }
-            if !self.cx.started || !self.catalog.may_evict(place, idx, &self.groups, &mut self.storage) {
+            if !self.cx.started || !self.catalog.may_evict(catalog_idx, idx, &self.groups, &mut self.storage) {
                 return false;
             }
             self.evict(idx);
         }
-        let Some(stay) = stay else { return true };
+        let Some(incarnation) = incarnation else { return true };
         if self.cx.started {
-            self.create_replica(place, (id, made), stay, assignment);
+            self.create_replica(catalog_idx, (id, slot), incarnation, assignment);
         }
         self.cx.started
     }
 
-    fn create_replica(&mut self, directory: GroupIdx, (id, made): (GroupId, Slot), stay: u64, assignment: Assignment) {
-        self.storage.persist_catalog_slot(&self.groups[directory]);
-        if stay > 0 {
-            let uid = self.cx.config.uid_of_group(id, made);
-            self.storage.persist_incarnation(uid, stay);
-            self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, stay)]), &self.cx);
+    fn create_replica(
+        &mut self,
+        catalog_idx: GroupIdx,
+        (id, slot): (GroupId, Slot),
+        incarnation: u64,
+        assignment: Assignment,
+    ) {
+        self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
+        if incarnation > 0 {
+            let uid = self.cx.config.uid_of_group(id, slot);
+            self.storage.persist_incarnation(uid, incarnation);
+            self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]), &self.cx);
         }
-        let Some(idx) = self.catalog.add_group(id, made, stay, &mut self.cx, &mut self.groups, &self.storage) else {
+        let Some(idx) = self.catalog.add_group(id, slot, incarnation, &mut self.cx, &mut self.groups, &self.storage)
+        else {
             return;
         };
         self.storage.push_summary(idx, &self.groups);
@@ -403,47 +397,45 @@ impl Shard {
     fn assign(&mut self, idx: GroupIdx, assignment: Assignment) {
         let group = &mut self.groups[idx];
         let config = &self.cx.config;
-        let first = assignment.wanted.iter().map(|of| of.node).find(|node| !config.is_witness(*node));
-        group
-            .preference
-            .set_preferred(config.preferred_leader.filter(|node| assignment.wants(*node)).or(first).unwrap_or(0));
+        let first = assignment.wanted.iter().map(|holder| holder.node).find(|node| !config.is_witness(*node));
+        let preferred = config.preferred_leader.filter(|node| assignment.wants(*node)).or(first);
+        group.preference.set_preferred(preferred.unwrap_or(0));
         if group.placed.is_none() {
-            group
-                .election
-                .set_early_tries(early_tries(group.preference.preferred() == self.cx.node && group.incarnation == 0));
+            let starts_early = group.preference.preferred() == self.cx.node && group.incarnation == 0;
+            group.election.set_early_tries(early_tries(starts_early));
         }
         if assignment.stage != Stage::Settled {
             self.catalog.placing.moving.insert(idx);
         }
-        let ends = assignment.wanted.is_empty();
+        let is_dropping = assignment.wanted.is_empty();
         if group.placed.as_ref().is_none_or(|placed| placed.assignment != assignment) {
-            let placed = ReplicaPlacement {
+            group.placed = Some(Box::new(ReplicaPlacement {
                 assignment,
                 due_ns: 0,
                 goal: None,
                 caught_up: Vec::new(),
                 transfer_attempted: false,
                 awaited_by: None,
-            };
-            group.placed = Some(Box::new(placed));
+            }));
         }
-        if ends && !std::mem::replace(&mut group.dropping, true) {
+        if is_dropping && !std::mem::replace(&mut group.dropping, true) {
             self.writes.reject_open(idx, Rejection::GroupDropped, &mut self.groups);
         }
         let sources: Vec<usize> =
             self.peers.replica_peers(&self.groups[idx]).into_iter().map(|peer| self.peers[peer].node_idx).collect();
-        sources.iter().for_each(|place| self.peers.set_needed(*place, true, &self.cx));
+        sources.iter().for_each(|node_idx| self.peers.set_needed(*node_idx, true, &self.cx));
         self.groups[idx].replica.learn_only_from(sources);
         if self.groups[idx].replica.leads() {
             self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
         }
     }
 
+    /// Deletes this node's replica of a group that has moved away or was dropped.
     fn evict(&mut self, idx: GroupIdx) {
-        let GroupIds { id, .. } = self.groups[idx].ids;
+        let id = self.groups[idx].ids.id;
         self.end_own_removal(idx);
-        let readers: Vec<_> = self.groups[idx].cursors().map(|(name, _)| (id, name.to_owned(), None)).collect();
-        self.catalog.placing.readers.extend(readers);
+        let cursors = self.groups[idx].cursors().map(|(name, _)| (id, name.to_owned(), None));
+        self.catalog.placing.cursor_updates.extend(cursors);
         let group = &mut self.groups[idx];
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         if let Some(machine) = group.delivery.machine_mut().filter(|_| group.apply.next_index > 1) {
@@ -452,8 +444,8 @@ impl Shard {
         if let GroupKind::Dynamic(slot) = group.kind {
             self.catalog.dynamic.unregister_moved(group, slot);
         }
-        let is_dropped = self.groups.catalog_of(id).is_some_and(|(_, directory)| directory.is_dropping(id));
-        tracing::info!(group = id, is_dropped, "a group has left this node");
+        let is_dropped = self.groups.catalog_of(id).is_some_and(|(_, catalog)| catalog.is_dropping(id));
+        tracing::info!(group = id, is_dropped, "replica removed from this node");
         self.remove_group(idx, TransferError::UnknownGroup(id), MembershipError::Unknown, &ReadError::UnknownGroup(id));
         self.cx.emit_event(if is_dropped { Event::GroupDropped { group: id } } else { Event::GroupLeft { group: id } });
     }
@@ -461,7 +453,7 @@ impl Shard {
     fn step_voters(&mut self) {
         let mut moving = std::mem::take(&mut self.catalog.placing.moving);
         moving.retain(|idx| {
-            let placed = self.groups[*idx].placed.as_ref().filter(|of| of.assignment.stage != Stage::Settled);
+            let placed = self.groups[*idx].placed.as_ref().filter(|placed| placed.assignment.stage != Stage::Settled);
             let Some(placed) = placed else { return false };
             if placed.due_ns <= self.cx.now_ns && !self.cx.stopping {
                 self.step_move(*idx);
@@ -473,17 +465,17 @@ impl Shard {
 
     fn step_move(&mut self, idx: GroupIdx) {
         let version = self.groups[idx].placed().assignment.version;
-        let ends = self.groups[idx].placed().assignment.wanted.is_empty();
+        let is_dropping = self.groups[idx].placed().assignment.wanted.is_empty();
         let group = &self.groups[idx];
         let (configuration, followed) = (group.replica.configuration(), group.apply.catalog.followed());
-        if ends && configuration.is_end() {
+        if is_dropping && configuration.is_end() {
             return self.report_move_done(idx);
         }
         // The assignment versions that earlier leaders proposed must be applied first.
         if group.replica.epoch().is_none() || group.delivery.has_chosen_slots() || group.transfer.is_some() {
             return;
         }
-        if ends {
+        if is_dropping {
             self.reconfigure(idx, configuration.end());
         } else if followed < version {
             self.propose_command(idx, &Command::Follow { version }, drop).ok();
@@ -497,12 +489,8 @@ impl Shard {
     fn step_towards_target(&mut self, idx: GroupIdx) {
         let assignment = self.groups[idx].placed().assignment.clone();
         let mut ready = vec![self.cx.node];
-        for (node, peer) in assignment
-            .wanted
-            .iter()
-            .filter_map(|of| Some((of.node, self.peers.peer_on(&self.groups[idx], of.node)?)))
-            .collect::<Vec<_>>()
-        {
+        for node in assignment.wanted.iter().map(|holder| holder.node) {
+            let Some(peer) = self.peers.peer_on(&self.groups[idx], node) else { continue };
             if self.groups[idx].placed().caught_up.contains(&peer)
                 && self.peers.is_current_incarnation(&self.groups[idx], peer)
             {
@@ -511,52 +499,45 @@ impl Shard {
                 await_peer(&mut self.groups[idx], peer, &self.cx, &mut self.peers);
             }
         }
-        let replica = &self.groups[idx].replica;
-        let now = replica.configuration().clone();
-        let coming: Vec<&Holder> = assignment.wanted.iter().filter(|of| now.voter_on(of.node).is_none()).collect();
-        let mut going: Vec<&Voter> = now.voters.iter().filter(|of| !assignment.wants(of.node)).collect();
-        if coming.is_empty() && going.is_empty() {
-            let is_durable = replica.low() > replica.configured_at();
-            if is_durable && assignment.wanted.iter().all(|of| ready.contains(&of.node)) || is(Bug::MovesSettleEarly) {
+        let Self { cx, groups, peers, .. } = self;
+        let (group, wanted) = (&groups[idx], &assignment.wanted);
+        let current = group.replica.configuration();
+        let joining: Vec<&Holder> = wanted.iter().filter(|holder| current.voter_on(holder.node).is_none()).collect();
+        let mut leaving: Vec<&Voter> = current.voters.iter().filter(|voter| !assignment.wants(voter.node)).collect();
+        if joining.is_empty() && leaving.is_empty() {
+            let is_durable = group.replica.low() > group.replica.configured_at();
+            if is_durable && wanted.iter().all(|holder| ready.contains(&holder.node)) || is(Bug::MovesSettleEarly) {
                 self.report_move_done(idx);
             }
             return;
         }
         // Remove unreachable voters first, and the leader last.
-        going.sort_by_key(|of| (of.node == self.cx.node, self.peers.is_up(of.node, &self.cx)));
+        leaving.sort_by_key(|voter| (voter.node == cx.node, peers.is_up(voter.node, cx)));
         let mut steps = Vec::new();
-        for peer in coming
-            .iter()
-            .filter(|of| ready.contains(&of.node))
-            .filter_map(|of| self.peers.peer_on(&self.groups[idx], of.node))
-        {
-            let (node, replica) = (self.peers[peer].node, self.peers.replica_of(&self.groups[idx], peer));
-            steps.extend(going.iter().filter_map(|old| now.exchange(old.node, node, replica)));
-            steps.extend(now.add(node, replica));
+        let promotable = joining.iter().filter(|holder| ready.contains(&holder.node));
+        for peer in promotable.filter_map(|holder| peers.peer_on(group, holder.node)) {
+            let (node, replica) = (peers[peer].node, peers.replica_of(group, peer));
+            steps.extend(leaving.iter().filter_map(|old| current.exchange(old.node, node, replica)));
+            steps.extend(current.add(node, replica));
         }
         // Never drop below both the old and the new replica count. But a witness may have to leave to make room for
         // another.
-        let may_go =
-            |old: &&&Voter| coming.is_empty() || old.is_witness() && now.voters.len() > assignment.wanted.len();
-        steps.extend(going.iter().filter(may_go).filter_map(|old| now.remove(old.node)));
-        let Some(next) = steps.into_iter().find(|next| self.peers.has_quorums(&self.groups[idx], next, &self.cx))
-        else {
-            return;
-        };
+        let may_leave = |old: &&&Voter| joining.is_empty() || old.is_witness() && current.voters.len() > wanted.len();
+        steps.extend(leaving.iter().filter(may_leave).filter_map(|old| current.remove(old.node)));
+        let Some(next) = steps.into_iter().find(|next| peers.has_quorums(group, next, cx)) else { return };
         // A leadership transfer is faster than the election after a leader removes itself.
-        if next.voter_on(self.cx.node).is_none()
-            && !std::mem::replace(&mut self.groups[idx].placed().transfer_attempted, true)
-            && assignment.wanted.iter().any(|heir| {
-                self.leadership
-                    .begin_transfer(idx, heir.node, TRANSFER_TIMEOUT_NS, &self.cx, &mut self.groups, &self.peers)
-                    .is_ok()
-            })
+        if next.voter_on(cx.node).is_none()
+            && !std::mem::replace(&mut groups[idx].placed().transfer_attempted, true)
+            && wanted
+                .iter()
+                .any(|to| self.leadership.begin_transfer(idx, to.node, TRANSFER_TIMEOUT_NS, cx, groups, peers).is_ok())
         {
             return;
         }
         self.reconfigure(idx, next);
     }
 
+    /// Proposes a configuration. A rejection is ignored: the callers retry on ticks.
     pub(crate) fn reconfigure(&mut self, idx: GroupIdx, next: Configuration) {
         self.step_replica(idx, &[], |r, out| {
             r.reconfigure(next, out);
@@ -569,13 +550,14 @@ impl Shard {
         self.send_to_catalog(id, PlacementMessage::Settled { id, version });
     }
 
-    fn on_awaited(&mut self, peer: usize, uid: u128, mut readers: Vec<(String, u64)>) {
+    /// Handles a leader's request to catch up. Reports this replica's commit index once it has all of the cursors.
+    fn on_awaited(&mut self, peer: usize, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];
         let (id, chosen) = (group.ids.id, group.replica.log().chosen());
-        readers.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
-        let keeps_all = group.has_cursors(&readers);
-        readers.retain(|(name, index)| group.cursor_is_behind(name, *index));
+        cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
+        let has_cursors = group.has_cursors(&cursors);
+        cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if group.catch_up.known_chosen() <= chosen && !group.checkpoints.is_fetching() && group.missing.since_ns() == 0
         {
@@ -583,9 +565,9 @@ impl Shard {
             self.step_replica(idx, &[], |r, out| r.learn_now(leader, out));
         }
         self.groups[idx].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
-        if keeps_all {
+        if has_cursors {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 }, &self.cx);
         }
-        self.catalog.placing.readers.extend(readers.into_iter().map(|(name, index)| (id, name, Some(index))));
+        self.catalog.placing.cursor_updates.extend(cursors.into_iter().map(|(name, index)| (id, name, Some(index))));
     }
 }

@@ -26,6 +26,7 @@ impl Group {
     }
 }
 
+/// Asks a new voter to catch up and report its commit index, and sends it the group's cursors.
 pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
     let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
     group.placed().goal.get_or_insert(chosen);
@@ -34,6 +35,7 @@ pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &m
     peers.send_placement(peer, &PlacementMessage::Awaited { uid, readers }, cx);
 }
 
+/// Handles the response to [`await_peer`].
 pub(super) fn on_reached(peer: usize, uid: u128, reached: Slot, groups: &mut Groups, peers: &Peers) {
     let Some(idx) = groups.find_uid(uid).filter(|idx| peers.is_current_incarnation(&groups[*idx], peer)) else {
         return;
