@@ -33,7 +33,7 @@ pub(crate) const SMALL_BYTES: u64 = 256 << 10;
 
 /// Describes a complete, durable checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct CheckpointInfo {
     /// The apply state at its slot.
     pub(crate) state: ApplyState,
     /// The file size.
@@ -44,7 +44,7 @@ pub(crate) struct Kept {
     pub(crate) is_extended: bool,
 }
 
-impl Kept {
+impl CheckpointInfo {
     /// The last slot that it covers.
     pub(crate) fn slot(&self) -> Slot {
         self.state.slot
@@ -58,7 +58,7 @@ impl Kept {
 
 /// Identifies a checkpoint being fetched: its group, slot and content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Part {
+pub(crate) struct FetchId {
     pub(crate) uid: u128,
     pub(crate) slot: u64,
     pub(crate) id: u64,
@@ -69,17 +69,17 @@ pub(crate) enum StoreOp {
     /// Write a checkpoint and make it durable.
     Write(WriteRequest),
     /// Give a [detached](store::Store::detach) write its final name.
-    Name(Written),
+    FinishWrite(Written),
     /// Pass on the result of a detached operation.
-    Answer(StoreDone),
+    Forward(StoreDone),
     /// Read bytes of a checkpoint's file for a peer.
     Read { request: u64, uid: u128, slot: u64, offset: u64, bytes: u32 },
     /// Start or resume a fetch.
-    Begin { group: GroupIdx, part: Part },
+    Begin { group: GroupIdx, part: FetchId },
     /// Append fetched bytes.
-    Append { group: GroupIdx, part: Part, offset: u64, bytes: Vec<u8> },
+    Append { group: GroupIdx, part: FetchId, offset: u64, bytes: Vec<u8> },
     /// Verify a fully fetched checkpoint, and make it durable.
-    Finish { group: GroupIdx, part: Part },
+    Finish { group: GroupIdx, part: FetchId },
     /// Restore a state machine from a checkpoint.
     Restore { group: GroupIdx, uid: u128, slot: u64, machine: Box<dyn StateMachine> },
     /// Open a checkpoint for another shard's store.
@@ -87,7 +87,7 @@ pub(crate) enum StoreOp {
     /// Copy a checkpoint from another shard's store.
     Import { group: GroupIdx, uid: u128, from: Exported },
     /// Persist a group's migration in the data directory. This runs on the store because it blocks.
-    Note { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
+    PersistMigration { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
     /// Delete a checkpoint.
     Remove { uid: u128, slot: u64 },
 }
@@ -96,7 +96,7 @@ pub(crate) enum StoreOp {
 pub(crate) enum StoreDone {
     Written {
         group: GroupIdx,
-        result: Result<Kept, String>,
+        result: Result<CheckpointInfo, String>,
     },
     Read {
         request: u64,
@@ -105,19 +105,19 @@ pub(crate) enum StoreDone {
     /// The number of intact bytes from an earlier attempt.
     Begun {
         group: GroupIdx,
-        part: Part,
+        part: FetchId,
         result: Result<u64, String>,
     },
     /// The number of bytes stored so far.
     Appended {
         group: GroupIdx,
-        part: Part,
+        part: FetchId,
         result: Result<u64, String>,
     },
     Finished {
         group: GroupIdx,
-        part: Part,
-        result: Result<Kept, String>,
+        part: FetchId,
+        result: Result<CheckpointInfo, String>,
     },
     Exported {
         group: GroupIdx,
@@ -125,9 +125,9 @@ pub(crate) enum StoreDone {
     },
     Imported {
         group: GroupIdx,
-        result: Result<Kept, String>,
+        result: Result<CheckpointInfo, String>,
     },
-    Noted {
+    MigrationPersisted {
         group: GroupIdx,
         result: Result<(), String>,
     },
@@ -144,7 +144,7 @@ impl StoreDone {
         match self {
             Self::Written { group, .. } | Self::Begun { group, .. } | Self::Appended { group, .. } => Some(*group),
             Self::Finished { group, .. } | Self::Restored { group, .. } | Self::Exported { group, .. } => Some(*group),
-            Self::Imported { group, .. } | Self::Noted { group, .. } => Some(*group),
+            Self::Imported { group, .. } | Self::MigrationPersisted { group, .. } => Some(*group),
             Self::Read { .. } => None,
         }
     }
@@ -155,8 +155,8 @@ impl StoreOp {
     #[cfg(feature = "simulation")]
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Self::Write(_) | Self::Name(_) => "write",
-            Self::Answer(_) => "answer",
+            Self::Write(_) | Self::FinishWrite(_) => "write",
+            Self::Forward(_) => "answer",
             Self::Read { .. } => "read",
             Self::Begin { .. } => "begin",
             Self::Append { .. } => "append",
@@ -164,7 +164,7 @@ impl StoreOp {
             Self::Restore { .. } => "restore",
             Self::Export { .. } => "export",
             Self::Import { .. } => "import",
-            Self::Note { .. } => "note",
+            Self::PersistMigration { .. } => "note",
             Self::Remove { .. } => "remove",
         }
     }

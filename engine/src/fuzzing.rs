@@ -23,7 +23,7 @@ use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers};
 use crate::codec::wire::{
-    Ack, Heartbeat, Incoming, append_applied, append_message, append_named, append_state, append_vote,
+    Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
 };
 use crate::codec::wire::{decode_record, registrations};
 use crate::config::introductions::Introduction;
@@ -47,12 +47,12 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
         let (header, record_body, range) = record.ok()?;
         let start = range.start + RECORD_HEADER_BYTES;
         match decode_record(&header, body, start..start + record_body.len()).ok()? {
-            Incoming::Message(message) => append_message(&mut out, header.uid, &placed(message, body)),
+            Incoming::Message(message) => append_message(&mut out, header.uid, &with_owned_batch(message, body)),
             Incoming::Hint(hint) => crate::codec::wire::append_hint(&mut out, header.uid, hint),
             Incoming::Vote(vote, log_end) => append_vote(&mut out, header.uid, &vote, log_end),
             Incoming::State(state) => append_state(&mut out, header.uid, &state),
             Incoming::Checkpoint(message) => message.append(header.uid, &mut out),
-            Incoming::Named(replica) => append_named(&mut out, header.uid, replica),
+            Incoming::ReplicaId(replica) => append_replica_id(&mut out, header.uid, replica),
             Incoming::Applied { slot, chain } => append_applied(&mut out, header.uid, slot, chain),
         }
     }
@@ -235,7 +235,7 @@ pub fn replay<'a>(uid: u128, records: impl Iterator<Item = (RecordPlace, RecordH
 }
 
 /// Copies a message's batch out of the receive buffer, so that the message can be encoded again.
-fn placed(message: Message<Payload>, buffer: &[u8]) -> Message<Payload> {
+fn with_owned_batch(message: Message<Payload>, buffer: &[u8]) -> Message<Payload> {
     let own = |value: Value<Payload>| {
         let body = match value.body {
             Body::Batch(payload) if !synod_core::Payload::is_stub(&payload) => {

@@ -182,7 +182,7 @@ impl Shard {
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares);
-        self.catalog.schedule_all_placed(&self.cx, &self.groups, &mut self.peers);
+        self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         }
@@ -240,8 +240,8 @@ impl Shard {
 
     /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
     fn flush_peer(&mut self, peer: usize) {
-        let (now_us, log_end) = (self.cx.now_us(), self.storage.writer().durable_through());
-        let fits = self.peers[peer].flush(now_us, log_end);
+        let log_end = self.storage.writer().durable_through();
+        let fits = self.peers[peer].flush(log_end);
         if let (true, Some(connection)) = (self.peers[peer].send_stalled, self.peers[peer].connection) {
             self.peers[peer].close_reason = Some("send stalled: the peer is connected but is not reading");
             self.cx.notices.push(Notice::Close(connection));
@@ -252,7 +252,7 @@ impl Shard {
             mark(Mark::OutboxDrained);
             self.peers[peer].outbox_full = false;
             self.groups.indexes().for_each(|idx| self.notify_connected(idx, peer));
-            self.peers[peer].flush(now_us, log_end);
+            self.peers[peer].flush(log_end);
         }
     }
 
@@ -344,7 +344,7 @@ impl Shard {
             || self.leadership.is_busy()
             || self.reads.is_busy()
             || self.catalog.is_busy()
-            || self.producers.are_any()
+            || !self.producers.is_empty()
             || self.sleepers.has_timers()
     }
 
@@ -385,15 +385,15 @@ impl Shard {
                 }
             }
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
-                storage.send_accept(&mut groups[idx], to, accept, cx, peers)
+                storage.send_accept(&mut groups[idx], to, accept, peers)
             }
             Action::Send { to, message: Message::LearnRequest { .. } } => {
                 catch_up.request_learn(idx, to, cx, groups, peers)
             }
-            Action::Send { to, message } => peers.send_message(&groups[idx], to, &message, cx),
+            Action::Send { to, message } => peers.send_message(&groups[idx], to, &message),
             Action::SendAfter { seq, to, vote } => {
                 let Some(peer) = peers.peer_of(&groups[idx], to) else { return };
-                storage.send_vote_after(idx, seq, (peer as u16, vote), cx, groups, peers);
+                storage.send_vote_after(idx, seq, (peer as u16, vote), groups, peers);
             }
             Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
@@ -441,7 +441,7 @@ impl Shard {
                 self.peers.on_heartbeat_response(peer, ack.support, ack.sent_ns, &self.cx);
                 self.peers.warn_if_udp_blocked(peer);
             }),
-            UDP_OFFER => self.peers.on_udp_offer(peer, body, &self.cx),
+            UDP_OFFER => self.peers.on_udp_offer(peer, body),
             wire::read_index::ROUND..=wire::read_index::READ_INDEX_RESPONSE => {
                 self.on_read_index_message(peer, kind, body)
             }
@@ -608,7 +608,7 @@ impl Shard {
                 self.catch_up.restore_state_machine(idx, &mut self.groups);
             }
             for (peer, idx, vote) in &waiters.votes {
-                self.storage.send_vote(&self.groups[*idx], *peer, vote, wal_us, &self.cx, &mut self.peers);
+                self.storage.send_vote(&self.groups[*idx], *peer, vote, wal_us, &mut self.peers);
             }
         }
     }

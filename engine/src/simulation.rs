@@ -508,20 +508,21 @@ impl SimShard {
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply });
+        self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply });
     }
 
     /// Sets a group's retention policy.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
         let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
-        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Keep(keep), submitted_ns, reply });
+        self.shard
+            .on_request(group, ShardRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply });
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { ask: SessionRequest::Close(id), submitted_ns, reply });
+        self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply });
     }
 
     /// Requests a group's read index at the given consistency.
@@ -535,7 +536,7 @@ impl SimShard {
         let reply = IndexReadReply::Callback(Box::new(reply));
         self.shard.on_request(
             group,
-            ShardRequest::ReadPoint { consistency, wait_ns, asker: ClientLiveness::default(), reply },
+            ShardRequest::ReadPoint { consistency, wait_ns, client: ClientLiveness::default(), reply },
         );
     }
 
@@ -546,8 +547,8 @@ impl SimShard {
         from_index: u64,
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
-        let (bytes_max, asker, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
-        let request = ShardRequest::Read { from_index, bytes_max, wait_ns: 0, whole: true, asker, reply };
+        let (bytes_max, client, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
+        let request = ShardRequest::Read { from_index, bytes_max, wait_ns: 0, whole: true, client, reply };
         self.shard.on_request(group, request);
     }
 

@@ -10,9 +10,9 @@ use super::files::Files;
 use super::packs::{self, Member, number_of, pack_name};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     /// In its own file.
-    Alone,
+    OwnFile,
     /// In the pack with this number.
     Packed { pack: u64, offset: u64, bytes: u64 },
 }
@@ -21,27 +21,27 @@ pub(crate) enum Place {
 #[derive(Clone, Copy, Debug, Default)]
 struct Pack {
     bytes: u64,
-    known_bytes: u64,
-    known: u64,
+    live_bytes: u64,
+    live: u64,
     /// The pack cannot be read, so it cannot be compacted.
-    stays: bool,
+    is_unreadable: bool,
 }
 
 /// All complete checkpoints, by group and slot.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    places: BTreeMap<(u128, u64), Place>,
+    locations: BTreeMap<(u128, u64), Location>,
     packs: BTreeMap<u64, Pack>,
     next_pack: u64,
 }
 
 /// The file name of a checkpoint that is not in a pack.
-pub(crate) fn whole_name(uid: u128, slot: u64) -> String {
+pub(crate) fn own_file_name(uid: u128, slot: u64) -> String {
     format!("{uid:032x}-{slot:016x}.checkpoint")
 }
 
 /// Parses the group's uid and the slot from such a file name.
-fn whole_of(name: &str) -> Option<(u128, u64)> {
+fn parse_file_name(name: &str) -> Option<(u128, u64)> {
     let (uid, slot) = name.strip_suffix(".checkpoint")?.split_once('-')?;
     let whole = uid.len() == 32 && slot.len() == 16;
     whole.then_some((u128::from_str_radix(uid, 16).ok()?, u64::from_str_radix(slot, 16).ok()?))
@@ -60,8 +60,8 @@ impl Contents {
             let members = packs::members(len, |offset, bytes| files.read(&name, offset, bytes))?;
             found.add_pack(number, len, &members);
         }
-        for (uid, slot) in names.iter().filter_map(|name| whole_of(name)) {
-            found.add(uid, slot, Place::Alone);
+        for (uid, slot) in names.iter().filter_map(|name| parse_file_name(name)) {
+            found.add(uid, slot, Location::OwnFile);
         }
         Ok(found)
     }
@@ -74,52 +74,52 @@ impl Contents {
         self.next_pack = self.next_pack.max(number + 1);
         self.packs.insert(number, Pack { bytes, ..Pack::default() });
         for Member { uid, slot, offset, bytes } in members {
-            self.add(*uid, *slot, Place::Packed { pack: number, offset: *offset, bytes: *bytes });
+            self.add(*uid, *slot, Location::Packed { pack: number, offset: *offset, bytes: *bytes });
         }
     }
 
     /// Adds a checkpoint, which replaces any other of the same group and slot.
-    pub(crate) fn add(&mut self, uid: u128, slot: u64, place: Place) {
-        self.count(&place, true);
-        if let Some(before) = self.places.insert((uid, slot), place) {
+    pub(crate) fn add(&mut self, uid: u128, slot: u64, location: Location) {
+        self.count(&location, true);
+        if let Some(before) = self.locations.insert((uid, slot), location) {
             self.count(&before, false);
         }
     }
 
-    fn count(&mut self, place: &Place, comes: bool) {
-        if let Place::Packed { pack, bytes, .. } = place {
+    fn count(&mut self, location: &Location, is_added: bool) {
+        if let Location::Packed { pack, bytes, .. } = location {
             let pack = self.packs.get_mut(pack).expect("a pack is there before its members");
-            let change = |number: u64, by: u64| if comes { number + by } else { number - by };
-            (pack.known_bytes, pack.known) = (change(pack.known_bytes, *bytes), change(pack.known, 1));
+            let change = |number: u64, by: u64| if is_added { number + by } else { number - by };
+            (pack.live_bytes, pack.live) = (change(pack.live_bytes, *bytes), change(pack.live, 1));
         }
     }
 
     /// Locates a checkpoint. An unknown one is assumed to have its own file.
-    pub(crate) fn place(&self, uid: u128, slot: u64) -> Place {
-        self.places.get(&(uid, slot)).copied().unwrap_or(Place::Alone)
+    pub(crate) fn location(&self, uid: u128, slot: u64) -> Location {
+        self.locations.get(&(uid, slot)).copied().unwrap_or(Location::OwnFile)
     }
 
     /// The slots of all checkpoints of a group, the newest first.
     pub(crate) fn slots(&self, uid: u128) -> Vec<u64> {
-        self.places.range((uid, 0)..=(uid, u64::MAX)).rev().map(|((_, slot), _)| *slot).collect()
+        self.locations.range((uid, 0)..=(uid, u64::MAX)).rev().map(|((_, slot), _)| *slot).collect()
     }
 
     /// The groups that have checkpoints.
     pub(crate) fn groups(&self) -> Vec<u128> {
-        let mut groups: Vec<u128> = self.places.keys().map(|(uid, _)| *uid).collect();
+        let mut groups: Vec<u128> = self.locations.keys().map(|(uid, _)| *uid).collect();
         groups.dedup();
         groups
     }
 
     /// The uid and slot of each checkpoint that has its own file.
-    pub(crate) fn alone(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
-        self.places.iter().filter(|(_, place)| **place == Place::Alone).map(|(key, _)| *key)
+    pub(crate) fn in_own_files(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
+        self.locations.iter().filter(|(_, location)| **location == Location::OwnFile).map(|(key, _)| *key)
     }
 
     /// The uid and slot of each live member of a pack.
     pub(crate) fn members(&self, number: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
-        let is_in = move |place: &Place| matches!(place, Place::Packed { pack, .. } if *pack == number);
-        self.places.iter().filter(move |(_, place)| is_in(place)).map(|(key, _)| *key)
+        let is_in = move |location: &Location| matches!(location, Location::Packed { pack, .. } if *pack == number);
+        self.locations.iter().filter(move |(_, location)| is_in(location)).map(|(key, _)| *key)
     }
 
     pub(crate) fn packs(&self) -> impl Iterator<Item = u64> + '_ {
@@ -128,38 +128,38 @@ impl Contents {
 
     /// A readable pack to compact: less than a quarter of it is live.
     pub(crate) fn sparse_pack(&self) -> Option<u64> {
-        let is_sparse = |pack: &Pack| !pack.stays && pack.known_bytes * 4 < pack.bytes;
+        let is_sparse = |pack: &Pack| !pack.is_unreadable && pack.live_bytes * 4 < pack.bytes;
         self.packs.iter().find(|(_, pack)| is_sparse(pack)).map(|(number, _)| *number)
     }
 
     /// Excludes a pack from compaction.
-    pub(crate) fn leave_pack(&mut self, number: u64) {
+    pub(crate) fn mark_unreadable(&mut self, number: u64) {
         if let Some(pack) = self.packs.get_mut(&number) {
-            pack.stays = true;
+            pack.is_unreadable = true;
         }
     }
 
     /// Deletes a checkpoint.
     pub(crate) fn remove(&mut self, files: &mut dyn Files, uid: u128, slot: u64) -> io::Result<()> {
-        let place = self.place(uid, slot);
-        if self.places.remove(&(uid, slot)).is_some() {
-            self.count(&place, false);
+        let location = self.location(uid, slot);
+        if self.locations.remove(&(uid, slot)).is_some() {
+            self.count(&location, false);
         }
-        match place {
-            Place::Alone => files.remove(&whole_name(uid, slot)),
-            Place::Packed { pack, .. } => self.clean_pack(files, pack),
+        match location {
+            Location::OwnFile => files.remove(&own_file_name(uid, slot)),
+            Location::Packed { pack, .. } => self.remove_pack_if_empty(files, pack),
         }
     }
 
-    fn clean_pack(&mut self, files: &mut dyn Files, number: u64) -> io::Result<()> {
-        if self.packs.get(&number).is_some_and(|pack| pack.known == 0) {
+    fn remove_pack_if_empty(&mut self, files: &mut dyn Files, number: u64) -> io::Result<()> {
+        if self.packs.get(&number).is_some_and(|pack| pack.live == 0) {
             self.packs.remove(&number);
             files.remove(&pack_name(number))?;
         }
         Ok(())
     }
 
-    pub(crate) fn clean(&mut self, files: &mut dyn Files) -> io::Result<()> {
-        self.packs().collect::<Vec<_>>().into_iter().try_for_each(|number| self.clean_pack(files, number))
+    pub(crate) fn remove_empty_packs(&mut self, files: &mut dyn Files) -> io::Result<()> {
+        self.packs().collect::<Vec<_>>().into_iter().try_for_each(|number| self.remove_pack_if_empty(files, number))
     }
 }

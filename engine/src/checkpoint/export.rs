@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use super::files::Files;
 use super::format::FormatError;
 use super::store::Store;
-use super::{Kept, Part};
+use super::{CheckpointInfo, FetchId};
 
 const PIECE_BYTES: usize = 256 << 10;
 
 /// A checkpoint that another store may read.
 pub(crate) struct Exported {
-    pub(crate) kept: Kept,
+    pub(crate) info: CheckpointInfo,
     files: Box<dyn Files>,
     name: String,
     range: Range<u64>,
@@ -21,7 +21,7 @@ pub(crate) struct Exported {
 
 impl std::fmt::Debug for Exported {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the checkpoint at slot {} in {}", self.kept.slot(), self.name)
+        write!(f, "the checkpoint at slot {} in {}", self.info.slot(), self.name)
     }
 }
 
@@ -38,14 +38,14 @@ impl Read for Exported {
 impl Store {
     /// Verifies a checkpoint, and opens it for another store.
     pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
-        let kept = self.judge(|store| store.check(uid, slot))?;
-        let (name, range) = self.place(uid, slot);
-        Ok(Exported { kept, files: self.files().again(), name, range })
+        let info = self.confirm_loss(|store| store.check(uid, slot))?;
+        let (name, range) = self.location(uid, slot);
+        Ok(Exported { info, files: self.files().again(), name, range })
     }
 
     /// Copies another store's checkpoint. The copy is verified, and durable on return.
-    pub(super) fn import(&mut self, uid: u128, mut from: Exported) -> Result<Kept, String> {
-        let part = Part { uid, slot: from.kept.slot().0, id: from.kept.id };
+    pub(super) fn import(&mut self, uid: u128, mut from: Exported) -> Result<CheckpointInfo, String> {
+        let part = FetchId { uid, slot: from.info.slot().0, id: from.info.id };
         let stopping = self.stopping();
         let mut copy = |store: &mut Self| -> io::Result<()> {
             let mut offset = store.begin(&part)?;

@@ -104,11 +104,11 @@ impl SystemFiles {
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self::look(path))
+        Ok(Self::read_only(path))
     }
 
     /// Opens the directory without creating it.
-    pub(crate) fn look(path: PathBuf) -> Self {
+    pub(crate) fn read_only(path: PathBuf) -> Self {
         Self { path, writing: Vec::new(), spare: Arc::default() }
     }
 
@@ -201,7 +201,7 @@ impl Files for SystemFiles {
     }
 
     fn again(&self) -> Box<dyn Files> {
-        Box::new(Self { spare: Arc::clone(&self.spare), ..Self::look(self.path.clone()) })
+        Box::new(Self { spare: Arc::clone(&self.spare), ..Self::read_only(self.path.clone()) })
     }
 
     fn link_in(&mut self, path: &Path, name: &str) -> io::Result<bool> {

@@ -24,7 +24,7 @@ const HEADER_BYTES: usize = 96;
 pub(super) const CHUNK_HEADER_BYTES: usize = 8;
 /// The data bytes per chunk. The last chunk may be shorter.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
-const END_BYTES: usize = 32;
+const TRAILER_BYTES: usize = 32;
 /// The maximum size of an apply state. A thousand sessions and fifteen voters need far less.
 const STATE_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of an extension: enough for about 100,000 file names.
@@ -80,11 +80,11 @@ pub(crate) enum FormatError {
     #[error("chunk {0} is damaged")]
     Chunk(u64),
     #[error("it is cut off behind chunk {0}")]
-    Cut(u64),
+    Truncated(u64),
     #[error("its end does not fit its content")]
     End,
     #[error("something follows its end")]
-    Behind,
+    TrailingBytes,
 }
 
 impl FormatError {
@@ -211,8 +211,8 @@ impl Totals {
         self.crc = crc32c_append(self.crc, bytes);
     }
 
-    fn encode(&self) -> [u8; END_BYTES] {
-        let mut out = [0; END_BYTES];
+    fn encode(&self) -> [u8; TRAILER_BYTES] {
+        let mut out = [0; TRAILER_BYTES];
         out[8..16].copy_from_slice(&self.chunks.to_le_bytes());
         out[16..24].copy_from_slice(&self.bytes.to_le_bytes());
         out[24..28].copy_from_slice(&self.crc.to_le_bytes());
@@ -264,7 +264,7 @@ impl<'a> Encoder<'a> {
     pub(crate) fn finish(mut self) -> io::Result<(u64, u64)> {
         self.flush_chunk()?;
         (self.out)(&self.totals.encode())?;
-        Ok((self.written + END_BYTES as u64, self.totals.id(self.header_crc)))
+        Ok((self.written + TRAILER_BYTES as u64, self.totals.id(self.header_crc)))
     }
 }
 
@@ -325,27 +325,27 @@ impl<R: Read> Decoder<R> {
         let number = self.totals.chunks;
         let mut header = [0; CHUNK_HEADER_BYTES];
         if !fill(&mut self.input, &mut header)? {
-            return Err(FormatError::Cut(number));
+            return Err(FormatError::Truncated(number));
         }
         let len = u32_at(&header, 0) as usize;
         self.taken = 0;
         if len == 0 {
             self.chunk.clear();
-            let mut rest = [0; END_BYTES - CHUNK_HEADER_BYTES];
+            let mut rest = [0; TRAILER_BYTES - CHUNK_HEADER_BYTES];
             if !fill(&mut self.input, &mut rest)? {
-                return Err(FormatError::Cut(number));
+                return Err(FormatError::Truncated(number));
             }
             let end = self.totals.encode();
             if end[..CHUNK_HEADER_BYTES] != header || end[CHUNK_HEADER_BYTES..] != rest {
                 return Err(FormatError::End);
             }
             if fill(&mut self.input, &mut [0])? {
-                return Err(FormatError::Behind);
+                return Err(FormatError::TrailingBytes);
             }
             if self.head.extension.files.as_ref().is_some_and(|files| files.bytes() != self.totals.bytes) {
                 return Err(FormatError::End);
             }
-            self.intact += END_BYTES as u64;
+            self.intact += TRAILER_BYTES as u64;
             self.ended = true;
             return Ok(());
         }
@@ -354,7 +354,7 @@ impl<R: Read> Decoder<R> {
         }
         self.chunk.resize(len, 0);
         if !fill(&mut self.input, &mut self.chunk)? {
-            return Err(FormatError::Cut(number));
+            return Err(FormatError::Truncated(number));
         }
         if chunk_crc(number, &self.chunk) != u32_at(&header, 4) && !is(Bug::ChunksAreNotChecked) {
             return Err(FormatError::Chunk(number));
@@ -436,7 +436,7 @@ mod tests {
         for len in 0..bytes.len() {
             assert!(check(&bytes[..len]).is_err(), "cut to {len}");
         }
-        assert!(matches!(check(&[&bytes[..], &[0]].concat()), Err(FormatError::Behind)));
+        assert!(matches!(check(&[&bytes[..], &[0]].concat()), Err(FormatError::TrailingBytes)));
     }
 
     #[test]
@@ -444,7 +444,7 @@ mod tests {
         let data = [[1; CHUNK_BYTES], [2; CHUNK_BYTES]].concat();
         let (mut bytes, _) = file(7, &data);
         let chunk = CHUNK_HEADER_BYTES + CHUNK_BYTES;
-        let start = bytes.len() - END_BYTES - 2 * chunk;
+        let start = bytes.len() - TRAILER_BYTES - 2 * chunk;
         bytes[start..start + 2 * chunk].rotate_left(chunk);
         assert!(matches!(check(&bytes), Err(FormatError::Chunk(0))));
     }

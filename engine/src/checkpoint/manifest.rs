@@ -64,13 +64,13 @@ impl Manifest {
 
     pub(super) fn is_valid(&self) -> bool {
         let mut directories = HashSet::new();
-        let is_placed = |entry: &'_ Entry, directories: &HashSet<&str>| {
+        let is_safe = |entry: &'_ Entry, directories: &HashSet<&str>| {
             let (parent, name) =
                 entry.path.rsplit_once('/').map_or((None, &*entry.path), |(of, name)| (Some(of), name));
             !matches!(name, "" | "." | "..") && !name.contains('\0') && parent.is_none_or(|of| directories.contains(of))
         };
         for entry in &self.entries {
-            if !is_placed(entry, &directories) {
+            if !is_safe(entry, &directories) {
                 return false;
             } else if entry.bytes.is_none() {
                 directories.insert(&entry.path);

@@ -13,7 +13,7 @@ use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::machine::StateMachine;
 
 /// A buffered, sequential reader of a checkpoint's bytes.
-pub(crate) struct Reading<'a> {
+pub(crate) struct CheckpointReader<'a> {
     files: &'a mut dyn Files,
     name: String,
     offset: u64,
@@ -25,13 +25,13 @@ pub(crate) struct Reading<'a> {
 
 const PIECE_BYTES: usize = 256 << 10;
 
-impl<'a> Reading<'a> {
+impl<'a> CheckpointReader<'a> {
     pub(super) fn new(files: &'a mut dyn Files, (name, range): (String, Range<u64>)) -> Self {
         Self { files, name, offset: range.start, end: range.end, piece: Vec::new(), taken: 0 }
     }
 }
 
-impl Read for Reading<'_> {
+impl Read for CheckpointReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.taken == self.piece.len() {
             let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
@@ -49,13 +49,14 @@ impl Read for Reading<'_> {
 /// Restores a state machine from a checkpoint, and returns the state machine's index.
 pub(super) fn restore(
     files: &mut Sets,
-    place: (String, Range<u64>),
+    location: (String, Range<u64>),
     (cluster, uid): (u128, u128),
     machine: &mut dyn StateMachine,
 ) -> Result<u64, String> {
-    let name = place.0.clone();
+    let name = location.0.clone();
     let mut members = files.has_members(&name).then(|| files.plain());
-    let mut decoder = Decoder::open(Reading::new(files, place), cluster, uid).map_err(|error| error.to_string())?;
+    let mut decoder =
+        Decoder::open(CheckpointReader::new(files, location), cluster, uid).map_err(|error| error.to_string())?;
     let index = decoder.head.machine_index();
     let restored = match decoder.head.extension.files.clone() {
         None => machine.restore(index, &mut decoder),
@@ -94,7 +95,7 @@ fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) ->
     if files.len(&name)? == bytes && files.link_out(&name, path)? {
         return Ok(());
     }
-    copy(&mut Reading::new(files, (name, 0..bytes)), bytes, path)
+    copy(&mut CheckpointReader::new(files, (name, 0..bytes)), bytes, path)
 }
 
 fn copy(input: &mut dyn Read, bytes: u64, path: &Path) -> io::Result<()> {

@@ -14,7 +14,7 @@ use std::path::Path;
 use super::files::Files;
 use super::format::{EXTENSION_BYTES_MAX, FormatError, Head, extended_head_bytes};
 use super::layout::Layout;
-use super::reading::Reading;
+use super::reading::CheckpointReader;
 
 pub(super) fn member_name(name: &str, member: usize) -> String {
     format!("{name}.{member}.file")
@@ -68,7 +68,7 @@ impl Sets {
     }
 
     /// Records a set that was written through another handle.
-    pub(super) fn note(&mut self, name: &str, members: usize) {
+    pub(super) fn add_set(&mut self, name: &str, members: usize) {
         self.sets.insert(name.into(), Set { members, ..Set::default() });
     }
 
@@ -93,7 +93,7 @@ impl Sets {
     fn layout(&mut self, name: &str) -> io::Result<Option<OpenSet<'_>>> {
         let Some(set) = self.sets.get_mut(name) else { return Ok(None) };
         if set.layout.is_none() {
-            set.layout = match Head::decode(&mut Reading::new(&mut *self.files, (name.into(), 0..u64::MAX))) {
+            set.layout = match Head::decode(&mut CheckpointReader::new(&mut *self.files, (name.into(), 0..u64::MAX))) {
                 Ok((head, _)) => head.extension.files.as_ref().map(|files| Layout::new(head.encode().len(), files)),
                 Err(FormatError::Io(error)) => return Err(error),
                 Err(_) => None,

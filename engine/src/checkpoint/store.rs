@@ -14,14 +14,14 @@ use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 use synod_wal::recover::is_lost;
 
-use super::contents::{Contents, Place, whole_name};
+use super::contents::{Contents, Location, own_file_name};
 use super::files::{Files, TEMPORARY};
 use super::format::{Decoder, FormatError};
 use super::packs::{self, Member, pack_name};
-use super::reading::{self, Reading};
+use super::reading::{self, CheckpointReader};
 use super::sets::Sets;
 use super::writing::{Unnamed, Writer, Written};
-use super::{Kept, Part, StoreDone, StoreOp};
+use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
 use crate::api::machine::StateMachine;
 
 /// The checkpoints of one shard.
@@ -37,9 +37,9 @@ pub(crate) struct Store {
 pub(super) const PART: &str = ".part";
 
 /// Slow work that does not need the store. It returns the operation that passes its result to the store.
-pub(crate) type LongWork = Box<dyn FnOnce() -> StoreOp + Send>;
+pub(crate) type DetachedWork = Box<dyn FnOnce() -> StoreOp + Send>;
 
-fn part_name(part: &Part) -> String {
+fn part_name(part: &FetchId) -> String {
     format!("{:032x}-{:016x}-{:016x}{PART}", part.uid, part.slot, part.id)
 }
 
@@ -51,9 +51,9 @@ struct NewPack {
 }
 
 /// Reads and verifies a checkpoint to its end.
-fn kept_of<R: Read>(mut decoder: Decoder<R>) -> Result<Kept, FormatError> {
+fn verify<R: Read>(mut decoder: Decoder<R>) -> Result<CheckpointInfo, FormatError> {
     let (bytes, id) = decoder.check_rest()?;
-    Ok(Kept { is_extended: decoder.head.is_extended(), state: decoder.head.state, bytes, id })
+    Ok(CheckpointInfo { is_extended: decoder.head.is_extended(), state: decoder.head.state, bytes, id })
 }
 
 impl Store {
@@ -74,7 +74,7 @@ impl Store {
     }
 
     /// Opens a store without changing its directory.
-    pub(crate) fn look(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
+    pub(crate) fn read_only(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
         Self::of(Sets::new(files), cluster)
     }
 
@@ -91,19 +91,19 @@ impl Store {
     }
 
     /// Deletes the checkpoints of groups that were dropped or are on another shard.
-    pub(crate) fn remove_all_of(&mut self, is_over: impl Fn(u128) -> bool) -> io::Result<()> {
-        for uid in self.contents.groups().into_iter().filter(|uid| is_over(*uid)) {
+    pub(crate) fn remove_groups(&mut self, is_gone: impl Fn(u128) -> bool) -> io::Result<()> {
+        for uid in self.contents.groups().into_iter().filter(|uid| is_gone(*uid)) {
             for slot in self.contents.slots(uid) {
                 self.contents.remove(&mut self.files, uid, slot)?;
             }
         }
         for name in self.files.list()?.into_iter().filter(|name| name.ends_with(PART)) {
             let uid = name.get(..32).and_then(|uid| u128::from_str_radix(uid, 16).ok());
-            if uid.is_some_and(&is_over) {
+            if uid.is_some_and(&is_gone) {
                 self.files.remove(&name)?;
             }
         }
-        self.contents.clean(&mut self.files)
+        self.contents.remove_empty_packs(&mut self.files)
     }
 
     /// A flag to set when the node stops.
@@ -121,27 +121,30 @@ impl Store {
     }
 
     /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
-    pub(super) fn place(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
-        match self.contents.place(uid, slot) {
-            Place::Alone => (whole_name(uid, slot), 0..u64::MAX),
-            Place::Packed { pack, offset, bytes } => (pack_name(pack), offset..offset + bytes),
+    pub(super) fn location(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
+        match self.contents.location(uid, slot) {
+            Location::OwnFile => (own_file_name(uid, slot), 0..u64::MAX),
+            Location::Packed { pack, offset, bytes } => (pack_name(pack), offset..offset + bytes),
         }
     }
 
     /// Opens a checkpoint, and reads its head.
-    pub(crate) fn decoder(&mut self, uid: u128, slot: u64) -> Result<Decoder<Reading<'_>>, FormatError> {
-        let place = self.place(uid, slot);
-        Decoder::open(Reading::new(&mut self.files, place), self.writer.cluster, uid)
+    pub(crate) fn decoder(&mut self, uid: u128, slot: u64) -> Result<Decoder<CheckpointReader<'_>>, FormatError> {
+        let location = self.location(uid, slot);
+        Decoder::open(CheckpointReader::new(&mut self.files, location), self.writer.cluster, uid)
     }
 
     /// Reads and verifies a whole checkpoint.
-    pub(crate) fn check(&mut self, uid: u128, slot: u64) -> Result<Kept, FormatError> {
-        let kept = kept_of(self.decoder(uid, slot)?)?;
-        if kept.slot() == Slot(slot) { Ok(kept) } else { Err(FormatError::Slot) }
+    pub(crate) fn check(&mut self, uid: u128, slot: u64) -> Result<CheckpointInfo, FormatError> {
+        let info = verify(self.decoder(uid, slot)?)?;
+        if info.slot() == Slot(slot) { Ok(info) } else { Err(FormatError::Slot) }
     }
 
     /// Runs `read`. An I/O error counts as damage only if it recurs after a probe has shown that the disk works.
-    pub(super) fn judge<T>(&mut self, read: impl Fn(&mut Self) -> Result<T, FormatError>) -> Result<T, FormatError> {
+    pub(super) fn confirm_loss<T>(
+        &mut self,
+        read: impl Fn(&mut Self) -> Result<T, FormatError>,
+    ) -> Result<T, FormatError> {
         match read(self) {
             Err(FormatError::Io(error)) if is_lost(&error) && self.disk_works() => match read(self) {
                 Err(FormatError::Io(error)) if is_lost(&error) => Err(FormatError::Lost(error)),
@@ -161,17 +164,17 @@ impl Store {
 
     /// Returns a group's newest intact checkpoint, and deletes its others. Fails if a checkpoint is unreadable but may
     /// be intact.
-    pub(crate) fn newest(&mut self, uid: u128) -> io::Result<Option<Kept>> {
+    pub(crate) fn newest(&mut self, uid: u128) -> io::Result<Option<CheckpointInfo>> {
         let mut newest = None;
         for slot in self.slots(uid) {
             if newest.is_none() {
-                match self.judge(|store| store.check(uid, slot)) {
-                    Ok(kept) => {
-                        newest = Some(kept);
+                match self.confirm_loss(|store| store.check(uid, slot)) {
+                    Ok(info) => {
+                        newest = Some(info);
                         continue;
                     }
                     Err(error) => {
-                        let (name, _) = self.place(uid, slot);
+                        let (name, _) = self.location(uid, slot);
                         if !error.is_damage() {
                             return Err(io::Error::other(format!("{name} cannot be read: {error}")));
                         }
@@ -186,23 +189,26 @@ impl Store {
 
     /// Restores a state machine from a checkpoint, and returns its index.
     pub(crate) fn restore(&mut self, uid: u128, slot: u64, machine: &mut dyn StateMachine) -> Result<u64, String> {
-        let place = self.place(uid, slot);
-        reading::restore(&mut self.files, place, (self.writer.cluster, uid), machine)
+        let location = self.location(uid, slot);
+        reading::restore(&mut self.files, location, (self.writer.cluster, uid), machine)
     }
 
     /// Splits off the slow part of an operation to run on another thread, or returns the operation if it has none. A
     /// state machine's code may take arbitrarily long, but a restore from a pack is short.
-    pub(crate) fn detach(&self, op: StoreOp) -> ControlFlow<LongWork, StoreOp> {
+    pub(crate) fn detach(&self, op: StoreOp) -> ControlFlow<DetachedWork, StoreOp> {
         match op {
             StoreOp::Write(request) => {
                 let (writer, mut files) = (self.writer.clone(), self.files.plain());
-                ControlFlow::Break(Box::new(move || StoreOp::Name(writer.write(&mut *files, request))))
+                ControlFlow::Break(Box::new(move || StoreOp::FinishWrite(writer.write(&mut *files, request))))
             }
-            StoreOp::Restore { group, uid, slot, mut machine } if self.contents.place(uid, slot) == Place::Alone => {
-                let (mut files, place, cluster) = (self.files.share(), self.place(uid, slot), self.writer.cluster);
+            StoreOp::Restore { group, uid, slot, mut machine }
+                if self.contents.location(uid, slot) == Location::OwnFile =>
+            {
+                let (mut files, location, cluster) =
+                    (self.files.share(), self.location(uid, slot), self.writer.cluster);
                 ControlFlow::Break(Box::new(move || {
-                    let result = reading::restore(&mut files, place, (cluster, uid), &mut *machine);
-                    StoreOp::Answer(StoreDone::Restored { group, machine, result })
+                    let result = reading::restore(&mut files, location, (cluster, uid), &mut *machine);
+                    StoreOp::Forward(StoreDone::Restored { group, machine, result })
                 }))
             }
             op => ControlFlow::Continue(op),
@@ -211,32 +217,32 @@ impl Store {
 
     /// Executes operations in order, and calls `done` with each result. Consecutive writes share their syncs, which
     /// dominate the cost of small checkpoints.
-    pub(crate) fn carry_out(&mut self, ops: impl IntoIterator<Item = StoreOp>, mut done: impl FnMut(StoreDone)) {
+    pub(crate) fn execute(&mut self, ops: impl IntoIterator<Item = StoreOp>, mut done: impl FnMut(StoreDone)) {
         let mut writes = Vec::new();
         for op in ops {
             match op {
                 StoreOp::Write(request) => writes.push(self.writer.write(&mut *self.files.plain(), request)),
-                StoreOp::Name(written) => writes.push(written),
+                StoreOp::FinishWrite(written) => writes.push(written),
                 // A checkpoint is removed only after its replacement is durable, so it is not among `writes`.
                 StoreOp::Remove { uid, slot } => self.remove(uid, slot),
                 op => {
                     self.make_durable(std::mem::take(&mut writes), &mut done);
-                    done(self.answer(op));
+                    done(self.execute_one(op));
                 }
             }
         }
         self.make_durable(writes, &mut done);
     }
 
-    fn answer(&mut self, op: StoreOp) -> StoreDone {
+    fn execute_one(&mut self, op: StoreOp) -> StoreDone {
         let text = |error: io::Error| error.to_string();
         match op {
-            StoreOp::Write(_) | StoreOp::Name(_) | StoreOp::Remove { .. } => {
+            StoreOp::Write(_) | StoreOp::FinishWrite(_) | StoreOp::Remove { .. } => {
                 unreachable!("they are carried out on their own")
             }
-            StoreOp::Answer(done) => done,
+            StoreOp::Forward(done) => done,
             StoreOp::Read { request, uid, slot, offset, bytes } => {
-                let result = self.judge(|store| store.read(uid, slot, offset, bytes as usize));
+                let result = self.confirm_loss(|store| store.read(uid, slot, offset, bytes as usize));
                 StoreDone::Read { request, result }
             }
             StoreOp::Begin { group, part } => {
@@ -261,7 +267,7 @@ impl Store {
             }
             StoreOp::Export { group, uid, slot } => StoreDone::Exported { group, result: self.export(uid, slot) },
             StoreOp::Import { group, uid, from } => StoreDone::Imported { group, result: self.import(uid, from) },
-            StoreOp::Note { group, note } => StoreDone::Noted { group, result: note() },
+            StoreOp::PersistMigration { group, note } => StoreDone::MigrationPersisted { group, result: note() },
         }
     }
 
@@ -279,10 +285,10 @@ impl Store {
     /// the file.
     fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
         if offset == 0 && !self.checked.contains_key(&(uid, slot)) {
-            let kept = self.check(uid, slot)?;
-            self.checked.insert((uid, slot), kept.bytes);
+            let info = self.check(uid, slot)?;
+            self.checked.insert((uid, slot), info.bytes);
         }
-        let (name, Range { start, end }) = self.place(uid, slot);
+        let (name, Range { start, end }) = self.location(uid, slot);
         let at = start.saturating_add(offset).min(end);
         let left = usize::try_from(end - at).unwrap_or(usize::MAX);
         let read = self.files.read(&name, at, bytes.min(left))?;
@@ -304,17 +310,17 @@ impl Store {
         }
         let (mut small, mut written) = (Vec::new(), Vec::new());
         for Written { group, uid, result } in writes {
-            let result = result.and_then(|(kept, unnamed)| match unnamed {
-                Unnamed::Alone { temporary, members } => {
+            let result = result.and_then(|(info, unnamed)| match unnamed {
+                Unnamed::OwnFile { temporary, members } => {
                     if members > 0 {
-                        self.files.note(&temporary, members);
+                        self.files.add_set(&temporary, members);
                     }
-                    self.rename(&temporary, &whole_name(uid, kept.slot().0))?;
-                    Ok((kept, true))
+                    self.rename(&temporary, &own_file_name(uid, info.slot().0))?;
+                    Ok((info, true))
                 }
                 Unnamed::Small(bytes) => {
-                    small.push((uid, kept.slot().0, bytes));
-                    Ok((kept, false))
+                    small.push((uid, info.slot().0, bytes));
+                    Ok((info, false))
                 }
             });
             written.push((group, uid, result));
@@ -323,21 +329,21 @@ impl Store {
         let named = self.files.sync_names().map_err(|error| error.to_string());
         let pack = pack.map_err(|error| error.to_string()).and_then(|pack| named.clone().map(|()| pack));
         for (group, uid, result) in written {
-            let result = result.map_err(|error| error.to_string()).and_then(|(kept, alone)| {
-                if alone {
+            let result = result.map_err(|error| error.to_string()).and_then(|(info, own_file)| {
+                if own_file {
                     named.clone()?;
-                    self.contents.add(uid, kept.slot().0, Place::Alone);
+                    self.contents.add(uid, info.slot().0, Location::OwnFile);
                 } else {
                     pack.as_ref().map_err(Clone::clone)?;
                 }
-                Ok(kept)
+                Ok(info)
             });
             done(StoreDone::Written { group, result });
         }
         if let Ok(Some(NewPack { number, bytes, members })) = pack {
             self.contents.add_pack(number, bytes, &members);
             // Members that were compacted into the new pack are durable now, so their old pack can be deleted.
-            if let Err(error) = self.contents.clean(&mut self.files) {
+            if let Err(error) = self.contents.remove_empty_packs(&mut self.files) {
                 tracing::warn!(%error, "a pack of checkpoints that nobody needs cannot be deleted");
             }
         }
@@ -356,12 +362,12 @@ impl Store {
         }
         if let Some(sparse) = self.contents.sparse_pack() {
             for (uid, slot) in self.contents.members(sparse).collect::<Vec<_>>() {
-                let (name, Range { start, end }) = self.place(uid, slot);
+                let (name, Range { start, end }) = self.location(uid, slot);
                 match self.files.read(&name, start, (end - start) as usize) {
                     Ok(bytes) => members.push(packs::append(&mut pack, uid, slot, &bytes)),
                     Err(error) => {
                         tracing::warn!(name, %error, "an old pack of checkpoints cannot be read: it stays where it is");
-                        self.contents.leave_pack(sparse);
+                        self.contents.mark_unreadable(sparse);
                     }
                 }
             }
@@ -379,7 +385,7 @@ impl Store {
     }
 
     /// Starts or resumes a fetch, and returns the length of its intact prefix. Deletes the group's other partial files.
-    pub(super) fn begin(&mut self, part: &Part) -> io::Result<u64> {
+    pub(super) fn begin(&mut self, part: &FetchId) -> io::Result<u64> {
         let name = part_name(part);
         let mut found = false;
         for other in self.files.list()? {
@@ -413,12 +419,12 @@ impl Store {
         Ok(intact)
     }
 
-    fn part_decoder(&mut self, part: &Part) -> Result<Decoder<Reading<'_>>, FormatError> {
-        let reading = Reading::new(&mut self.files, (part_name(part), 0..u64::MAX));
+    fn part_decoder(&mut self, part: &FetchId) -> Result<Decoder<CheckpointReader<'_>>, FormatError> {
+        let reading = CheckpointReader::new(&mut self.files, (part_name(part), 0..u64::MAX));
         Decoder::open(reading, self.writer.cluster, part.uid)
     }
 
-    pub(super) fn append(&mut self, part: &Part, offset: u64, bytes: &[u8]) -> io::Result<u64> {
+    pub(super) fn append(&mut self, part: &FetchId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
         let name = part_name(part);
         let len = self.files.len(&name)?;
         if len != offset {
@@ -433,25 +439,25 @@ impl Store {
         Ok(len + bytes.len() as u64)
     }
 
-    pub(super) fn finish(&mut self, part: &Part) -> Result<Kept, String> {
+    pub(super) fn finish(&mut self, part: &FetchId) -> Result<CheckpointInfo, String> {
         let name = part_name(part);
-        let kept = self.part_decoder(part).and_then(kept_of).map_err(|error| error.to_string())?;
-        if (kept.slot(), kept.id) != (Slot(part.slot), part.id) && !is(Bug::ChunksAreNotChecked) {
+        let info = self.part_decoder(part).and_then(verify).map_err(|error| error.to_string())?;
+        if (info.slot(), info.id) != (Slot(part.slot), part.id) && !is(Bug::ChunksAreNotChecked) {
             return Err("it is not the one that was offered".into());
         }
         let mut durable = || -> io::Result<()> {
             if !is(Bug::CheckpointsAreInstalledEarly) {
                 self.files.sync(&name)?;
             }
-            self.files.rename(&name, &whole_name(part.uid, part.slot))?;
+            self.files.rename(&name, &own_file_name(part.uid, part.slot))?;
             if !is(Bug::CheckpointsAreInstalledEarly) {
                 self.files.sync_names()?;
             }
             Ok(())
         };
         durable().map_err(|error| error.to_string())?;
-        self.contents.add(part.uid, part.slot, Place::Alone);
-        Ok(kept)
+        self.contents.add(part.uid, part.slot, Location::OwnFile);
+        Ok(info)
     }
 }
 

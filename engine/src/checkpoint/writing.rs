@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::contents::whole_name;
+use super::contents::own_file_name;
 use super::files::{Files, TEMPORARY};
 use super::format::{CHUNK_BYTES, EXTENSION_BYTES_MAX, Encoder, Head};
 use super::layout::Layout;
 use super::manifest::{Manifest, at};
-use super::reading::Reading;
+use super::reading::CheckpointReader;
 use super::sets::member_name;
-use super::{Kept, SMALL_BYTES};
+use super::{CheckpointInfo, SMALL_BYTES};
 use crate::api::machine::Checkpoint;
 use crate::state::apply::ApplyState;
 use crate::state::compact;
@@ -32,7 +32,7 @@ pub(crate) struct WriteRequest {
 /// A written checkpoint that does not have its final name yet.
 pub(super) enum Unnamed {
     /// A durable temporary file. `members` is 0 unless the checkpoint is a set of files.
-    Alone { temporary: String, members: usize },
+    OwnFile { temporary: String, members: usize },
     /// In memory, to be packed.
     Small(Vec<u8>),
 }
@@ -41,7 +41,7 @@ pub(super) enum Unnamed {
 pub(crate) struct Written {
     pub(super) group: GroupIdx,
     pub(super) uid: u128,
-    pub(super) result: io::Result<(Kept, Unnamed)>,
+    pub(super) result: io::Result<(CheckpointInfo, Unnamed)>,
 }
 
 #[derive(Clone)]
@@ -63,7 +63,7 @@ impl Writer {
     pub(super) fn write(&self, files: &mut dyn Files, request: WriteRequest) -> Written {
         let WriteRequest { group, uid, state, ahead, view } = request;
         // The name includes the `GroupIdx`: if the group has left and returned, its earlier write may still be running.
-        let temporary = format!("{}.{}{TEMPORARY}", whole_name(uid, state.slot.0), group.position());
+        let temporary = format!("{}.{}{TEMPORARY}", own_file_name(uid, state.slot.0), group.position());
         let mut head = Head::new(self.cluster, uid, state);
         head.extension.ahead = ahead;
         let mut created = Vec::new();
@@ -73,9 +73,9 @@ impl Writer {
         };
         let result = result.and_then(|(sums, small)| {
             created.iter().try_for_each(|name| files.sync(name))?;
-            let kept = Kept { is_extended: head.is_extended(), state: head.state, bytes: sums.0, id: sums.1 };
-            let alone = |members| Unnamed::Alone { temporary, members };
-            Ok((kept, created.len().checked_sub(1).map_or(Unnamed::Small(small), alone)))
+            let info = CheckpointInfo { is_extended: head.is_extended(), state: head.state, bytes: sums.0, id: sums.1 };
+            let own_file = |members| Unnamed::OwnFile { temporary, members };
+            Ok((info, created.len().checked_sub(1).map_or(Unnamed::Small(small), own_file)))
         });
         if result.is_err() {
             created.iter().for_each(|name| drop(files.remove(name)));
@@ -83,12 +83,12 @@ impl Writer {
         Written { group, uid, result }
     }
 
-    fn go_on(&self) -> io::Result<()> {
+    fn check_stopping(&self) -> io::Result<()> {
         if self.stopping.load(Ordering::Relaxed) { Err(io::Error::other("the node stops")) } else { Ok(()) }
     }
 
     fn append(&self, files: &mut dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.go_on()?;
+        self.check_stopping()?;
         let _turn = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
         files.append(name, bytes)
     }
@@ -107,7 +107,7 @@ impl Writer {
             if !created.is_empty() {
                 return self.append(files, temporary, bytes);
             }
-            self.go_on()?;
+            self.check_stopping()?;
             small.extend_from_slice(bytes);
             if small.len() > self.packed_bytes_max {
                 created.push(temporary.into());
@@ -154,11 +154,11 @@ impl Writer {
                 skeleton.extend_from_slice(if run.member.is_none() { piece } else { &[] });
                 (bytes, offset) = (rest, offset + piece.len() as u64);
             }
-            self.go_on()
+            self.check_stopping()
         };
         let mut encoder = Encoder::new(head, &mut out)?;
         for (name, (path, bytes)) in created.iter().zip(manifest.files()) {
-            if io::copy(&mut Reading::new(files, (name.clone(), 0..bytes)), &mut encoder)? < bytes {
+            if io::copy(&mut CheckpointReader::new(files, (name.clone(), 0..bytes)), &mut encoder)? < bytes {
                 return Err(at(&directory.join(path))(io::Error::other("it has changed while it was read")));
             }
         }

@@ -19,7 +19,7 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError, Memb
 use crate::api::outcome::{Committed, GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::reads::Consistency;
 pub use crate::api::shard_map::SHARDS;
-use crate::codec::wire::registrations::{PLACE_BYTES, append_place, decode_place};
+use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
 use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::state::sessions::command::is_session;
@@ -33,7 +33,7 @@ const REMOVE_VOTER: u8 = 72;
 const QUORUM: u8 = 73;
 const ADD_WITNESS: u8 = 74;
 const INTRODUCE: u8 = 75;
-const INTRODUCTIONS: u8 = 76;
+const REGISTRATIONS: u8 = 76;
 const REPLACE_VOTER: u8 = 77;
 const OPEN_SESSION: u8 = 60;
 const CLOSE_SESSION: u8 = 61;
@@ -267,10 +267,10 @@ impl Request {
                 out[0] = GROUPS;
                 out.extend_from_slice(&behind.to_le_bytes());
             }
-            Self::Introductions { .. } => out[0] = INTRODUCTIONS,
+            Self::Introductions { .. } => out[0] = REGISTRATIONS,
             Self::Introduce { member, witness, .. } => {
                 out[0] = INTRODUCE;
-                append_place(&mut out, *member, *witness);
+                append_node(&mut out, *member, *witness);
             }
             Self::CreateGroup { phase_2, wait_ms, .. } => {
                 out[0] = CREATE_GROUP;
@@ -391,11 +391,11 @@ impl Request {
                 }
                 Ok(if operation == INFO { Self::Info { group, behind } } else { Self::Groups { group, behind } })
             }
-            INTRODUCTIONS if rest.is_empty() => Ok(Self::Introductions { group }),
+            REGISTRATIONS if rest.is_empty() => Ok(Self::Introductions { group }),
             INTRODUCE => {
-                let place: &[u8; PLACE_BYTES] =
+                let place: &[u8; NODE_BYTES] =
                     rest.try_into().map_err(|_| MalformedRequest("the length of a registration"))?;
-                let (member, witness) = decode_place(place).map_err(|of| MalformedRequest(of.0))?;
+                let (member, witness) = decode_node(place).map_err(|of| MalformedRequest(of.0))?;
                 Ok(Self::Introduce { group, member, witness })
             }
             CREATE_GROUP => {

@@ -3,7 +3,7 @@
 use synod_core::Slot;
 use synod_wal::record::{RecordHeader, body_crc};
 
-use crate::checkpoint::{Kept, Part};
+use crate::checkpoint::{CheckpointInfo, FetchId};
 use crate::codec::wire::{Malformed, append_record, plain_header};
 use crate::state::apply::ApplyState;
 
@@ -22,20 +22,20 @@ pub(crate) const PULL_BYTES_MAX: u32 = 256 << 10;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(clippy::large_enum_variant, reason = "one at a time, and never stored")]
 pub(crate) enum CheckpointMessage {
-    Offer(Kept),
+    Offer(CheckpointInfo),
     Want { index: u64 },
-    Pull { part: Part, offset: u64, bytes: u32 },
-    Chunk { part: Part, offset: u64, bytes: Vec<u8> },
+    Pull { part: FetchId, offset: u64, bytes: u32 },
+    Chunk { part: FetchId, offset: u64, bytes: Vec<u8> },
 }
 
 impl CheckpointMessage {
     /// Appends the message of the group `uid`.
     pub(crate) fn append(&self, uid: u128, out: &mut Vec<u8>) {
         let (kind, numbers, body) = match self {
-            Self::Offer(kept) => {
+            Self::Offer(info) => {
                 let mut body = Vec::new();
-                kept.state.encode(&mut body);
-                (OFFER, [kept.slot().0, kept.id, kept.bytes, 0, 0, 0, 0], body)
+                info.state.encode(&mut body);
+                (OFFER, [info.slot().0, info.id, info.bytes, 0, 0, 0, 0], body)
             }
             Self::Want { index } => (WANT, [*index, 0, 0, 0, 0, 0, 0], Vec::new()),
             Self::Pull { part, offset, bytes } => {
@@ -51,7 +51,7 @@ impl CheckpointMessage {
     /// Decodes a record of one of the [`KINDS`]. The caller has verified its checksums.
     pub(crate) fn decode(header: &RecordHeader, body: &[u8]) -> Result<Self, Malformed> {
         let [slot, id, c, d, ..] = header.numbers;
-        let part = Part { uid: header.uid, slot, id };
+        let part = FetchId { uid: header.uid, slot, id };
         match header.kind {
             OFFER => {
                 let (chunks, rest) = body.as_chunks::<8>();
@@ -60,7 +60,7 @@ impl CheckpointMessage {
                 if !rest.is_empty() || numbers.next().is_some() || state.slot != Slot(slot) {
                     return Err(Malformed("the state of a checkpoint"));
                 }
-                Ok(Self::Offer(Kept { state, bytes: c, id, is_extended: false }))
+                Ok(Self::Offer(CheckpointInfo { state, bytes: c, id, is_extended: false }))
             }
             WANT => Ok(Self::Want { index: slot }),
             PULL => match u32::try_from(d) {
@@ -82,9 +82,14 @@ mod tests {
 
     #[test]
     fn every_message_comes_back() {
-        let part = Part { uid: 7, slot: 4, id: 9 };
+        let part = FetchId { uid: 7, slot: 4, id: 9 };
         for message in [
-            CheckpointMessage::Offer(Kept { state: ApplyState::default(), bytes: 400, id: 5, is_extended: false }),
+            CheckpointMessage::Offer(CheckpointInfo {
+                state: ApplyState::default(),
+                bytes: 400,
+                id: 5,
+                is_extended: false,
+            }),
             CheckpointMessage::Want { index: 8 },
             CheckpointMessage::Pull { part, offset: 3, bytes: PULL_BYTES_MAX },
             CheckpointMessage::Chunk { part, offset: 3, bytes: b"bytes".to_vec() },

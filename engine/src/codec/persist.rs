@@ -115,7 +115,7 @@ pub(crate) fn arrival_header(uid: u128, number: u64) -> RecordHeader {
 }
 
 /// Marks the start of a new, empty replica incarnation on this node. It invalidates the group's earlier records.
-pub(crate) fn stay_header(uid: u128, stay: u64) -> RecordHeader {
+pub(crate) fn incarnation_header(uid: u128, stay: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [0, 0, 0, 0, 0, stay, 0])
 }
 

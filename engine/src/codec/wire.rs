@@ -39,10 +39,10 @@ pub(crate) const CLIENT_REQUEST: u8 = 7;
 pub(crate) const CLIENT_REPLY: u8 = 8;
 
 /// Wire frame kind: the UDP port at which the sender's shard receives heartbeats, and the token that they must carry.
-pub(crate) const LANE: u8 = 9;
+pub(crate) const UDP_OFFER: u8 = 9;
 
 /// The value of [`Heartbeat::support`] in a heartbeat over TCP whose sender accepts datagrams.
-pub(crate) const TAKES_DATAGRAMS: u64 = 1;
+pub(crate) const ACCEPTS_DATAGRAMS: u64 = 1;
 
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;
@@ -182,7 +182,7 @@ pub(crate) fn plain_header(kind: u8, uid: u128, numbers: [u64; 7]) -> RecordHead
 pub(crate) fn value_with(
     header: &RecordHeader,
     body: &[u8],
-    place: PayloadLocation,
+    location: PayloadLocation,
 ) -> Result<Value<Payload>, Malformed> {
     let [_, _, origin, _, _, client, sequence] = header.numbers;
     let body = match header.flags {
@@ -190,13 +190,13 @@ pub(crate) fn value_with(
         EPOCH_START if header.body_len == 0 => Body::EpochStart,
         BATCH if header.entries > 0 => {
             let (entries, bytes, crc) = (header.entries, header.body_len, header.body_crc);
-            Body::Batch(Payload::new(BatchHeader { entries, bytes, crc, client, sequence, part: None }, place))
+            Body::Batch(Payload::new(BatchHeader { entries, bytes, crc, client, sequence, part: None }, location))
         }
         PART => {
             let (bytes, crc) = (header.body_len, header.body_crc);
             let part = PartOf::unpack(header.entries, bytes).ok_or(Malformed("the part of an entry"))?;
             let batch = BatchHeader { entries: 1, bytes, crc, client, sequence, part: Some(part) };
-            Body::Batch(Payload::new(batch, place))
+            Body::Batch(Payload::new(batch, location))
         }
         BATCH_STUB if header.entries > 0 => {
             let (bytes, crc) = stubbed(body)?;
@@ -304,7 +304,7 @@ pub(crate) enum Incoming {
     State(ApplyState),
     Checkpoint(CheckpointMessage),
     /// The sender's replica id in this group. It overrides the replica rules of the sender's hello.
-    Named(u128),
+    ReplicaId(u128),
     /// The chained checksum of the sender's apply state after a slot.
     Applied {
         slot: Slot,
@@ -324,7 +324,7 @@ pub(crate) fn append_applied(out: &mut Vec<u8>, uid: u128, slot: Slot, chain: u3
 }
 
 /// Appends the sender's replica id in a group.
-pub(crate) fn append_named(out: &mut Vec<u8>, uid: u128, replica: u128) {
+pub(crate) fn append_replica_id(out: &mut Vec<u8>, uid: u128, replica: u128) {
     append_record(out, &plain_header(kind::NAMED, uid, [replica as u64, 0, (replica >> 64) as u64, 0, 0, 0, 0]), &[]);
 }
 
@@ -358,8 +358,8 @@ pub(crate) fn decode_record(
     let [a, ballot, c, d, e, f, g] = header.numbers;
     let ballot = Ballot::unpack(ballot);
     let attempt = |n: u64| u32::try_from(n).map_err(|_| Malformed("the attempt"));
-    let checked_value = |place: PayloadLocation| {
-        let value = value_with(header, &buffer[body.clone()], place)?;
+    let checked_value = |location: PayloadLocation| {
+        let value = value_with(header, &buffer[body.clone()], location)?;
         if let Body::Batch(payload) = &value.body
             && payload.header().part.is_none()
             && !value.is_stub()
@@ -415,7 +415,7 @@ pub(crate) fn decode_record(
             let value = checked_value(owned())?;
             return Ok(Incoming::Vote(Vote::Report { ballot, attempt, slot, accepted, value }, 0));
         }
-        kind::NAMED => return Ok(Incoming::Named(u128::from(c) << 64 | u128::from(a))),
+        kind::NAMED => return Ok(Incoming::ReplicaId(u128::from(c) << 64 | u128::from(a))),
         kind::APPLIED => {
             let chain = u32::try_from(c).map_err(|_| Malformed("the chained checksum"))?;
             return Ok(Incoming::Applied { slot: Slot(a), chain });

@@ -87,7 +87,7 @@ fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sen
                     None => is_last = true,
                 }
             }
-            store.carry_out(short, |done| sender.send_wait(Mail::Store(Box::new(done))));
+            store.execute(short, |done| sender.send_wait(Mail::Store(Box::new(done))));
         }
     });
 }
@@ -140,7 +140,7 @@ mod tests {
         for (op, said) in [(write(Box::new(Panics)), "no view"), (restore, "no state")] {
             let dir = tempfile::tempdir().unwrap();
             let mut store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();
-            store.carry_out([write(Box::new(b"state".to_vec()))], drop);
+            store.execute([write(Box::new(b"state".to_vec()))], drop);
             let (sender, mailbox) = mailbox().unwrap();
             let checkpoint_thread = CheckpointThread::start(0, store, sender);
             checkpoint_thread.submit(op);

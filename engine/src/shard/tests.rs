@@ -13,8 +13,7 @@ use super::Shard;
 use super::context::events::Event;
 use super::context::timeouts::QUORUM_LOST_NS;
 use super::leadership::elections::QUORUM_RECHECK_NS;
-use super::leadership::heartbeats::HEARTBEAT_NS;
-use super::leadership::heartbeats::MAINTENANCE_TICK_NS;
+use super::leadership::heartbeats::{HEARTBEAT_NS, MAINTENANCE_TICK_NS};
 use super::leadership::membership::membership;
 use super::peers::peer::PeerHello;
 use super::peers::udp_heartbeats::HeartbeatPath;
@@ -27,9 +26,8 @@ use crate::api::limits::*;
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
-use crate::codec::wire;
-use crate::codec::wire::registrations::{INTRODUCTIONS, encode};
-use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat, LANE};
+use crate::codec::wire::registrations::{REGISTRATIONS, encode};
+use crate::codec::wire::{self, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, UDP_OFFER};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::metrics::Datagrams;
@@ -38,9 +36,9 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
 
 /// An empty data directory.
-struct Nothing;
+struct EmptyDir;
 
-impl SegmentSource for Nothing {
+impl SegmentSource for EmptyDir {
     fn generations(&mut self) -> io::Result<Vec<u64>> {
         Ok(Vec::new())
     }
@@ -78,7 +76,7 @@ fn assembled(groups: u64) -> Shard {
     let dir = tempfile::tempdir().unwrap();
     let files = SystemFiles::open(dir.path().join("checkpoints")).unwrap();
     let mut store = Store::open(Box::new(files), 7).unwrap();
-    let place = ShardSpec {
+    let spec = ShardSpec {
         shard: 0,
         log: 1,
         names: ReplicaIds::all(1),
@@ -93,60 +91,61 @@ fn assembled(groups: u64) -> Shard {
         seen: Arc::default(),
         pull_bytes: 1 << 20,
     };
-    assemble(&config, &place, &mut Nothing, &mut store, None).unwrap().0
+    assemble(&config, &spec, &mut EmptyDir, &mut store, None).unwrap().0
+}
+
+/// The handshake of a single-shard peer whose WAL has this id.
+fn hello(log: u128) -> PeerHello {
+    PeerHello {
+        shard: ShardOf { shard: 0, shards: 1 },
+        boot: 1,
+        log,
+        replica_ids: ReplicaIds::all(log),
+        seen: 0,
+        lost: None,
+    }
 }
 
 /// Connects a peer that has seen votes backed by this shard's WAL up to frame `seen`.
-fn meet(shard: &mut Shard, node: u64, seen: u64) {
-    shard.peer_connected(
-        node,
-        node,
-        PeerHello {
-            shard: ShardOf { shard: 0, shards: 1 },
-            boot: 1,
-            log: u128::from(node),
-            replica_ids: ReplicaIds::all(u128::from(node)),
-            seen,
-            lost: None,
-        },
-    );
+fn connect(shard: &mut Shard, node: u64, seen: u64) {
+    shard.peer_connected(node, node, PeerHello { seen, ..hello(u128::from(node)) });
 }
 
 /// How many segment preallocations the shard has requested since the last call.
-fn prepared(shard: &mut Shard) -> usize {
+fn preallocations(shard: &mut Shard) -> usize {
     shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
 
 #[test]
-fn behind_a_restart_the_stock_of_segments_grows_one_by_one() {
+fn after_a_restart_spare_segments_are_added_one_at_a_time() {
     let mut new = assembled(1);
     new.start(8);
-    let all = prepared(&mut new);
+    let all = preallocations(&mut new);
     assert!(all >= 8, "a new log has them at once");
     let mut shard = assembled(1);
     shard.storage.set_recovered_end(1);
     shard.start(8);
     shard.cx.started = true;
-    let mut asked = prepared(&mut shard);
-    assert!(asked < 5, "{asked} of {all} are asked for at once");
+    let mut requested = preallocations(&mut shard);
+    assert!(requested < 5, "{requested} of {all} are requested at once");
     for _ in 0..20 {
         shard.tick();
-        let more = prepared(&mut shard);
+        let more = preallocations(&mut shard);
         shard.tick();
-        assert!(more <= 1 && prepared(&mut shard) == 0, "one at a time");
-        asked += more;
+        assert!(more <= 1 && preallocations(&mut shard) == 0, "one at a time");
+        requested += more;
         shard.cx.now_ns += SPARE_EVERY_NS;
     }
-    assert_eq!(asked, all);
+    assert_eq!(requested, all);
 }
 
 #[test]
-fn votes_wait_until_all_peers_were_met() {
+fn votes_wait_until_all_peers_have_connected() {
     let mut shard = started();
     assert!(!shard.storage.may_vote(&shard.cx, &shard.peers));
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     assert!(!shard.storage.may_vote(&shard.cx, &shard.peers), "node 3 may know of votes that were lost");
-    meet(&mut shard, 3, 0);
+    connect(&mut shard, 3, 0);
     assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
     // The peers have already reported, so the shard does not wait again when they disconnect.
     shard.disconnected(2);
@@ -155,10 +154,10 @@ fn votes_wait_until_all_peers_were_met() {
 }
 
 #[test]
-fn votes_wait_no_longer_than_a_while() {
+fn votes_wait_only_until_the_timeout() {
     let mut shard = started();
     let began = shard.cx.now_ns;
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.cx.now_ns = began + VOTE_WAIT_NS - 1;
     assert!(!shard.storage.may_vote(&shard.cx, &shard.peers));
     shard.cx.now_ns += 1;
@@ -167,13 +166,13 @@ fn votes_wait_no_longer_than_a_while() {
 
 /// Even over the same connection: the peer's process may only have been suspended.
 #[test]
-fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
+fn events_report_a_peer_that_is_lost_and_returns() {
     let mut shard = started();
-    let heard = Arc::new(Mutex::new(Vec::new()));
-    let tell = Arc::clone(&heard);
-    shard.cx.listener = Some(Arc::new(move |event: &Event| tell.lock().unwrap().push(event.clone())));
+    let events = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&events);
+    shard.cx.listener = Some(Arc::new(move |event: &Event| sink.lock().unwrap().push(event.clone())));
     shard.cx.started = true;
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.cx.now_ns += PEER_LOST_NS + 1;
     shard.tick();
     let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
@@ -181,21 +180,13 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
         shard.on_heartbeat(0, &heartbeat.encode(), HeartbeatPath::Connection).unwrap();
     }
     let (connected, lost) = (Event::PeerConnected { shard: 0, node: 2 }, Event::PeerLost { shard: 0, node: 2 });
-    assert_eq!(*heard.lock().unwrap(), [connected.clone(), lost, connected]);
+    assert_eq!(*events.lock().unwrap(), [connected.clone(), lost, connected]);
 }
 
 /// Otherwise no election would start: the node is up, so its group still appears to have a leader.
 #[test]
 fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     let mut shard = started();
-    let hello = |log| PeerHello {
-        shard: ShardOf { shard: 0, shards: 1 },
-        boot: 1,
-        log,
-        replica_ids: ReplicaIds::all(log),
-        seen: 0,
-        lost: None,
-    };
     shard.peer_connected(2, 2, hello(22));
     shard.groups[GroupIdx::new(0)].follow(Some(0));
     shard.peer_connected(2, 4, hello(22));
@@ -205,19 +196,19 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
 }
 
 #[test]
-fn a_log_that_ends_before_what_a_peer_has_seen_is_suspect() {
+fn a_wal_that_ends_before_a_frame_seen_by_a_peer_has_lost_votes() {
     let mut shard = started();
     shard.storage.set_recovered_end(7);
-    meet(&mut shard, 2, 7);
+    connect(&mut shard, 2, 7);
     assert!(!shard.storage.has_lost_votes() && shard.complete().is_ok());
-    meet(&mut shard, 3, 8);
+    connect(&mut shard, 3, 8);
     assert!(shard.storage.has_lost_votes());
     let fatal = shard.complete().unwrap_err();
     assert!(fatal.contains("ends with frame 7, but node 3 has seen votes that depend on frame 8"), "{fatal}");
 }
 
 #[test]
-fn at_the_first_meeting_only_what_recovery_found_counts() {
+fn on_first_contact_only_recovered_frames_count() {
     // This process has written nothing durably yet, and recovery has found nine frames.
     let mut shard = started();
     shard.storage.set_recovered_end(9);
@@ -230,41 +221,41 @@ fn at_the_first_meeting_only_what_recovery_found_counts() {
 }
 
 #[test]
-fn a_peer_that_comes_again_is_compared_with_the_log_as_it_is() {
+fn a_reconnecting_peer_is_compared_with_the_current_wal_end() {
     let mut shard = started();
     shard.storage.set_recovered_end(9);
-    meet(&mut shard, 2, 9);
+    connect(&mut shard, 2, 9);
     shard.disconnected(2);
-    meet(&mut shard, 2, 1);
+    connect(&mut shard, 2, 1);
     assert!(shard.storage.has_lost_votes(), "this process has made nothing durable, and a vote has left");
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
-    Heartbeat { sent_ns, condition: None, full, support: wire::TAKES_DATAGRAMS }.encode()
+    Heartbeat { sent_ns, condition: None, full, support: wire::ACCEPTS_DATAGRAMS }.encode()
 }
 
 #[test]
-fn a_heartbeat_that_was_overtaken_does_not_say_how_the_disk_is() {
+fn a_stale_heartbeat_does_not_update_the_disk_state() {
     let mut shard = started();
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(20, false), HeartbeatPath::Datagram).unwrap();
     shard.on_heartbeat(0, &heartbeat(10, true), HeartbeatPath::Connection).unwrap();
     assert!(!shard.peers[0].disk_full);
     shard.on_heartbeat(0, &heartbeat(30, true), HeartbeatPath::Connection).unwrap();
     assert!(shard.peers[0].disk_full);
     // A new connection may come from a host whose clock has restarted.
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
     assert!(!shard.peers[0].disk_full);
 }
 
 /// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
-fn with_lane(own_token: u128) -> Shard {
+fn with_udp(own_token: u128) -> Shard {
     let mut shard = started();
     shard.peers.udp().open(7, Box::new(move || own_token));
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
-    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
+    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
     shard
 }
 
@@ -289,20 +280,20 @@ fn sent(shard: &mut Shard) -> Vec<u8> {
 /// Nothing else shows that the connection is alive.
 #[test]
 fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_enough() {
-    let mut shard = with_lane(9);
-    assert_eq!(sent(&mut shard), [LANE, HEARTBEAT_ACK]);
+    let mut shard = with_udp(9);
+    assert_eq!(sent(&mut shard), [UDP_OFFER, HEARTBEAT_ACK]);
     let (mut by_datagram, mut by_connection) = (0, Vec::new());
     for sequence in 1..=30 {
         shard.cx.now_ns += HEARTBEAT_NS;
         shard.send_heartbeats();
         by_connection.extend(sent(&mut shard));
-        let parcels = std::mem::take(&mut shard.peers.udp().outgoing);
-        let [parcel] = &parcels[..] else { panic!("a heartbeat to node 2: {parcels:?}") };
-        let asked = Datagram::decode(&parcel.bytes).unwrap();
-        assert_eq!((parcel.port, asked.token, asked.sequence, asked.kind), (8, 5, sequence, HEARTBEAT));
+        let datagrams = std::mem::take(&mut shard.peers.udp().outgoing);
+        let [outgoing] = &datagrams[..] else { panic!("a heartbeat to node 2: {datagrams:?}") };
+        let request = Datagram::decode(&outgoing.bytes).unwrap();
+        assert_eq!((outgoing.port, request.token, request.sequence, request.kind), (8, 5, sequence, HEARTBEAT));
         by_datagram += 1;
-        let answer = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: asked.body };
-        assert!(shard.on_datagram(&answer.encode()) && !shard.on_datagram(&answer.encode()));
+        let response = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: request.body };
+        assert!(shard.on_datagram(&response.encode()) && !shard.on_datagram(&response.encode()));
         assert_eq!(shard.peers[0].acked_ns, shard.cx.now_ns);
     }
     // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
@@ -313,41 +304,41 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
 
 #[test]
 fn a_datagram_counts_only_while_its_connection_lasts() {
-    let mut shard = with_lane(9);
-    let beat = heartbeat(2, false);
-    let datagram = |sequence| Datagram { kind: HEARTBEAT, sequence, token: 9, body: &beat }.encode();
+    let mut shard = with_udp(9);
+    let body = heartbeat(2, false);
+    let datagram = |sequence| Datagram { kind: HEARTBEAT, sequence, token: 9, body: &body }.encode();
     assert!(shard.on_datagram(&datagram(1)));
     assert_eq!(shard.peers.udp().outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
-    let heard = shard.peers[0].heartbeat_ns;
+    let heartbeat_ns = shard.peers[0].heartbeat_ns;
     shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp().outgoing.len()), (heard, 1));
+    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp().outgoing.len()), (heartbeat_ns, 1));
 }
 
 #[test]
-fn a_shard_without_a_socket_takes_no_notice_of_offers() {
+fn a_shard_without_a_udp_socket_ignores_offers() {
     let mut shard = started();
-    meet(&mut shard, 2, 0);
+    connect(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
-    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
+    shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
     shard.cx.now_ns += HEARTBEAT_NS;
     shard.send_heartbeats();
     assert_eq!(sent(&mut shard), [HEARTBEAT_ACK, HEARTBEAT]);
     assert!(shard.peers.udp().outgoing.is_empty());
-    assert!(shard.peers.on_udp_offer(0, b"no offer", &shard.cx).is_err());
+    assert!(shard.peers.on_udp_offer(0, b"no offer").is_err());
 }
 
 /// A leader whose connections hang cannot commit, even if its datagrams arrive.
 #[test]
 fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
-    let mut shard = with_lane(9);
+    let mut shard = with_udp(9);
     shard.cx.started = true;
     let began = shard.cx.now_ns;
     for sequence in 1.. {
         shard.cx.now_ns += HEARTBEAT_NS;
-        let beat = heartbeat(1 + sequence, false);
-        assert!(shard.on_datagram(&Datagram { kind: HEARTBEAT, sequence, token: 9, body: &beat }.encode()));
+        let body = heartbeat(1 + sequence, false);
+        assert!(shard.on_datagram(&Datagram { kind: HEARTBEAT, sequence, token: 9, body: &body }.encode()));
         shard.tick();
         let closed = shard.cx.notices.iter().any(|notice| matches!(notice, Notice::Close(2)));
         assert_eq!((closed, shard.peers[0].lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
@@ -366,32 +357,32 @@ fn nodes(shard: &Shard) -> Vec<u64> {
 }
 
 #[test]
-fn an_introduced_node_is_one_more_peer_behind_the_others() {
+fn a_registered_node_is_appended_to_the_peers() {
     let mut shard = started_with(3);
     let preferred =
         |shard: &Shard| shard.groups.iter().take(3).map(|group| group.preference.preferred()).collect::<Vec<_>>();
     assert_eq!(preferred(&shard), [2, 3, 1]);
     // Nodes 1 and 3 are in the config, which takes precedence.
-    let of =
+    let list =
         [introduction(1, 7, true), introduction(0xfff, 8, true), introduction(3, 9, true), introduction(4, 10, false)];
-    shard.set_registrations(of.into());
+    shard.set_registrations(list.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4]);
     let witnesses = |shard: &Shard| shard.cx.config.witnesses.clone();
     assert_eq!(witnesses(&shard), [0xfff]);
     assert_eq!(
         membership(&shard.groups[GroupIdx::new(0)], &shard.cx, &shard.peers).learners,
         [4, 0xfff],
-        "the founders vote"
+        "the initial members vote"
     );
-    assert_eq!(shard.peers.registrations(), of);
+    assert_eq!(shard.peers.registrations(), list);
     assert_eq!(
         preferred(&shard),
         [2, 3, 4],
         "as on a node that is started with all of them, of which one is a witness"
     );
     // Nodes may change their role, but keep their position in the peer list.
-    let of = [introduction(5, 11, false), introduction(4, 12, true), introduction(0xfff, 8, false)];
-    shard.set_registrations(of.into());
+    let list = [introduction(5, 11, false), introduction(4, 12, true), introduction(0xfff, 8, false)];
+    shard.set_registrations(list.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4, 5]);
     assert_eq!(witnesses(&shard), [4]);
     let address = |node| shard.cx.config.members.iter().find(|member| member.node == node).unwrap().address;
@@ -399,7 +390,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
 }
 
 #[test]
-fn as_many_nodes_as_can_be_introduced_are_peers() {
+fn the_maximum_number_of_registered_nodes_become_peers() {
     let mut shard = started();
     shard
         .set_registrations((4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect());
@@ -408,18 +399,18 @@ fn as_many_nodes_as_can_be_introduced_are_peers() {
     shard.cx.now_ns += QUORUM_LOST_NS + 1;
     shard.tick();
     assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
-    meet(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
+    connect(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
     shard.cx.now_ns += QUORUM_RECHECK_NS + MAINTENANCE_TICK_NS;
     shard.tick();
     assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
 }
 
 #[test]
-fn what_a_peer_tells_of_introduced_nodes_is_passed_on_when_it_is_new() {
+fn only_new_registrations_from_a_peer_reach_the_driver() {
     let mut shard = started();
-    meet(&mut shard, 2, 0);
-    let mut hear = |body: &[u8]| {
-        shard.on_peer_frame(2, INTRODUCTIONS, body);
+    connect(&mut shard, 2, 0);
+    let mut receive = |body: &[u8]| {
+        shard.on_peer_frame(2, REGISTRATIONS, body);
         let notices = std::mem::take(&mut shard.cx.notices);
         if let [Notice::Registrations(list)] = &notices[..] {
             shard.set_registrations(list.clone());
@@ -427,7 +418,7 @@ fn what_a_peer_tells_of_introduced_nodes_is_passed_on_when_it_is_new() {
         format!("{notices:?}")
     };
     let known = [introduction(4, 7, false)];
-    assert!(hear(&encode(&known)).starts_with("[Heard([Introduction { node: 4"));
-    assert_eq!(hear(&encode(&known)), "[]", "it is known now");
-    assert_eq!(hear(&[1; 39]), "[Close(2)]");
+    assert!(receive(&encode(&known)).starts_with("[Registrations([Introduction { node: 4"));
+    assert_eq!(receive(&encode(&known)), "[]", "it is known now");
+    assert_eq!(receive(&[1; 39]), "[Close(2)]");
 }

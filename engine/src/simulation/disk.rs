@@ -95,7 +95,7 @@ pub struct SimDisk {
     helper: VecDeque<Job>,
     id_next: u64,
     /// As in the real helper thread, a failed delete or rename stops all deleting and recycling until a restart.
-    old_stay: bool,
+    keeps_old_segments: bool,
     bytes_max: u64,
     bad_reads: Vec<rot::BadRead>,
 }
@@ -109,7 +109,7 @@ impl SimDisk {
             writes: Vec::new(),
             helper: VecDeque::new(),
             id_next: 0,
-            old_stay: false,
+            keeps_old_segments: false,
             bytes_max: u64::MAX,
             bad_reads: Vec::new(),
         }
@@ -170,7 +170,7 @@ impl SimDisk {
             assert!(met.is_some() || job.has_failed(), "no step of {:?} is left to fail", job.kind());
         }
         while self.step(&mut job, Outcome::Done).is_some() {}
-        self.answer(job)
+        self.completion(job)
     }
 
     /// Finishes all operations, always the oldest ready one first, and returns their completions.
@@ -271,7 +271,7 @@ impl SimDisk {
     fn drop_process(&mut self) {
         self.writes.clear();
         self.helper.clear();
-        self.old_stay = false;
+        self.keeps_old_segments = false;
     }
 
     fn take(&mut self, id: OpId) -> Job {

@@ -105,7 +105,7 @@ struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    fn carry_out(&mut self, op: DiskOp) -> Option<DiskDone> {
+    fn execute(&mut self, op: DiskOp) -> Option<DiskDone> {
         let mut segments = self.segments.lock().expect("no holder panics");
         let broken = || DiskError::from_io("write", NAME, &io::Error::from_raw_os_error(5));
         let failing = self.failing.load(Ordering::SeqCst);
@@ -154,7 +154,7 @@ impl Disk for MemoryDisk {
     fn poll(&mut self, done: &mut Vec<DiskDone>) {
         done.append(&mut self.done);
         let waiting = std::mem::take(&mut self.waiting);
-        self.done = waiting.into_iter().filter_map(|op| self.carry_out(op)).collect();
+        self.done = waiting.into_iter().filter_map(|op| self.execute(op)).collect();
         if !self.done.is_empty() {
             self.event.raise();
         }

@@ -33,7 +33,7 @@ struct State {
     listening: HashMap<SocketAddr, VecDeque<Stream>>,
     /// The nodes and pipes of each connection.
     ends: Vec<([u64; 2], [Arc<Pipe>; 2])>,
-    away: HashSet<u64>,
+    partitioned: HashSet<u64>,
 }
 
 impl Network {
@@ -45,7 +45,7 @@ impl Network {
     /// Partitions a node: closes its connections, and refuses new ones until [`heal`](Self::heal).
     pub fn cut(&self, node: u64) {
         let mut state = self.state();
-        state.away.insert(node);
+        state.partitioned.insert(node);
         let ends = std::mem::take(&mut state.ends);
         let (cut, stay): (Vec<_>, Vec<_>) = ends.into_iter().partition(|(nodes, _)| nodes.contains(&node));
         state.ends = stay;
@@ -55,7 +55,7 @@ impl Network {
 
     /// Lets a node connect again.
     pub fn heal(&self, node: u64) {
-        self.state().away.remove(&node);
+        self.state().partitioned.remove(&node);
     }
 
     /// How many connections there are.
@@ -99,12 +99,12 @@ impl Transport for Pipes {
             return Err(io::Error::new(ErrorKind::AddrInUse, format!("somebody listens at the pipe {address}")));
         }
         state.listening.insert(address, VecDeque::new());
-        Ok(Box::new(Door { network: Arc::clone(&self.network), address }))
+        Ok(Box::new(Listener { network: Arc::clone(&self.network), address }))
     }
 
     fn dial(&self, node: u64, address: SocketAddr, _: Duration) -> io::Result<Box<dyn ByteStream>> {
         let mut state = self.network.state();
-        if state.away.contains(&self.node) || state.away.contains(&node) {
+        if state.partitioned.contains(&self.node) || state.partitioned.contains(&node) {
             return Err(io::Error::new(ErrorKind::ConnectionRefused, "the pipe is cut"));
         }
         let waiting = state.listening.get_mut(&address).ok_or(ErrorKind::ConnectionRefused)?;
@@ -123,12 +123,12 @@ impl Transport for Pipes {
     }
 }
 
-struct Door {
+struct Listener {
     network: Arc<Network>,
     address: SocketAddr,
 }
 
-impl Acceptor for Door {
+impl Acceptor for Listener {
     fn accept(&self) -> io::Result<(Box<dyn ByteStream>, String)> {
         let mut state = self.network.state();
         loop {
@@ -147,7 +147,7 @@ impl Acceptor for Door {
     }
 }
 
-impl Drop for Door {
+impl Drop for Listener {
     fn drop(&mut self) {
         self.stop();
     }

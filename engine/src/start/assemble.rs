@@ -13,7 +13,7 @@ use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{Placement, ReplicaIds};
-use crate::checkpoint::Kept;
+use crate::checkpoint::CheckpointInfo;
 use crate::checkpoint::store::Store;
 use crate::config::Config;
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
@@ -92,7 +92,7 @@ fn restore(
     (id, uid): (GroupId, u128),
     machine: Option<&mut Box<dyn StateMachine>>,
     first_index: u64,
-) -> Result<(Option<Kept>, u64), AssembleError> {
+) -> Result<(Option<CheckpointInfo>, u64), AssembleError> {
     let Some(machine) = machine.filter(|machine| machine.takes_checkpoints()) else { return Ok((None, 0)) };
     let refused = |error: String| AssembleError::Refused(format!("the checkpoints of group {id}: {error}"));
     let newest = store.newest(uid).map_err(|error| refused(error.to_string()))?;
@@ -239,7 +239,7 @@ pub(crate) fn assemble(
     // Resharding adopts whole checkpoint packs, so checkpoints of other shards' groups can be here.
     let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
     let is_over = |uid| !known.contains(&uid) && (config.is_dynamic_uid(uid) || elsewhere.contains(&uid));
-    store.remove_all_of(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;
+    store.remove_groups(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;
     let writer_config = WriterConfig {
         segment_bytes: place.segment_bytes,
         bytes_max: config.wal_mib_max * MIB,

@@ -34,7 +34,7 @@ use synod_core::{ReplicaId, Slot};
 use crate::api::groups::{catalog_number, directory_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::checkpoint::contents::whole_name;
+use crate::checkpoint::contents::own_file_name;
 use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
 use crate::data_dir::error::DirectoryError;
@@ -411,7 +411,7 @@ impl Repair {
                     let mut decoder =
                         store.decoder(found.uid, slot.0).map_err(io::Error::other).map_err(at(&source.dir))?;
                     let head = Head { cluster, uid, ..decoder.head.clone() };
-                    let path = dir.join(whole_name(uid, slot.0));
+                    let path = dir.join(own_file_name(uid, slot.0));
                     let mut file = File::create(&path).map_err(at(&path))?;
                     let mut out = |bytes: &[u8]| io::Write::write_all(&mut file, bytes);
                     let mut encoder = Encoder::new(&head, &mut out).map_err(at(&path))?;

@@ -26,7 +26,7 @@ use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, recover};
 
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
-use crate::checkpoint::contents::{Contents, whole_name};
+use crate::checkpoint::contents::{Contents, own_file_name};
 use crate::checkpoint::files::{Files, SystemFiles};
 use crate::checkpoint::packs::pack_name;
 use crate::checkpoint::sets::owner_of;
@@ -256,17 +256,17 @@ impl<'a> Resharding<'a> {
         let mut next_packs = vec![0; self.config.shards];
         for shard in 0..self.now.logs.len() {
             let dir = dir_of(&old, shard);
-            let contents = Contents::find(&mut SystemFiles::look(dir.clone())).map_err(at(&dir))?;
+            let contents = Contents::find(&mut SystemFiles::read_only(dir.clone())).map_err(at(&dir))?;
             let shard_of = |uid: &u128| self.home_of.get(uid).map(|home| self.config.shard_map().shard_of(*home));
             let elsewhere = elsewhere(self.config, &self.now, shard);
-            let names = SystemFiles::look(dir.clone()).list().map_err(at(&dir))?;
+            let names = SystemFiles::read_only(dir.clone()).list().map_err(at(&dir))?;
             let mut members: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
             for (name, (owner, _)) in names.iter().filter_map(|name| Some((name, owner_of(name)?))) {
                 members.entry(owner).or_default().push(name);
             }
-            for (uid, slot) in contents.alone().filter(|(uid, _)| !elsewhere.contains(uid)) {
+            for (uid, slot) in contents.in_own_files().filter(|(uid, _)| !elsewhere.contains(uid)) {
                 let Some(shard) = shard_of(&uid) else { continue };
-                let name = whole_name(uid, slot);
+                let name = own_file_name(uid, slot);
                 for name in members.remove(&*name).into_iter().flatten().chain([&name]) {
                     let to = dir_of(&new, shard).join(name);
                     fs::hard_link(dir.join(name), &to).map_err(at(&to))?;

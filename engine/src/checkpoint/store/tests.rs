@@ -1,7 +1,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::super::contents::whole_name;
+use super::super::contents::own_file_name;
 use super::super::files::SystemFiles;
 use super::super::format::CHUNK_BYTES;
 use super::super::writing::WriteRequest;
@@ -53,12 +53,12 @@ fn data(slot: u64) -> Vec<u8> {
 /// The answer to an operation.
 fn answer(store: &mut Store, op: StoreOp) -> StoreDone {
     let mut answers = Vec::new();
-    store.carry_out([op], |done| answers.push(done));
+    store.execute([op], |done| answers.push(done));
     assert_eq!(answers.len(), 1);
     answers.remove(0)
 }
 
-fn write(store: &mut Store, uid: u128, slot: u64) -> Kept {
+fn write(store: &mut Store, uid: u128, slot: u64) -> CheckpointInfo {
     let op = StoreOp::Write(WriteRequest {
         group: GroupIdx::new(0),
         uid,
@@ -86,8 +86,14 @@ fn files(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Copies bytes `from` to `to` of a checkpoint from one store to another, altered on the way.
-fn send(from: &mut Store, to: &mut Store, kept: &Kept, range: std::ops::Range<u64>, alter: impl Fn(u64, &mut Vec<u8>)) {
-    let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
+fn send(
+    from: &mut Store,
+    to: &mut Store,
+    info: &CheckpointInfo,
+    range: std::ops::Range<u64>,
+    alter: impl Fn(u64, &mut Vec<u8>),
+) {
+    let part = FetchId { uid: UID, slot: info.slot().0, id: info.id };
     let mut offset = range.start;
     while offset < range.end {
         let bytes = (range.end - offset).min(10_000) as u32;
@@ -101,16 +107,16 @@ fn send(from: &mut Store, to: &mut Store, kept: &Kept, range: std::ops::Range<u6
     }
 }
 
-fn begin(store: &mut Store, kept: &Kept) -> u64 {
-    let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
+fn begin(store: &mut Store, info: &CheckpointInfo) -> u64 {
+    let part = FetchId { uid: UID, slot: info.slot().0, id: info.id };
     match answer(store, StoreOp::Begin { group: GroupIdx::new(0), part }) {
         StoreDone::Begun { result, .. } => result.unwrap(),
         _ => panic!("it is answered"),
     }
 }
 
-fn finish(store: &mut Store, kept: &Kept) -> Result<Kept, String> {
-    let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
+fn finish(store: &mut Store, info: &CheckpointInfo) -> Result<CheckpointInfo, String> {
+    let part = FetchId { uid: UID, slot: info.slot().0, id: info.id };
     match answer(store, StoreOp::Finish { group: GroupIdx::new(0), part }) {
         StoreDone::Finished { result, .. } => result,
         _ => panic!("it is answered"),
@@ -120,10 +126,10 @@ fn finish(store: &mut Store, kept: &Kept) -> Result<Kept, String> {
 #[test]
 fn a_checkpoint_comes_back_after_a_restart_and_leftovers_go() {
     let dir = tempfile::tempdir().unwrap();
-    let kept = write(&mut store(dir.path()), UID, 5);
+    let info = write(&mut store(dir.path()), UID, 5);
     fs::write(dir.path().join("half.checkpoint.tmp"), b"half").unwrap();
     let mut again = store(dir.path());
-    assert_eq!(again.newest(UID).unwrap(), Some(kept));
+    assert_eq!(again.newest(UID).unwrap(), Some(info));
     assert_eq!(restored(&mut again, 5).unwrap(), data(5));
     assert_eq!(files(dir.path()).len(), 1);
     assert_eq!(again.newest(UID + 1).unwrap(), None);
@@ -150,7 +156,7 @@ fn an_older_checkpoint_is_taken_when_the_newest_is_damaged_or_foreign() {
         let older = write(&mut store, UID, 5);
         write(&mut store, UID, 9);
         write(&mut store, UID + 1, 9);
-        let name = |uid, slot| dir.path().join(whole_name(uid, slot));
+        let name = |uid, slot| dir.path().join(own_file_name(uid, slot));
         spoil(&name(UID, 9), &name(UID + 1, 9));
         assert_eq!(store.newest(UID).unwrap(), Some(older));
         assert_eq!(files(dir.path()), [name(UID, 5), name(UID + 1, 9)]);
@@ -162,7 +168,7 @@ fn a_start_deletes_no_checkpoint_that_it_merely_cannot_open() {
     let dir = tempfile::tempdir().unwrap();
     let mut before = store(dir.path());
     write(&mut before, UID, 5);
-    let kept = write(&mut before, UID, 9);
+    let info = write(&mut before, UID, 9);
     let all = files(dir.path());
     let bytes = fs::read(&all[1]).unwrap();
     // A link to itself stands for missing rights, which would not stop root.
@@ -173,7 +179,7 @@ fn a_start_deletes_no_checkpoint_that_it_merely_cannot_open() {
     assert_eq!(files(dir.path()), all);
     fs::remove_file(&all[1]).unwrap();
     fs::write(&all[1], bytes).unwrap();
-    assert_eq!(store(dir.path()).newest(UID).unwrap(), Some(kept));
+    assert_eq!(store(dir.path()).newest(UID).unwrap(), Some(info));
 }
 
 /// A directory in which some reads of one file fail.
@@ -247,7 +253,7 @@ fn a_failed_read_is_damage_only_if_it_fails_again_on_a_disk_that_works() {
     let all = files(dir.path());
     let failing = |reads, is_unavailable| {
         let files = SystemFiles::open(dir.path().to_owned()).unwrap();
-        Store::open(Box::new(Failing { files, name: whole_name(UID, 9), reads, is_unavailable }), CLUSTER).unwrap()
+        Store::open(Box::new(Failing { files, name: own_file_name(UID, 9), reads, is_unavailable }), CLUSTER).unwrap()
     };
     for (reads, is_unavailable, is_damage) in [(1, false, None), (2, false, Some(true)), (2, true, Some(false))] {
         let mut store = failing(reads, is_unavailable);
@@ -270,20 +276,20 @@ fn a_failed_read_is_damage_only_if_it_fails_again_on_a_disk_that_works() {
 fn a_fetch_goes_on_after_a_crash_in_the_middle() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut server = store(there.path());
-    let kept = write(&mut server, UID, 5);
+    let info = write(&mut server, UID, 5);
     let mut fetching = store(here.path());
-    assert_eq!(begin(&mut fetching, &kept), 0);
-    send(&mut server, &mut fetching, &kept, 0..100_000, |_, _| ());
+    assert_eq!(begin(&mut fetching, &info), 0);
+    send(&mut server, &mut fetching, &info, 0..100_000, |_, _| ());
     // After the last whole chunk there is garbage from a crash.
     let part = files(here.path()).pop().unwrap();
     let mut bytes = fs::read(&part).unwrap();
     bytes[90_000..].fill(0);
     fs::write(&part, bytes).unwrap();
     let mut fetching = store(here.path());
-    let there = begin(&mut fetching, &kept);
+    let there = begin(&mut fetching, &info);
     assert!((CHUNK_BYTES as u64..90_000).contains(&there), "{there}");
-    send(&mut server, &mut fetching, &kept, there..kept.bytes, |_, _| ());
-    assert_eq!(finish(&mut fetching, &kept).unwrap(), kept);
+    send(&mut server, &mut fetching, &info, there..info.bytes, |_, _| ());
+    assert_eq!(finish(&mut fetching, &info).unwrap(), info);
     assert_eq!(restored(&mut fetching, 5).unwrap(), data(5));
 }
 
@@ -291,23 +297,23 @@ fn a_fetch_goes_on_after_a_crash_in_the_middle() {
 fn a_fetch_with_an_altered_or_a_missing_chunk_is_refused_and_begins_anew() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut server, mut fetching) = (store(there.path()), store(here.path()));
-    let kept = write(&mut server, UID, 5);
-    begin(&mut fetching, &kept);
-    send(&mut server, &mut fetching, &kept, 0..kept.bytes, |offset, bytes| {
+    let info = write(&mut server, UID, 5);
+    begin(&mut fetching, &info);
+    send(&mut server, &mut fetching, &info, 0..info.bytes, |offset, bytes| {
         if offset == 70_000 {
             bytes[17] ^= 4;
         }
     });
-    let error = finish(&mut fetching, &kept).unwrap_err();
+    let error = finish(&mut fetching, &info).unwrap_err();
     assert!(error.contains("chunk 1 is damaged"), "{error}");
     assert!(files(here.path()).is_empty());
-    begin(&mut fetching, &kept);
-    send(&mut server, &mut fetching, &kept, 0..kept.bytes - 40, |_, _| ());
-    let error = finish(&mut fetching, &kept).unwrap_err();
+    begin(&mut fetching, &info);
+    send(&mut server, &mut fetching, &info, 0..info.bytes - 40, |_, _| ());
+    let error = finish(&mut fetching, &info).unwrap_err();
     assert!(error.contains("cut off"), "{error}");
-    begin(&mut fetching, &kept);
-    send(&mut server, &mut fetching, &kept, 0..kept.bytes, |_, _| ());
-    finish(&mut fetching, &kept).unwrap();
+    begin(&mut fetching, &info);
+    send(&mut server, &mut fetching, &info, 0..info.bytes, |_, _| ());
+    finish(&mut fetching, &info).unwrap();
 }
 
 /// No matter how much of it has arrived: an incomplete checkpoint is not accepted, and leaves nothing behind.
@@ -315,12 +321,12 @@ fn a_fetch_with_an_altered_or_a_missing_chunk_is_refused_and_begins_anew() {
 fn truncated_snapshot_installed() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut server, mut fetching) = (store(there.path()), store(here.path()));
-    let kept = write(&mut server, UID, 5);
+    let info = write(&mut server, UID, 5);
     let chunk = CHUNK_BYTES as u64;
-    for bytes in [0, 1, 100, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk, kept.bytes - 1] {
-        begin(&mut fetching, &kept);
-        send(&mut server, &mut fetching, &kept, 0..bytes, |_, _| ());
-        let error = finish(&mut fetching, &kept).unwrap_err();
+    for bytes in [0, 1, 100, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk, info.bytes - 1] {
+        begin(&mut fetching, &info);
+        send(&mut server, &mut fetching, &info, 0..bytes, |_, _| ());
+        let error = finish(&mut fetching, &info).unwrap_err();
         assert!(
             ["cut off", "damaged", "no checkpoint"].iter().any(|word| error.contains(word)),
             "{bytes} bytes: {error}"
@@ -330,9 +336,9 @@ fn truncated_snapshot_installed() {
         // A start does not find it either.
         assert_eq!(store(here.path()).newest(UID).unwrap(), None, "{bytes} bytes");
     }
-    begin(&mut fetching, &kept);
-    send(&mut server, &mut fetching, &kept, 0..kept.bytes, |_, _| ());
-    assert_eq!(finish(&mut fetching, &kept).unwrap(), kept);
+    begin(&mut fetching, &info);
+    send(&mut server, &mut fetching, &info, 0..info.bytes, |_, _| ());
+    assert_eq!(finish(&mut fetching, &info).unwrap(), info);
     assert_eq!(restored(&mut fetching, 5).unwrap(), data(5));
 }
 
@@ -340,19 +346,19 @@ fn truncated_snapshot_installed() {
 fn a_fetch_begins_anew_when_a_chunk_could_not_be_written() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut from, mut store) = (store(from.path()), store(to.path()));
-    let kept = write(&mut from, UID, 1);
-    begin(&mut store, &kept);
+    let info = write(&mut from, UID, 1);
+    begin(&mut store, &info);
     let file = files(to.path()).pop().unwrap();
     fs::remove_file(&file).unwrap();
     std::os::unix::fs::symlink("/dev/full", &file).unwrap();
-    let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
+    let part = FetchId { uid: UID, slot: info.slot().0, id: info.id };
     let append = StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes: vec![0; 100] };
     let StoreDone::Appended { result, .. } = answer(&mut store, append) else { panic!("it is answered") };
     result.unwrap_err();
     assert!(files(to.path()).is_empty(), "what is in doubt is gone");
-    assert_eq!(begin(&mut store, &kept), 0);
-    send(&mut from, &mut store, &kept, 0..kept.bytes, |_, _| {});
-    finish(&mut store, &kept).unwrap();
+    assert_eq!(begin(&mut store, &info), 0);
+    send(&mut from, &mut store, &info, 0..info.bytes, |_, _| {});
+    finish(&mut store, &info).unwrap();
 }
 
 #[test]
@@ -360,20 +366,20 @@ fn a_fetched_checkpoint_of_another_group_or_slot_is_refused() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut server, mut fetching) = (store(there.path()), store(here.path()));
     write(&mut server, UID + 1, 5);
-    let kept = write(&mut server, UID, 5);
-    fs::copy(there.path().join(whole_name(UID + 1, 5)), there.path().join(whole_name(UID, 5))).unwrap();
-    begin(&mut fetching, &kept);
-    let bytes = fs::read(there.path().join(whole_name(UID, 5))).unwrap();
-    let part = Part { uid: UID, slot: 5, id: kept.id };
+    let info = write(&mut server, UID, 5);
+    fs::copy(there.path().join(own_file_name(UID + 1, 5)), there.path().join(own_file_name(UID, 5))).unwrap();
+    begin(&mut fetching, &info);
+    let bytes = fs::read(there.path().join(own_file_name(UID, 5))).unwrap();
+    let part = FetchId { uid: UID, slot: 5, id: info.id };
     answer(&mut fetching, StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes });
-    let error = finish(&mut fetching, &kept).unwrap_err();
+    let error = finish(&mut fetching, &info).unwrap_err();
     assert!(error.contains("another group"), "{error}");
 
     let other = write(&mut server, UID, 6);
-    let lying = Kept { id: other.id + 1, ..other.clone() };
+    let lying = CheckpointInfo { id: other.id + 1, ..other.clone() };
     begin(&mut fetching, &lying);
-    let bytes = fs::read(there.path().join(whole_name(UID, 6))).unwrap();
-    let part = Part { uid: UID, slot: 6, id: lying.id };
+    let bytes = fs::read(there.path().join(own_file_name(UID, 6))).unwrap();
+    let part = FetchId { uid: UID, slot: 6, id: lying.id };
     answer(&mut fetching, StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes });
     let error = finish(&mut fetching, &lying).unwrap_err();
     assert!(error.contains("not the one that was offered"), "{error}");
@@ -383,12 +389,12 @@ fn a_fetched_checkpoint_of_another_group_or_slot_is_refused() {
 fn what_has_rotted_is_not_given_to_a_peer() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = store(dir.path());
-    let kept = write(&mut store, UID, 5);
+    let info = write(&mut store, UID, 5);
     let file = files(dir.path()).pop().unwrap();
     let mut bytes = fs::read(&file).unwrap();
     bytes[100_000] ^= 1;
     fs::write(&file, bytes).unwrap();
-    let read = StoreOp::Read { request: 1, uid: UID, slot: kept.slot().0, offset: 0, bytes: 100 };
+    let read = StoreOp::Read { request: 1, uid: UID, slot: info.slot().0, offset: 0, bytes: 100 };
     let StoreDone::Read { result, .. } = answer(&mut store, read) else { panic!("a read is answered") };
     assert!(result.unwrap_err().to_string().contains("damaged"));
 }
@@ -397,9 +403,9 @@ fn what_has_rotted_is_not_given_to_a_peer() {
 fn who_asks_again_does_not_have_it_checked_again_and_who_begins_again_does() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = store(dir.path());
-    let kept = write(&mut store, UID, 5);
+    let info = write(&mut store, UID, 5);
     let mut read = |offset| {
-        let read = StoreOp::Read { request: 1, uid: UID, slot: kept.slot().0, offset, bytes: 100 };
+        let read = StoreOp::Read { request: 1, uid: UID, slot: info.slot().0, offset, bytes: 100 };
         let StoreDone::Read { result, .. } = answer(&mut store, read) else { panic!("a read is answered") };
         result
     };
@@ -411,7 +417,7 @@ fn who_asks_again_does_not_have_it_checked_again_and_who_begins_again_does() {
     assert_eq!(read(0).unwrap(), first);
     read(100).unwrap();
     assert_eq!(read(0).unwrap(), first);
-    read(kept.bytes - 100).unwrap();
+    read(info.bytes - 100).unwrap();
     assert!(read(0).unwrap_err().to_string().contains("damaged"));
 }
 
@@ -438,12 +444,12 @@ fn checkpoints_written_together_fail_one_by_one() {
         op(2, 7, Box::new(data(7))),
     ];
     let mut told = Vec::new();
-    store.carry_out(ops, |done| match done {
-        StoreDone::Written { group, result } => told.push((group.position(), result.map(|kept| kept.slot().0).ok())),
+    store.execute(ops, |done| match done {
+        StoreDone::Written { group, result } => told.push((group.position(), result.map(|info| info.slot().0).ok())),
         _ => panic!("only writes are answered"),
     });
     assert_eq!(told, [(0, Some(5)), (1, None), (2, Some(7))]);
-    let names = [whole_name(UID, 5), whole_name(UID + 2, 7)];
+    let names = [own_file_name(UID, 5), own_file_name(UID + 2, 7)];
     assert_eq!(files(dir.path()), names.map(|name| dir.path().join(name)), "and no leftovers");
     assert_eq!(restored(&mut store, 5).unwrap(), data(5));
 }
@@ -454,14 +460,14 @@ fn write_small(store: &mut Store, uids: impl IntoIterator<Item = u128>, slot: u6
     let ops = uids.into_iter().map(|uid| {
         StoreOp::Write(WriteRequest { group: GroupIdx::new(0), uid, state: state(slot), ahead: 0, view: view(uid) })
     });
-    store.carry_out(ops.collect::<Vec<_>>(), |done| match done {
+    store.execute(ops.collect::<Vec<_>>(), |done| match done {
         StoreDone::Written { result, .. } => drop(result.unwrap()),
         _ => panic!("only writes are answered"),
     });
 }
 
 fn remove(store: &mut Store, uid: u128, slot: u64) {
-    store.carry_out([StoreOp::Remove { uid, slot }], |_| panic!("it is not answered"));
+    store.execute([StoreOp::Remove { uid, slot }], |_| panic!("it is not answered"));
 }
 
 fn check_small(store: &mut Store, uid: u128, slot: u64) {
@@ -486,10 +492,10 @@ fn small_checkpoints_that_are_written_together_share_a_file() {
         }
     }
     // A peer gets no byte of any other checkpoint.
-    let kept = store.newest(3).unwrap().unwrap();
+    let info = store.newest(3).unwrap().unwrap();
     let read = StoreOp::Read { request: 1, uid: 3, slot: 5, offset: 0, bytes: 1 << 20 };
     let StoreDone::Read { result, .. } = answer(&mut store, read) else { panic!("a read is answered") };
-    assert_eq!(result.unwrap().len() as u64, kept.bytes);
+    assert_eq!(result.unwrap().len() as u64, info.bytes);
     (1..=19).for_each(|uid| remove(&mut store, uid, 5));
     check_small(&mut store, 20, 5);
     remove(&mut store, 20, 5);
@@ -508,7 +514,7 @@ fn damage_in_a_pack_costs_one_group_its_newest_checkpoint() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 1;
         fs::write(&pack, &damaged).unwrap();
-        let mut looking = Store::look(Box::new(SystemFiles::look(dir.path().to_owned())), CLUSTER).unwrap();
+        let mut looking = Store::read_only(Box::new(SystemFiles::read_only(dir.path().to_owned())), CLUSTER).unwrap();
         let mut lost = 0;
         for uid in 1..=5 {
             let intact = looking.slots(uid).into_iter().find(|slot| looking.check(uid, *slot).is_ok());
@@ -539,7 +545,7 @@ fn a_group_that_is_idle_keeps_no_pack_of_others() {
     for uid in 1..=20 {
         assert_eq!(store.newest(uid).unwrap().unwrap().slot(), Slot(if uid == 20 { 1 } else { 29 }));
     }
-    store.remove_all_of(|uid| uid == 20).unwrap();
+    store.remove_groups(|uid| uid == 20).unwrap();
     assert_eq!(store.newest(20).unwrap(), None);
     assert_eq!(files(dir.path()).len(), 1);
 }

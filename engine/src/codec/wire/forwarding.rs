@@ -97,7 +97,7 @@ pub(crate) enum Obstacle {
 
 impl Obstacle {
     /// The submission's error, and the retry delay in nanoseconds if the obstacle may be transient.
-    pub(crate) fn meaning(&self) -> (SubmitError, Option<u64>) {
+    pub(crate) fn error_and_delay(&self) -> (SubmitError, Option<u64>) {
         match *self {
             Self::Overloaded(what, retry_after_ms) => {
                 let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);

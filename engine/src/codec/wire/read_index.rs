@@ -8,11 +8,11 @@ use super::Malformed;
 /// Wire frame kind: a leader asks a voter to confirm its ballots, and requests lease promises.
 pub(crate) const ROUND: u8 = 40;
 /// Wire frame kind: a voter lists the ballots that it confirms.
-pub(crate) const ROUND_ANSWER: u8 = 41;
+pub(crate) const ROUND_RESPONSE: u8 = 41;
 /// Wire frame kind: a follower requests read indexes.
-pub(crate) const POINTS: u8 = 42;
+pub(crate) const READ_INDEX: u8 = 42;
 /// Wire frame kind: the leader's read indexes.
-pub(crate) const POINTS_ANSWER: u8 = 43;
+pub(crate) const READ_INDEX_RESPONSE: u8 = 43;
 
 /// The maximum entries per frame. The rest wait for the next turn.
 pub(crate) const LIST_ENTRIES_MAX: usize = 16 << 10;

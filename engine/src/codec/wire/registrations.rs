@@ -9,14 +9,14 @@ use crate::config::Member;
 use crate::config::introductions::{Introduction, canonical};
 
 /// Wire frame kind: the registered nodes that the sender knows.
-pub(crate) const INTRODUCTIONS: u8 = 50;
+pub(crate) const REGISTRATIONS: u8 = 50;
 
 /// The encoded size of a node: its id, address and witness flag.
-pub(crate) const PLACE_BYTES: usize = 32;
-const ENTRY_BYTES: usize = PLACE_BYTES + 8;
+pub(crate) const NODE_BYTES: usize = 32;
+const ENTRY_BYTES: usize = NODE_BYTES + 8;
 const WITNESS: u16 = 1;
 
-pub(crate) fn append_place(out: &mut Vec<u8>, member: Member, witness: bool) {
+pub(crate) fn append_node(out: &mut Vec<u8>, member: Member, witness: bool) {
     let address = canonical(member.address);
     let (ip, scope) = match address {
         SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), 0),
@@ -30,7 +30,7 @@ pub(crate) fn append_place(out: &mut Vec<u8>, member: Member, witness: bool) {
 }
 
 /// Decodes a node and its witness flag, without checking that the id and address are usable.
-pub(crate) fn decode_place(bytes: &[u8; PLACE_BYTES]) -> Result<(Member, bool), Malformed> {
+pub(crate) fn decode_node(bytes: &[u8; NODE_BYTES]) -> Result<(Member, bool), Malformed> {
     let (node, rest) = bytes.split_first_chunk::<8>().expect("it is longer");
     let (octets, rest) = rest.split_first_chunk::<16>().expect("it is longer");
     let (scope, rest) = rest.split_first_chunk::<4>().expect("it is longer");
@@ -52,7 +52,7 @@ pub(crate) fn decode_place(bytes: &[u8; PLACE_BYTES]) -> Result<(Member, bool), 
 pub(crate) fn encode(list: &[Introduction]) -> Vec<u8> {
     let mut out = Vec::with_capacity(list.len() * ENTRY_BYTES);
     for Introduction { node, address, witness, version } in list {
-        append_place(&mut out, Member { node: *node, address: *address }, *witness);
+        append_node(&mut out, Member { node: *node, address: *address }, *witness);
         out.extend_from_slice(&version.to_le_bytes());
     }
     out
@@ -65,11 +65,11 @@ pub(crate) fn decode(body: &[u8]) -> Result<Vec<Introduction>, Malformed> {
         return Err(Malformed("the length of a list of introductions"));
     }
     let entry = |bytes: &[u8; ENTRY_BYTES]| {
-        let (place, version) = bytes.split_first_chunk::<PLACE_BYTES>().expect("it is longer");
-        let (Member { node, address }, witness) = decode_place(place)?;
+        let (node_bytes, version) = bytes.split_first_chunk::<NODE_BYTES>().expect("it is longer");
+        let (Member { node, address }, witness) = decode_node(node_bytes)?;
         let version = u64::from_le_bytes(version.try_into().expect("eight bytes"));
-        let can_be = node > 0 && version > 0 && address.port() > 0 && !address.ip().is_unspecified();
-        can_be.then_some(Introduction { node, address, witness, version }).ok_or(Malformed("an introduction"))
+        let is_valid = node > 0 && version > 0 && address.port() > 0 && !address.ip().is_unspecified();
+        is_valid.then_some(Introduction { node, address, witness, version }).ok_or(Malformed("an introduction"))
     };
     let list = entries.iter().map(entry).collect::<Result<Vec<_>, _>>()?;
     if list.windows(2).any(|pair| pair[0].node >= pair[1].node) {

@@ -289,9 +289,9 @@ impl Catalog {
     }
 
     /// Sends a peer this node's replica ids that do not follow from the handshake.
-    pub(crate) fn send_replica_ids(&self, peer: usize, cx: &Context, peers: &mut Peers) {
+    pub(crate) fn send_replica_ids(&self, peer: usize, peers: &mut Peers) {
         for (uid, replica) in self.dynamic.factory.replica_ids.named() {
-            peers.send_replica_id(peer, uid, replica, cx);
+            peers.send_replica_id(peer, uid, replica);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Schedules state machine checkpoints (snapshots) and manages their retention.
 //!
-//! Invariants ([on-demand](demand) checkpoints are exempt from the first and the last):
+//! Invariants ([on-demand](super::on_demand) checkpoints are exempt from the first and the last):
 //! - A checkpoint's state machine has applied exactly the entries of the apply state that is stored with it.
 //! - A shard writes at most [`WRITES_MAX`] checkpoints at a time, fewer if they are large, and one per group.
 //! - A group retains its newest [`KEPT_MAX`] checkpoints, plus older ones that a peer is still fetching.
@@ -11,20 +11,21 @@ use synod_core::planted::{Bug, is};
 use synod_core::{RecordSeq, Slot};
 
 use super::CatchUp;
-use super::fetch::{CheckpointFetch, Fetches};
+use super::fetch::{CheckpointFetch, CheckpointTransfers};
 use super::limit::RateLimit;
-use super::on_demand::may_checkpoint_ahead;
+use super::on_demand::{may_checkpoint_ahead, offer_demanded_checkpoint};
 use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::checkpoint::format::FormatError;
 use crate::checkpoint::writing::WriteRequest;
-use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
+use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::apply::job::{MachineSnapshot, take_snapshot};
 use crate::shard::context::Context;
+use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -70,7 +71,6 @@ impl CheckpointPolicy {
             entries: or_never(config.checkpoint_entries),
             bytes: or_never(config.checkpoint_mib.saturating_mul(MIB)),
             age_ns: or_never(config.checkpoint_seconds.saturating_mul(1_000_000_000)),
-
             fetch: RateLimit::new(config.catch_up_mib_per_second * MIB),
             pull_bytes,
         }
@@ -103,13 +103,13 @@ pub(crate) struct GroupCheckpoints {
     pub(super) restore: Option<RecordSeq>,
 
     /// The complete, durable checkpoints, newest last.
-    pub(crate) retained: VecDeque<Kept>,
+    pub(crate) retained: VecDeque<CheckpointInfo>,
     pub(super) writing: bool,
     /// The group is in the shard's `due` queue.
     queued: bool,
-    pub(super) waiters: Vec<CheckpointReply>,
+    waiters: Vec<CheckpointReply>,
     /// How many `waiters`, from the front, predate the checkpoint being written.
-    pub(super) covered_waiters: usize,
+    covered_waiters: usize,
     taken_ns: u64,
     /// When the newest checkpoint became durable.
     pub(super) durable_ns: u64,
@@ -126,8 +126,9 @@ pub(crate) struct GroupCheckpoints {
 impl std::fmt::Debug for GroupCheckpoints {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kept: Vec<u64> = self.retained.iter().map(|kept| kept.slot().0).collect();
-        let Self { writing, restoring: away, restore, needs_fetch: lacks, fetch, .. } = self;
-        write!(f, "checkpoints {kept:?} writing {writing} away {away} restore {restore:?} lacks {lacks} {fetch:?}")
+        let Self { writing, restoring, restore, needs_fetch, fetch, .. } = self;
+        write!(f, "checkpoints {kept:?} writing {writing} away {restoring} restore {restore:?} ")?;
+        write!(f, "lacks {needs_fetch} {fetch:?}")
     }
 }
 
@@ -142,12 +143,12 @@ impl GroupCheckpoints {
         self.supported && !self.on_demand
     }
 
-    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<Kept>) -> Self {
-        let taken = machine.is_some_and(StateMachine::takes_checkpoints);
-        let on_demand = taken && machine.is_some_and(StateMachine::checkpoints_on_demand);
+    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<CheckpointInfo>) -> Self {
+        let supported = machine.is_some_and(StateMachine::takes_checkpoints);
+        let on_demand = supported && machine.is_some_and(StateMachine::checkpoints_on_demand);
         // Any uniform hash will do.
         let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
-        Self { retained: newest.into_iter().collect(), supported: taken, on_demand, scale, ..Self::default() }
+        Self { retained: newest.into_iter().collect(), supported, on_demand, scale, ..Self::default() }
     }
 
     /// Whether a checkpoint is being written or restored.
@@ -155,12 +156,12 @@ impl GroupCheckpoints {
         self.writing || self.restoring || self.restore.is_some()
     }
 
-    pub(crate) fn newest(&self) -> Option<&Kept> {
+    pub(crate) fn newest(&self) -> Option<&CheckpointInfo> {
         self.retained.back()
     }
 
     /// The checkpoint that a peer is fetching or catching up from.
-    pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&Kept> {
+    pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&CheckpointInfo> {
         let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
         self.retained.iter().find(|kept| kept.slot() == served.slot)
     }
@@ -172,15 +173,16 @@ impl GroupCheckpoints {
 
     /// The last slot that a checkpoint covers.
     pub(crate) fn slot(&self) -> Slot {
-        self.newest().map_or(Slot::ZERO, Kept::slot)
+        self.newest().map_or(Slot::ZERO, CheckpointInfo::slot)
     }
 
     /// The last index that a checkpoint covers.
     pub(crate) fn index(&self) -> u64 {
-        self.newest().map_or(0, Kept::index)
+        self.newest().map_or(0, CheckpointInfo::index)
     }
 
-    pub(crate) fn scaled(&self, threshold: u64) -> u64 {
+    /// Applies the group's jitter to a threshold.
+    fn scaled(&self, threshold: u64) -> u64 {
         (threshold / 1000).saturating_mul(self.scale).saturating_add(threshold % 1000 * self.scale / 1000)
     }
 
@@ -188,6 +190,7 @@ impl GroupCheckpoints {
         self.on_demand
     }
 
+    /// The WAL record that must be durable before the pending restore starts.
     pub(crate) fn restore(&self) -> &Option<RecordSeq> {
         &self.restore
     }
@@ -206,19 +209,19 @@ impl GroupCheckpoints {
 pub(crate) struct Checkpoints {
     pub(super) policy: CheckpointPolicy,
     /// Operations to submit to the checkpoint store.
-    pub(crate) ops: Vec<StoreOp>,
-    /// Groups whose checkpoint is due.
+    pub(super) ops: Vec<StoreOp>,
+    /// Groups whose checkpoint is due. A removed group's entry stays until its turn, and is then skipped.
     due: VecDeque<GroupIdx>,
     /// Groups whose checkpoint is being written, and whether it may be large.
     writing: BTreeMap<GroupIdx, bool>,
     /// The size of the last checkpoint written: the estimate for groups that have none yet.
-    pub(super) last_bytes: u64,
+    last_bytes: u64,
     sweep_ns: u64,
     /// When to check again for groups that will soon block a segment's reclamation.
     ahead_ns: u64,
     /// The newest segment that this check has covered.
     ahead_generation: u64,
-    pub(super) transfers: Fetches,
+    pub(super) transfers: CheckpointTransfers,
 }
 
 impl std::fmt::Debug for StoreOp {
@@ -229,7 +232,6 @@ impl std::fmt::Debug for StoreOp {
 
 impl Checkpoints {
     pub(crate) fn new(policy: CheckpointPolicy) -> Self {
-        let transfers = Fetches::new(policy.fetch);
         Self {
             policy,
             ops: Vec::new(),
@@ -239,8 +241,7 @@ impl Checkpoints {
             sweep_ns: 0,
             ahead_ns: 0,
             ahead_generation: 0,
-
-            transfers,
+            transfers: CheckpointTransfers::new(policy.fetch),
         }
     }
 }
@@ -256,11 +257,13 @@ impl CatchUp {
         groups: &mut Groups,
     ) {
         let policy = self.checkpoints.policy;
-        let of = &mut groups[idx].checkpoints;
-        if of.is_periodic() {
-            of.entries += entries;
-            of.bytes += bytes;
-            if of.entries >= of.scaled(policy.entries) || of.bytes >= of.scaled(policy.bytes) {
+        let checkpoints = &mut groups[idx].checkpoints;
+        if checkpoints.is_periodic() {
+            checkpoints.entries += entries;
+            checkpoints.bytes += bytes;
+            if checkpoints.entries >= checkpoints.scaled(policy.entries)
+                || checkpoints.bytes >= checkpoints.scaled(policy.bytes)
+            {
                 self.schedule_checkpoint(idx, cx, groups);
             }
         }
@@ -268,10 +271,13 @@ impl CatchUp {
 
     /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
     pub(crate) fn schedule_checkpoint(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        let now_ns = cx.now_ns;
-        let of = &mut groups[idx].checkpoints;
-        if of.supported && !of.queued && !of.writing && of.not_before_ns <= now_ns {
-            of.queued = true;
+        let checkpoints = &mut groups[idx].checkpoints;
+        if checkpoints.supported
+            && !checkpoints.queued
+            && !checkpoints.writing
+            && checkpoints.not_before_ns <= cx.now_ns
+        {
+            checkpoints.queued = true;
             self.checkpoints.due.push_back(idx);
         }
     }
@@ -286,11 +292,11 @@ impl CatchUp {
         groups: &mut Groups,
     ) {
         let group = &mut groups[idx];
-        tracing::error!(group = group.ids.id, %slot, %error, "a checkpoint cannot be read");
+        tracing::error!(group = group.ids.id, %slot, %error, "cannot read a checkpoint");
         // Several reads can fail, and a later failure must not delete the replacement that is being written.
-        let place = group.checkpoints.retained.iter().position(|kept| kept.slot() == slot);
-        if let Some(place) = place.filter(|_| error.is_damage() && !is(Bug::DamagedCheckpointsStay)) {
-            group.checkpoints.retained.remove(place);
+        let position = group.checkpoints.retained.iter().position(|kept| kept.slot() == slot);
+        if let Some(position) = position.filter(|_| error.is_damage() && !is(Bug::DamagedCheckpointsStay)) {
+            group.checkpoints.retained.remove(position);
             self.checkpoints.ops.push(StoreOp::Remove { uid: group.ids.uid, slot: slot.0 });
         }
         self.schedule_checkpoint(idx, cx, groups);
@@ -305,14 +311,14 @@ impl CatchUp {
         groups: &mut Groups,
     ) {
         let Some(idx) = groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
-        let of = &mut groups[idx].checkpoints;
-        if !of.supported {
+        let checkpoints = &mut groups[idx].checkpoints;
+        if !checkpoints.supported {
             return reply(Err(format!("the state machine of group {id} takes no checkpoints")));
         }
-        if of.waiters.len() == WAITERS_MAX {
-            return reply(Err("too many wait for a checkpoint of this group: try again when they have it".into()));
+        if checkpoints.waiters.len() == WAITERS_MAX {
+            return reply(Err("too many checkpoint requests are pending for this group: retry later".into()));
         }
-        of.waiters.push(reply);
+        checkpoints.waiters.push(reply);
         self.schedule_checkpoint(idx, cx, groups);
     }
 
@@ -328,11 +334,10 @@ impl CatchUp {
         if cx.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = groups.next_sweep_ns(SWEEP_NS, cx);
             for idx in groups.indexes() {
-                let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
-                let of = &groups[idx].checkpoints;
-                let old =
-                    of.outdated_since_ns().is_some_and(|ns| now_ns.saturating_sub(ns) >= of.scaled(policy.age_ns));
-                if old || !of.waiters.is_empty() {
+                let checkpoints = &groups[idx].checkpoints;
+                let age_ns = checkpoints.outdated_since_ns().map(|since_ns| cx.now_ns.saturating_sub(since_ns));
+                let is_old = age_ns.is_some_and(|age_ns| age_ns >= checkpoints.scaled(self.checkpoints.policy.age_ns));
+                if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(idx, cx, groups);
                 }
                 storage.expire_pins(&mut groups[idx], cx);
@@ -358,8 +363,9 @@ impl CatchUp {
                 let is_first = groups[*idx].checkpoints.newest().is_none();
                 !self.may_be_large(&groups[*idx]) || large < LARGE_WRITES_MAX + usize::from(is_first)
             };
-            let Some(place) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
-            let idx = self.checkpoints.due.remove(place).expect("it was just found");
+            let Some(position) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
+            let idx = self.checkpoints.due.remove(position).expect("the position is in the queue");
+            debug_assert!(groups[idx].checkpoints.queued || groups[idx].is_vacant(), "a group is queued once");
             groups[idx].checkpoints.queued = false;
             self.take_checkpoint(idx, cx, groups, peers, storage, applier);
         }
@@ -372,43 +378,46 @@ impl CatchUp {
     /// Takes checkpoints early, so that the WAL stays within its budget. This affects groups with entries in the
     /// segments that must be reclaimed once the last quarter of the budget is written.
     pub(crate) fn take_checkpoints_ahead(&mut self, cx: &Context, groups: &mut Groups, storage: &Storage) {
-        let ahead = storage.retain_bytes() / 4 * 3;
-        if storage.writer().bytes_live() <= ahead
+        let threshold = storage.retain_bytes() / 4 * 3;
+        if storage.writer().bytes_live() <= threshold
             || cx.now_ns < self.checkpoints.ahead_ns
             || is(Bug::CheckpointsWaitInLine)
         {
             return;
         }
         self.checkpoints.ahead_ns = groups.next_sweep_ns(0, cx);
-        let mut left = storage.writer().bytes_live();
-        let goes = storage.writer().segments().take_while(|segment| {
-            left = left.saturating_sub(segment.segment_bytes);
-            segment.sealed && left >= ahead
+        let mut remaining = storage.writer().bytes_live();
+        let expiring = storage.writer().segments().take_while(|segment| {
+            remaining = remaining.saturating_sub(segment.segment_bytes);
+            segment.sealed && remaining >= threshold
         });
         // The WAL may have grown by many segments since the last check. A group skipped here would be checkpointed only
         // once it blocks the oldest segment, a few groups at a time, which is slower than the WAL can grow.
-        let seen = self.checkpoints.ahead_generation;
-        let goes: Vec<u64> = goes.map(|segment| segment.generation).filter(|generation| *generation >= seen).collect();
-        self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
+        let checked = self.checkpoints.ahead_generation;
+        let expiring: Vec<u64> =
+            expiring.map(|segment| segment.generation).filter(|generation| *generation >= checked).collect();
+        self.checkpoints.ahead_generation = expiring.last().copied().unwrap_or(checked);
         let durable = storage.writer().durable_through();
-        let keeps = |generation: u64, (uid, slot): (u128, u64)| {
+        let blocking_group = |generation: u64, (uid, slot): (u128, u64)| {
             let idx = groups.find_uid(uid)?;
             let group = &groups[idx];
-            let begin = || {
-                group.retention.anchors().first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot)
+            let log_start = || {
+                group
+                    .retention
+                    .anchors()
+                    .first_from(Slot(slot), generation, durable)
+                    .map_or(Slot(slot), |anchor| anchor.slot)
             };
-            (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(idx)
+            (group.checkpoints.is_periodic() && group.checkpoints.slot() < log_start()).then_some(idx)
         };
-        let lacks: Vec<GroupIdx> = goes
-            .into_iter()
-            .flat_map(|generation| {
-                storage.index().segment_slots(generation).filter_map(move |of| keeps(generation, of))
-            })
-            .collect();
-        lacks.into_iter().for_each(|idx| self.schedule_checkpoint(idx, cx, groups));
+        let blocking_in = |generation| {
+            storage.index().segment_slots(generation).filter_map(move |entry| blocking_group(generation, entry))
+        };
+        let blocking: Vec<GroupIdx> = expiring.into_iter().flat_map(blocking_in).collect();
+        blocking.into_iter().for_each(|idx| self.schedule_checkpoint(idx, cx, groups));
     }
 
-    pub(crate) fn take_checkpoint(
+    fn take_checkpoint(
         &mut self,
         idx: GroupIdx,
         cx: &mut Context,
@@ -420,25 +429,26 @@ impl CatchUp {
         let (large, is_ahead) = (self.may_be_large(&groups[idx]), may_checkpoint_ahead(&groups[idx], peers));
         let group = &mut groups[idx];
         let has_machine = group.has_machine();
-        let of = &mut group.checkpoints;
+        let checkpoints = &mut group.checkpoints;
         // An apply thread freezes the state machine when it reaches this state, however far it lags now.
-        let gets_here = applier.scheduler().has_threads()
+        let will_reach = applier.scheduler().has_threads()
             && group.delivery.machine_next() < group.apply.next_index
-            && !of.needs_fetch;
-        let is_ready = group.delivery.machine_next() == group.apply.next_index || gets_here || is_ahead;
-        if !has_machine || !is_ready || group.frozen || of.restoring || of.restore.is_some() {
-            // The group is not ready, for example because its state machine lags or is about to be restored: retry
-            // later.
+            && !checkpoints.needs_fetch;
+        let is_ready = group.delivery.machine_next() == group.apply.next_index || will_reach || is_ahead;
+        if !has_machine || !is_ready || group.frozen || checkpoints.restoring || checkpoints.restore.is_some() {
+            // For example, the state machine lags or is about to be restored. A later trigger queues the group again.
             mark(Mark::CheckpointPutOff);
             return;
         }
-        if of.slot() >= group.apply.entry_boundary() {
-            let index = of.index();
-            of.waiters.drain(..).for_each(|reply| reply(Ok(index)));
+        if checkpoints.slot() >= group.apply.entry_boundary() {
+            let index = checkpoints.index();
+            checkpoints.waiters.drain(..).for_each(|reply| reply(Ok(index)));
             return;
         }
-        of.writing = true;
-        of.covered_waiters = of.waiters.len();
+        debug_assert!(!checkpoints.writing, "a group writes one checkpoint at a time");
+        assert!(self.checkpoints.writing.len() < WRITES_MAX, "the caller checks the limit");
+        checkpoints.writing = true;
+        checkpoints.covered_waiters = checkpoints.waiters.len();
         self.checkpoints.writing.insert(idx, large);
         let state = group.apply.at_entry_boundary();
         match group.delivery.machine_mut().filter(|_| !applier.scheduler().has_threads()) {
@@ -473,25 +483,49 @@ impl CatchUp {
         }
         let group = &mut groups[idx];
         let ahead = group.applied_next().saturating_sub(state.next_index);
-        let of = &mut group.checkpoints;
+        let checkpoints = &mut group.checkpoints;
         // Entries applied after `state` count towards the next checkpoint.
-        of.entries = group.apply.next_index - state.next_index;
-        (of.bytes, of.taken_ns) = (0, cx.now_ns);
-        tracing::debug!(group = group.ids.id, slot = %state.slot, "a checkpoint is taken");
+        checkpoints.entries = group.apply.next_index - state.next_index;
+        (checkpoints.bytes, checkpoints.taken_ns) = (0, cx.now_ns);
+        tracing::debug!(group = group.ids.id, slot = %state.slot, "writing a checkpoint");
         self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: idx, uid: group.ids.uid, state, ahead, view }));
     }
 
     /// Ends a checkpoint write that has completed, failed or been cancelled.
     pub(super) fn end_checkpoint(&mut self, idx: GroupIdx, groups: &mut Groups) {
+        debug_assert!(self.checkpoints.writing.contains_key(&idx), "a write ends once");
         self.checkpoints.writing.remove(&idx);
         groups[idx].checkpoints.writing = false;
+    }
+
+    /// Registers a checkpoint that this shard has written, and responds to the callers that it covers.
+    pub(super) fn on_checkpoint_written(
+        &mut self,
+        idx: GroupIdx,
+        kept: CheckpointInfo,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+        storage: &mut Storage,
+    ) {
+        mark(Mark::CheckpointWritten);
+        let (group, index) = (&mut groups[idx], kept.index());
+        self.checkpoints.last_bytes = kept.bytes;
+        self.register_checkpoint(group, kept, cx, storage);
+        offer_demanded_checkpoint(group, cx, peers);
+        cx.emit_event(Event::CheckpointTaken { group: group.ids.id, index });
+        let GroupCheckpoints { waiters, covered_waiters, .. } = &mut group.checkpoints;
+        waiters.drain(..waiters.len().min(*covered_waiters)).for_each(|reply| reply(Ok(index)));
+        if !waiters.is_empty() {
+            self.schedule_checkpoint(idx, cx, groups);
+        }
     }
 
     /// Registers a durable checkpoint and deletes obsolete ones.
     pub(super) fn register_checkpoint(
         &mut self,
         group: &mut Group,
-        kept: Kept,
+        kept: CheckpointInfo,
         cx: &mut Context,
         storage: &mut Storage,
     ) {
@@ -508,33 +542,33 @@ impl CatchUp {
 
     /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
     fn drop_old_checkpoints(&mut self, group: &mut Group, cx: &Context) {
-        let now_ns = cx.now_ns;
-        let (uid, of) = (group.ids.uid, &mut group.checkpoints);
-        of.served.retain(|_, served| served.until_ns > now_ns);
-        let mut older = of.retained.len().saturating_sub(KEPT_MAX);
-        of.retained.retain(|kept| {
-            let stays = older == 0 || of.served.values().any(|served| served.slot == kept.slot());
+        let (uid, checkpoints) = (group.ids.uid, &mut group.checkpoints);
+        checkpoints.served.retain(|_, served| served.until_ns > cx.now_ns);
+        let mut older = checkpoints.retained.len().saturating_sub(KEPT_MAX);
+        checkpoints.retained.retain(|kept| {
+            let is_needed = older == 0 || checkpoints.served.values().any(|served| served.slot == kept.slot());
             older = older.saturating_sub(1);
-            if !stays {
+            if !is_needed {
                 self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });
             }
-            stays
+            is_needed
         });
     }
 
     /// Deletes a removed group's checkpoints and fails its waiters.
-    pub(crate) fn forget_checkpoints(&mut self, uid: u128, of: GroupCheckpoints) {
-        let over = of.retained.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
-        self.checkpoints.ops.extend(over);
-        of.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
+    pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
+        let removals = checkpoints.retained.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
+        self.checkpoints.ops.extend(removals);
+        checkpoints.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
     }
 
     /// Cleans up after a store operation whose group has been removed.
-    pub(super) fn on_store_for_removed_group(&mut self, group: GroupIdx, done: StoreDone, groups: &Groups) {
-        let uid = groups[group].ids.uid;
+    pub(super) fn on_store_for_removed_group(&mut self, done: StoreDone, groups: &Groups) {
+        let Some(idx) = done.group() else { return };
+        let uid = groups[idx].ids.uid;
         let kept = match done {
             StoreDone::Written { result, .. } => {
-                self.checkpoints.writing.remove(&group);
+                self.checkpoints.writing.remove(&idx);
                 result.ok()
             }
             StoreDone::Finished { result, .. } => result.ok(),
@@ -543,7 +577,7 @@ impl CatchUp {
                 None
             }
             StoreDone::Read { .. } | StoreDone::Begun { .. } | StoreDone::Appended { .. } => None,
-            StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::Noted { .. } => None,
+            StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::MigrationPersisted { .. } => None,
         };
         if let Some(kept) = kept {
             self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });
@@ -558,10 +592,11 @@ impl CatchUp {
     }
 }
 
+/// Fails the waiting callers and starts the backoff.
 pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
     mark(Mark::CheckpointFailed);
     group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
-    tracing::error!(group = group.ids.id, reason, "no checkpoint: it is tried again, and the log grows meanwhile");
+    tracing::error!(group = group.ids.id, reason, "checkpoint failed: the log grows until a retry succeeds");
     let reason = format!("no checkpoint could be taken: {reason}");
     group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
 }

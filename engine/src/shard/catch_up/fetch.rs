@@ -1,5 +1,4 @@
-//! Catch-up by checkpoint (Raft's InstallSnapshot): offering, fetching and installing a checkpoint when a replica needs
-//! trimmed slots.
+//! Catch-up by checkpoint (Raft's InstallSnapshot): fetches a peer's checkpoint when a replica needs trimmed slots.
 //!
 //! A bad checkpoint is reported and fetched again from the next peer that offers one. The fetching replica contacts the
 //! sender at least once a second, so that the sender retains the checkpoint.
@@ -14,7 +13,7 @@ use std::collections::HashMap;
 
 use super::CatchUp;
 use super::limit::RateLimit;
-use crate::checkpoint::{Kept, Part, StoreOp};
+use crate::checkpoint::{CheckpointInfo, FetchId, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -27,86 +26,142 @@ use crate::state::group_idx::GroupIdx;
 /// Chunks of one checkpoint that may be requested but not yet stored.
 const PULLS_MAX: u64 = 4;
 /// Checkpoint reads for peers that may be in flight at the store.
-pub(super) const READS_MAX: usize = 64;
+pub(crate) const TRANSFER_READS_MAX: usize = 64;
 /// A fetch that receives nothing for this long repeats its request.
-pub(super) const FETCH_TIMEOUT_NS: u64 = 1_000_000_000;
+const FETCH_TIMEOUT_NS: u64 = 1_000_000_000;
 /// Retries before a fetch accepts another peer's offer.
-pub(super) const RETRIES_MAX: u32 = 3;
+const RETRIES_MAX: u32 = 3;
 /// How often to request a checkpoint for a state machine that needs one.
 const WANT_INTERVAL_NS: u64 = 500_000_000;
 
 /// A checkpoint that is being fetched.
 #[derive(Debug)]
 pub(crate) struct CheckpointFetch {
-    pub(super) peer: usize,
-    pub(super) offer: Kept,
-    pub(super) part: Part,
+    peer: usize,
+    offer: CheckpointInfo,
+    part: FetchId,
     /// The store has reported the offset to resume from.
-    pub(super) begun: bool,
+    begun: bool,
     /// Bytes requested from the peer, submitted to the store, and written by the store.
-    pub(super) requested: u64,
-    pub(super) appended: u64,
-    pub(super) stored: u64,
-    pub(super) finishing: bool,
-    pub(super) progress_ns: u64,
-    pub(super) retries: u32,
+    requested: u64,
+    appended: u64,
+    stored: u64,
+    finishing: bool,
+    progress_ns: u64,
+    retries: u32,
     /// When to retry, or to send the peer a keepalive.
-    pub(super) retry_ns: u64,
+    retry_ns: u64,
 }
 
 /// A shard's checkpoint transfers, in both directions.
 #[derive(Debug)]
-pub(crate) struct Fetches {
+pub(crate) struct CheckpointTransfers {
     /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
-    pub(super) reads: HashMap<u64, (usize, GroupIdx, Part, u64)>,
+    pub(super) reads: HashMap<u64, (usize, GroupIdx, FetchId, u64)>,
     pub(super) next_read: u64,
     /// Groups that are fetching a checkpoint.
-    pub(super) fetching: Vec<GroupIdx>,
+    fetching: Vec<GroupIdx>,
     rate: RateLimit,
+    /// When to next request checkpoints for state machines that need one, and from which node (round-robin).
     want_ns: u64,
     want_node: usize,
 }
 
-impl Fetches {
+impl CheckpointTransfers {
     pub(crate) fn new(rate: RateLimit) -> Self {
         Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_node: 0 }
     }
 }
 
 impl Group {
-    pub(super) fn fetch_of(&mut self, part: Part) -> Option<&mut CheckpointFetch> {
+    /// The fetch in progress, if it is of this checkpoint.
+    pub(super) fn matching_fetch(&mut self, part: FetchId) -> Option<&mut CheckpointFetch> {
         self.checkpoints.fetch.as_deref_mut().filter(|fetch| fetch.part == part)
     }
 }
 
 impl CatchUp {
+    /// Starts to fetch an offered checkpoint. A fetch in progress changes its peer or checkpoint only if it has stalled.
+    pub(super) fn fetch_offer(
+        &mut self,
+        idx: GroupIdx,
+        peer: usize,
+        offer: CheckpointInfo,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
+        let (group, now_ns) = (&mut groups[idx], cx.now_ns);
+        let part = FetchId { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
+        if let Some(fetch) = &mut group.checkpoints.fetch {
+            let is_stalled = now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && !fetch.finishing;
+            let is_same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
+            if is_stalled && is_same && fetch.peer != peer {
+                // Resume from another peer that has the same checkpoint.
+                mark(Mark::FetchGoesOnElsewhere);
+                (fetch.peer, fetch.requested, fetch.progress_ns, fetch.retries) = (peer, fetch.appended, now_ns, 0);
+            } else if is_stalled && fetch.retries >= RETRIES_MAX {
+                mark(Mark::FetchGivenUp);
+                let stalled_peer = fetch.peer;
+                group.checkpoints.fetch = None;
+                if stalled_peer == peer {
+                    // This peer makes offers but sends no data: wait for the next offer.
+                    return;
+                }
+            } else {
+                return;
+            }
+        }
+        if group.checkpoints.fetch.is_none() {
+            mark(Mark::FetchBegins);
+            let (from, slot, bytes) = (peers[peer].node, part.slot, offer.bytes);
+            tracing::info!(group = group.ids.id, from, slot, bytes, "missing slots are trimmed: fetching a checkpoint");
+            group.checkpoints.fetch = Some(Box::new(CheckpointFetch {
+                peer,
+                offer,
+                part,
+                begun: false,
+                requested: 0,
+                appended: 0,
+                stored: 0,
+                finishing: false,
+                progress_ns: now_ns,
+                retries: 0,
+                retry_ns: now_ns + FETCH_TIMEOUT_NS,
+            }));
+            if !self.checkpoints.transfers.fetching.contains(&idx) {
+                self.checkpoints.transfers.fetching.push(idx);
+            }
+            self.checkpoints.ops.push(StoreOp::Begin { group: idx, part });
+        }
+        self.request_chunks(group, cx, peers);
+    }
+
     pub(super) fn on_fetch_begun(
         &mut self,
         idx: GroupIdx,
-        part: Part,
+        part: FetchId,
         result: Result<u64, String>,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let now_ns = cx.now_ns;
-        let Some(fetch) = groups[idx].fetch_of(part) else { return };
+        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
         match result {
-            Ok(there) => {
-                if there > 0 {
+            Ok(offset) => {
+                if offset > 0 {
                     mark(Mark::FetchResumed);
                 }
-                fetch.begun = true;
-                fetch.progress_ns = now_ns;
-                (fetch.requested, fetch.appended, fetch.stored) = (there, there, there);
+                (fetch.begun, fetch.progress_ns) = (true, cx.now_ns);
+                (fetch.requested, fetch.appended, fetch.stored) = (offset, offset, offset);
                 self.finish_or_pull(idx, cx, groups, peers);
             }
-            Err(reason) => fetch_failed(idx, &reason, groups, peers),
+            Err(reason) => fetch_failed(&mut groups[idx], &reason, peers),
         }
     }
 
     /// Requests chunks, up to the in-flight limit and the rate limit.
-    pub(super) fn request_chunks(&mut self, group: &mut Group, cx: &Context, peers: &mut Peers) {
+    fn request_chunks(&mut self, group: &mut Group, cx: &Context, peers: &mut Peers) {
         let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
         loop {
             let transfers = &mut self.checkpoints.transfers;
@@ -123,8 +178,9 @@ impl CatchUp {
             }
             transfers.rate.charge(bytes, now_ns);
             fetch.requested += bytes;
+            debug_assert!(fetch.requested <= fetch.offer.bytes, "requests stay within the checkpoint");
             let message = CheckpointMessage::Pull { part, offset, bytes: bytes as u32 };
-            if !send_checkpoint(group, peer, &message, cx, peers) {
+            if !send_checkpoint(group, peer, &message, peers) {
                 return;
             }
         }
@@ -134,36 +190,35 @@ impl CatchUp {
         &mut self,
         idx: GroupIdx,
         peer: usize,
-        (part, offset, bytes): (Part, u64, Vec<u8>),
+        (part, offset, bytes): (FetchId, u64, Vec<u8>),
         cx: &Context,
         groups: &mut Groups,
     ) {
-        let now_ns = cx.now_ns;
-        let Some(fetch) = groups[idx].fetch_of(part) else { return };
+        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
         let end = offset.saturating_add(bytes.len() as u64);
         if !fetch.begun || fetch.peer != peer || offset != fetch.appended || end > fetch.requested {
             return;
         }
-        (fetch.appended, fetch.progress_ns, fetch.retries) = (end, now_ns, 0);
+        (fetch.appended, fetch.progress_ns, fetch.retries) = (end, cx.now_ns, 0);
         self.checkpoints.ops.push(StoreOp::Append { group: idx, part, offset, bytes });
     }
 
     pub(super) fn on_fetch_appended(
         &mut self,
         idx: GroupIdx,
-        part: Part,
+        part: FetchId,
         result: Result<u64, String>,
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let Some(fetch) = groups[idx].fetch_of(part) else { return };
+        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
         match result {
             Ok(stored) => {
                 fetch.stored = stored;
                 self.finish_or_pull(idx, cx, groups, peers);
             }
-            Err(reason) => fetch_failed(idx, &reason, groups, peers),
+            Err(reason) => fetch_failed(&mut groups[idx], &reason, peers),
         }
     }
 
@@ -185,9 +240,9 @@ impl CatchUp {
         fetching.retain(|idx| {
             let group = &mut groups[*idx];
             let chosen = group.replica.log().chosen();
-            let lacks = group.checkpoints.needs_fetch;
+            let needs_fetch = group.checkpoints.needs_fetch;
             let Some(fetch) = &mut group.checkpoints.fetch else { return false };
-            if fetch.part.slot <= chosen.0 && !lacks && !fetch.finishing {
+            if fetch.part.slot <= chosen.0 && !needs_fetch && !fetch.finishing {
                 // The replica has caught up from the log in the meantime.
                 mark(Mark::FetchNotNeeded);
                 group.checkpoints.fetch = None;
@@ -198,13 +253,7 @@ impl CatchUp {
             if busy && now_ns >= fetch.retry_ns {
                 // The local store is busy. A keepalive makes the peer retain the checkpoint and the log after it.
                 (fetch.retry_ns, fetch.progress_ns) = (now_ns + FETCH_TIMEOUT_NS, now_ns);
-                send_checkpoint(
-                    &groups[*idx],
-                    peer,
-                    &CheckpointMessage::Pull { part, offset: end, bytes: 0 },
-                    cx,
-                    peers,
-                );
+                send_checkpoint(group, peer, &CheckpointMessage::Pull { part, offset: end, bytes: 0 }, peers);
             } else if !busy && now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && now_ns >= fetch.retry_ns {
                 fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
                 fetch.retries += 1;
@@ -214,21 +263,19 @@ impl CatchUp {
                     fetch.progress_ns = now_ns;
                 }
             }
-            self.request_chunks(&mut groups[*idx], cx, peers);
+            self.request_chunks(group, cx, peers);
             true
         });
-        self.checkpoints.transfers.fetching.append(&mut fetching);
-        if now_ns >= self.checkpoints.transfers.want_ns && !peers.is_empty() {
-            self.checkpoints.transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
-            let node = self.checkpoints.transfers.want_node % peers.nodes().len();
-            self.checkpoints.transfers.want_node = node + 1;
-            for idx in groups.indexes() {
-                if groups[idx].checkpoints.needs_fetch
-                    && let Some(peer) =
-                        peers.counterpart(&groups[idx], node).filter(|peer| peers.peer_has_replica(&groups[idx], *peer))
-                {
-                    let index = groups[idx].first_index() - 1;
-                    send_checkpoint(&groups[idx], peer, &CheckpointMessage::Want { index }, cx, peers);
+        let transfers = &mut self.checkpoints.transfers;
+        transfers.fetching.append(&mut fetching);
+        if now_ns >= transfers.want_ns && !peers.is_empty() {
+            transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
+            let node = transfers.want_node % peers.nodes().len();
+            transfers.want_node = node + 1;
+            for group in groups.iter().filter(|group| group.checkpoints.needs_fetch) {
+                if let Some(peer) = peers.counterpart(group, node).filter(|peer| peers.peer_has_replica(group, *peer)) {
+                    let index = group.first_index() - 1;
+                    send_checkpoint(group, peer, &CheckpointMessage::Want { index }, peers);
                 }
             }
         }
@@ -241,29 +288,18 @@ impl CatchUp {
     }
 }
 
-pub(super) fn send_checkpoint(
-    group: &Group,
-    peer: usize,
-    message: &CheckpointMessage,
-    cx: &Context,
-    peers: &mut Peers,
-) -> bool {
-    let uid = group.ids.uid;
-    let now_us = cx.now_us();
+/// Returns whether the message was queued.
+pub(super) fn send_checkpoint(group: &Group, peer: usize, message: &CheckpointMessage, peers: &mut Peers) -> bool {
     let mut record = Vec::new();
-    message.append(uid, &mut record);
-    peers[peer].push_bulk(RecordChunk::Owned(record), now_us)
+    message.append(group.ids.uid, &mut record);
+    peers[peer].push_bulk(RecordChunk::Owned(record))
 }
 
-pub(super) fn fetch_failed(idx: GroupIdx, reason: &str, groups: &mut Groups, peers: &Peers) {
+/// Ends the fetch. The next offer starts a new one.
+pub(super) fn fetch_failed(group: &mut Group, reason: &str, peers: &Peers) {
     mark(Mark::FetchFailed);
-    let group = &mut groups[idx];
     if let Some(fetch) = group.checkpoints.fetch.take() {
         let (group, from) = (group.ids.id, peers[fetch.peer].node);
-        tracing::error!(group, from, slot = fetch.part.slot, reason, "a checkpoint is refused: it is fetched again");
+        tracing::error!(group, from, slot = fetch.part.slot, reason, "checkpoint fetch failed: retrying");
     }
 }
-
-/// The limit on in-flight checkpoint reads for peers.
-#[cfg(feature = "simulation")]
-pub(crate) const TRANSFER_READS_MAX: usize = READS_MAX;

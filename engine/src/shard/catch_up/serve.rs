@@ -5,13 +5,12 @@ use synod_wal::ops::DiskError;
 
 use super::CatchUp;
 use super::checkpoints::retain_for_peer;
-use super::fetch::{READS_MAX, send_checkpoint};
+use super::fetch::{TRANSFER_READS_MAX, send_checkpoint};
 use crate::checkpoint::format::FormatError;
-use crate::checkpoint::{Kept, Part, StoreOp};
+use crate::checkpoint::{CheckpointInfo, FetchId, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::persist::base_of;
-use crate::codec::wire;
-use crate::codec::wire::value_with;
+use crate::codec::wire::{self, value_with};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -34,26 +33,28 @@ pub(super) fn value_bytes(body: &Body<Payload>) -> usize {
 }
 
 impl CatchUp {
+    /// Handles a peer's request for a chunk of a checkpoint. A request for no bytes is a keepalive.
     pub(super) fn on_pull(
         &mut self,
         idx: GroupIdx,
         peer: usize,
-        (part, offset, bytes): (Part, u64, u32),
+        (part, offset, bytes): (FetchId, u64, u32),
         cx: &Context,
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let group = &groups[idx];
-        let has = group.checkpoints.retained.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
-        if !has {
-            return offer_newest(&mut groups[idx], peer, cx, peers);
+        let group = &mut groups[idx];
+        let is_retained =
+            group.checkpoints.retained.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
+        if !is_retained {
+            return offer_newest(group, peer, cx, peers);
         }
         let uid = group.ids.uid;
-        retain_for_peer(&mut groups[idx], peer, Slot(part.slot), cx);
+        retain_for_peer(group, peer, Slot(part.slot), cx);
         // Ignore duplicates: the peer retries even while the store is still verifying a large file.
         let (transfers, read) = (&mut self.checkpoints.transfers, (peer, idx, part, offset));
-        let is_new = bytes > 0 && !transfers.reads.values().any(|under_way| *under_way == read);
-        if is_new && transfers.reads.len() < READS_MAX {
+        let is_new = bytes > 0 && !transfers.reads.values().any(|in_flight| *in_flight == read);
+        if is_new && transfers.reads.len() < TRANSFER_READS_MAX {
             let request = transfers.next_read;
             transfers.next_read += 1;
             transfers.reads.insert(request, read);
@@ -73,7 +74,7 @@ impl CatchUp {
         match result {
             Ok(bytes) if bytes.is_empty() => {}
             Ok(bytes) => {
-                send_checkpoint(&groups[idx], peer, &CheckpointMessage::Chunk { part, offset, bytes }, cx, peers);
+                send_checkpoint(&groups[idx], peer, &CheckpointMessage::Chunk { part, offset, bytes }, peers);
             }
             Err(error) => self.replace_checkpoint(idx, Slot(part.slot), &error, cx, groups),
         }
@@ -86,13 +87,13 @@ pub(super) fn offer_newest(group: &mut Group, peer: usize, cx: &Context, peers: 
     }
 }
 
-pub(super) fn offer_checkpoint(group: &mut Group, peer: usize, kept: Kept, cx: &Context, peers: &mut Peers) {
+pub(super) fn offer_checkpoint(group: &mut Group, peer: usize, kept: CheckpointInfo, cx: &Context, peers: &mut Peers) {
     mark(Mark::CheckpointOffered);
     if group.checkpoints.served_to(peer, cx.now_ns).is_none() {
         // Retain the checkpoint until the peer requests it.
         retain_for_peer(group, peer, kept.slot(), cx);
     }
-    send_checkpoint(group, peer, &CheckpointMessage::Offer(kept), cx, peers);
+    send_checkpoint(group, peer, &CheckpointMessage::Offer(kept), peers);
 }
 
 /// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
@@ -106,51 +107,38 @@ pub(super) fn send_state(
     storage: &mut Storage,
 ) {
     let group = &groups[idx];
-    let is_kept = retention_policy(group, cx).is_some() && !peers.replica_of(&groups[idx], peer as usize).is_witness();
-    let begin = group
+    let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer as usize).is_witness();
+    let log_start = group
         .anchor_at(group.retention.reclaimed_to())
-        .filter(|anchor| is_kept && anchor.sequence <= storage.writer().durable_through());
-    match begin.map(|anchor| anchor.location) {
-        Some(place) => storage.read_disk(vec![place], ReadPurpose::BaseState { group: idx, peer }),
-        None => send_newest_state(&groups[idx], peer, cx, peers),
+        .filter(|anchor| retains_entries && anchor.sequence <= storage.writer().durable_through());
+    match log_start {
+        Some(anchor) => storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer }),
+        None => send_newest_state(group, peer, peers),
     }
 }
 
-pub(crate) fn on_base_state_read(
-    group: &Group,
-    peer: u16,
-    result: Vec<Result<Vec<u8>, DiskError>>,
-    cx: &Context,
-    peers: &mut Peers,
-) {
-    let uid = group.ids.uid;
+/// Completes [`send_state`] with the record read from the WAL.
+pub(crate) fn on_base_state_read(group: &Group, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>, peers: &mut Peers) {
     let record = result.into_iter().next().and_then(Result::ok);
     let state = record.as_deref().and_then(split_record).and_then(|(header, body)| base_of(&header, body));
     match state {
-        Some((state, true)) => push_state(peer, uid, &state, cx, peers),
-        _ => send_newest_state(group, peer, cx, peers),
+        Some((state, true)) => push_state(group, peer, &state, peers),
+        _ => send_newest_state(group, peer, peers),
     }
 }
 
-fn send_newest_state(group: &Group, peer: u16, cx: &Context, peers: &mut Peers) {
-    let (uid, state) = (group.ids.uid, group.apply.at_entry_boundary());
-    push_state(peer, uid, &state, cx, peers);
+fn send_newest_state(group: &Group, peer: u16, peers: &mut Peers) {
+    push_state(group, peer, &group.apply.at_entry_boundary(), peers);
 }
 
-fn push_state(peer: u16, uid: u128, state: &ApplyState, cx: &Context, peers: &mut Peers) {
+fn push_state(group: &Group, peer: u16, state: &ApplyState, peers: &mut Peers) {
     let mut record = Vec::new();
-    wire::append_state(&mut record, uid, state);
-    let now_us = cx.now_us();
-    peers[peer as usize].push_bulk(RecordChunk::Owned(record), now_us);
+    wire::append_state(&mut record, group.ids.uid, state);
+    peers[peer as usize].push_bulk(RecordChunk::Owned(record));
 }
 
-pub(crate) fn on_learn_read(
-    group: &Group,
-    peer: u16,
-    result: Vec<Result<Vec<u8>, DiskError>>,
-    cx: &Context,
-    peers: &mut Peers,
-) {
+/// Sends a peer the chosen values read from the WAL, up to the first unreadable one.
+pub(crate) fn on_learn_read(group: &Group, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>, peers: &mut Peers) {
     let uid = group.ids.uid;
     let mut values = Vec::new();
     for record in result {
@@ -171,5 +159,5 @@ pub(crate) fn on_learn_read(
     for (slot, value) in values {
         wire::append_learned(&mut records, uid, slot, through, chosen, &value);
     }
-    peers.send_records(peer, records, cx);
+    peers.send_records(peer, records);
 }

@@ -177,7 +177,7 @@ impl Shard {
                         let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;
                         if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
                             mark(Mark::LearnHurries);
-                            self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
+                            self.catch_up.send_learn_request(idx, to, &mut self.groups, &mut self.peers);
                             self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                         }
                     }
@@ -201,7 +201,7 @@ impl Shard {
             debug_assert!(state.queued, "a group is queued once");
             state.queued = false;
             if let Some(to) = source {
-                self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
+                self.catch_up.send_learn_request(idx, to, &mut self.groups, &mut self.peers);
                 self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
             } else if state.pacing == Pacing::Queued {
                 state.pacing = Pacing::Throttled;
@@ -395,6 +395,6 @@ impl Shard {
             let value = self.peers.value_for_peer(group, peer, &entry.value);
             wire::append_learned(&mut records, group.ids.uid, slot, through, log.chosen(), &value);
         }
-        self.peers.send_records(peer, records, &self.cx);
+        self.peers.send_records(peer, records);
     }
 }

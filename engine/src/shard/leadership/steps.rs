@@ -1,4 +1,5 @@
-//! Steps that drive a replica or span many parts: timers, announcements, heartbeats, transfers and membership changes.
+//! The leadership steps that drive a replica or span parts: commit announcements, timers and elections, quorum checks,
+//! membership changes, heartbeats, leadership transfers and graceful shutdown.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Timer};
@@ -7,16 +8,15 @@ use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOU
 use super::elections::{ElectionState, QUORUM_RECHECK_NS};
 use super::heartbeats::HEARTBEAT_NS;
 use super::leases::give_up_lease;
-use super::membership::{DepartureStage, POLL_NS, PendingChange, check_change, outcome_of_change};
+use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change};
 use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
-use super::transfer::shutdown::{Leaving, OnLeft};
+use super::transfer::shutdown::OnLeft;
 use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, pauses_proposals};
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
-use crate::codec::wire;
 use crate::codec::wire::placement::PlacementMessage;
-use crate::codec::wire::{Heartbeat, TAKES_DATAGRAMS};
+use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catch_up::divergence::broadcast_final_checksum;
@@ -28,64 +28,63 @@ use crate::shard::peers::udp_heartbeats::HeartbeatPath;
 use crate::shard::request::ReplyTo;
 use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
-use crate::state::placements;
-use crate::state::placements::Assignment;
+use crate::state::placements::{self, Assignment};
 
 impl Shard {
-    /// Called on each maintenance tick.
+    /// Sends the commit indexes of active groups, and lets idle groups quiesce. Called on each maintenance tick.
     pub(crate) fn announce_commits(&mut self) {
         let are_many =
             self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
-        let settle_beats = if are_many && !is(Bug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
+        let quiesce_ticks = if are_many && !is(Bug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
         self.leadership.prefetch_active(&self.groups);
-        let mut beating = std::mem::take(&mut self.leadership.active_groups);
-        beating.retain(|idx| {
+        let mut active = std::mem::take(&mut self.leadership.active_groups);
+        active.retain(|idx| {
             let group = &mut self.groups[*idx];
-            let Some(beats) = &mut group.announcer.idle_ticks else { return false };
-            *beats += 1;
-            let (beats, pauses) = (*beats, *beats == IDLE_TICKS);
-            if beats >= IDLE_TICKS && !group.replica.leads() {
+            let Some(ticks) = &mut group.announcer.idle_ticks else { return false };
+            *ticks += 1;
+            let (ticks, became_idle) = (*ticks, *ticks == IDLE_TICKS);
+            if ticks >= IDLE_TICKS && !group.replica.leads() {
                 group.announcer.idle_ticks = None;
                 return false;
             }
-            if beats < settle_beats {
+            if ticks < quiesce_ticks {
                 // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
                 // The voters need that watermark to trim their logs.
                 group.announcer.busy_ticks += 1;
                 // Staggered by group: announcing all at once would delay commits.
-                let turn = group.announcer.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
-                let due = rolled || turn.is_multiple_of(REANNOUNCE_TICKS);
+                let phase = group.announcer.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
+                let due = rolled || phase.is_multiple_of(REANNOUNCE_TICKS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
                     self.step_replica(*idx, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
-                    notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
-                } else if pauses && !group.proposals.is_dirty() {
-                    send_hint(&self.groups[*idx], &self.cx, &mut self.peers);
+                    notify_learners(&self.groups[*idx], &mut self.peers);
+                } else if became_idle && !group.proposals.is_dirty() {
+                    send_hint(&self.groups[*idx], &mut self.peers);
                 }
                 return true;
             }
-            let again = beats.is_multiple_of(REANNOUNCE_TICKS);
+            let is_repeat = ticks.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
-            if again && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
+            if is_repeat && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
                 group.announcer.idle_ticks = None;
                 self.leadership.linger(*idx, &self.cx, &mut self.groups);
                 return false;
             }
-            let mut settled = false;
-            self.step_replica(*idx, &[], |r, out| settled = r.heartbeat(again, out));
-            if pauses || beats == settle_beats {
-                notify_learners(&self.groups[*idx], &self.cx, &mut self.peers);
+            let mut is_quiescent = false;
+            self.step_replica(*idx, &[], |r, out| is_quiescent = r.heartbeat(is_repeat, out));
+            if became_idle || ticks == quiesce_ticks {
+                notify_learners(&self.groups[*idx], &mut self.peers);
             }
-            if settled {
+            if is_quiescent {
                 self.groups[*idx].announcer.idle_ticks = None;
-                broadcast_final_checksum(&mut self.groups[*idx], &self.cx, &mut self.peers);
+                broadcast_final_checksum(&mut self.groups[*idx], &mut self.peers);
             }
-            !settled
+            !is_quiescent
         });
-        beating.append(&mut self.leadership.active_groups);
-        self.leadership.active_groups = beating;
+        active.append(&mut self.leadership.active_groups);
+        self.leadership.active_groups = active;
         self.announce_lingering();
     }
 
@@ -101,10 +100,10 @@ impl Shard {
             if !std::mem::take(&mut group.announcer.lingers) || group.announcer.idle_ticks.is_some() {
                 continue;
             }
-            let mut settled = false;
-            self.step_replica(idx, &[], |r, out| settled = r.heartbeat(true, out));
-            if settled {
-                broadcast_final_checksum(&mut self.groups[idx], &self.cx, &mut self.peers)
+            let mut is_quiescent = false;
+            self.step_replica(idx, &[], |r, out| is_quiescent = r.heartbeat(true, out));
+            if is_quiescent {
+                broadcast_final_checksum(&mut self.groups[idx], &mut self.peers)
             } else {
                 self.leadership.linger(idx, &self.cx, &mut self.groups)
             }
@@ -119,30 +118,30 @@ impl Shard {
         {
             self.leadership.elections.timers.pop_first();
             let group = &mut self.groups[idx];
+            debug_assert_eq!(group.election.timer_queued, Some(deadline), "a group has one entry in the timer set");
             group.election.timer_queued = None;
             if group.election.timer.1.take_if(|due| *due == deadline).is_none() {
                 self.leadership.queue_timer(idx, &mut self.groups);
                 continue;
             }
-            self.leadership.end_election(&mut self.groups[idx]);
-            let election = self.groups[idx].election.timer.0 == Timer::Election;
+            self.leadership.end_election(group);
+            let is_election = group.election.timer() == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
-            let early = election && self.groups[idx].election.early_tries > 0;
+            let is_early = is_election && group.election.early_tries > 0;
             if self.storage.wal_stuck(&self.cx)
-                || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
-                || !self.storage.may_vote(&self.cx, &self.peers) && !early
-                || self.groups[idx].is_learn_queued()
+                || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
+                || group.is_learn_queued()
             {
                 mark(Mark::TimerPutOff);
                 self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
-            } else if election {
-                let group = &mut self.groups[idx];
+            } else if is_election {
                 if group.election.state != ElectionState::Due {
                     group.election.state = ElectionState::Due;
                     self.leadership.elections.due.push_back(idx);
                 }
             } else {
-                self.groups[idx].catch_up.count_timeout();
+                group.catch_up.count_timeout();
                 self.step_replica(idx, &[], |r, out| r.timeout(out));
                 if self.groups[idx].election.timer.1.is_none() {
                     self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
@@ -154,7 +153,7 @@ impl Shard {
 
     /// Starts queued elections, up to the limit.
     fn begin_elections(&mut self) {
-        if !self.leadership.elections.is_any_due()
+        if !self.leadership.elections.has_due()
             || !self.storage.may_vote(&self.cx, &self.peers)
             || self.storage.wal_stuck(&self.cx)
         {
@@ -174,19 +173,17 @@ impl Shard {
             }
             self.leadership.elections.due.pop_front();
             group.election.state = ElectionState::None;
-            if self.leadership.must_not_campaign(&self.groups[idx], &self.cx, &self.peers)
-                || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
+            if self.leadership.must_not_campaign(group, &self.cx, &self.peers)
+                || self.storage.yields_leadership(group, &self.cx, &self.peers)
                 || self.leadership.is_leaving()
             {
                 mark(Mark::ElectionPutOff);
                 self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                 continue;
             }
-            self.groups[idx].election.state = ElectionState::Running;
+            group.election.state = ElectionState::Running;
+            group.election.early_tries = group.election.early_tries.saturating_sub(1);
             self.leadership.elections.running += 1;
-            let tries = &mut self.groups[idx].election.early_tries;
-            *tries = tries.saturating_sub(1);
-            let group = &mut self.groups[idx];
             group.replica.campaign_above(group.apply.epoch());
             self.step_replica(idx, &[], |r, out| r.timeout(out));
             if self.groups[idx].election.timer == (Timer::Election, None) {
@@ -197,24 +194,24 @@ impl Shard {
 
     /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
     pub(crate) fn check_quorums(&mut self) {
-        let all_gone = self.storage.wal_stuck(&self.cx);
-        let silent =
+        let is_wal_stuck = self.storage.wal_stuck(&self.cx);
+        let is_silent =
             |peer: &Peer| peer.needed && self.cx.now_ns >= peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
-        let silent: Vec<usize> = (0..self.peers.len()).filter(|idx| silent(&self.peers[*idx])).collect();
+        let silent: Vec<usize> = (0..self.peers.len()).filter(|peer| is_silent(&self.peers[*peer])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
-        let noticed = silent == self.leadership.elections.silent_peers.0
+        let is_checked = silent == self.leadership.elections.silent_peers.0
             && self.cx.now_ns < self.leadership.elections.silent_peers.1;
-        if !all_gone && self.storage.writer().out_of_space().is_none() && (silent.is_empty() || noticed) {
+        if !is_wal_stuck && self.storage.writer().out_of_space().is_none() && (silent.is_empty() || is_checked) {
             return;
         }
         self.leadership.elections.silent_peers = (silent, self.groups.next_sweep_ns(QUORUM_RECHECK_NS, &self.cx));
         for idx in self.groups.indexes() {
-            let replica = &self.groups[idx].replica;
-            let quorums = replica.quorums();
+            let group = &self.groups[idx];
+            let replica = &group.replica;
             if replica.leads()
-                && (all_gone
-                    || self.storage.yields_leadership(&self.groups[idx], &self.cx, &self.peers)
-                    || self.peers.reachable(&self.groups[idx], replica.configuration(), &self.cx) < quorums.phase_2)
+                && (is_wal_stuck
+                    || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                    || self.peers.reachable(group, replica.configuration(), &self.cx) < replica.quorums().phase_2)
             {
                 self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
             }
@@ -224,23 +221,18 @@ impl Shard {
     /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
     /// exists.
     pub(crate) fn promote_learner(&mut self, idx: GroupIdx, learner: MemberId) {
-        let Some(place) = learner.learner_peer().and_then(|node| self.peers.counterpart(&self.groups[idx], node))
-        else {
+        let Some(peer) = learner.learner_peer().and_then(|node| self.peers.counterpart(&self.groups[idx], node)) else {
             return;
         };
-        if !self.peers.is_current_incarnation(&self.groups[idx], place) {
+        if !self.peers.is_current_incarnation(&self.groups[idx], peer) {
             return;
         }
-        self.propose_change(idx, Some(place));
-        let (node, replica) = (self.peers[place].node, self.peers.replica_of(&self.groups[idx], place));
+        self.propose_change(idx, Some(peer));
+        let (node, replica) = (self.peers[peer].node, self.peers.replica_of(&self.groups[idx], peer));
         let group = &self.groups[idx];
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
-        let next = group
-            .replica
-            .configuration()
-            .replace(node, replica)
-            .filter(|next| self.peers.has_quorums(&self.groups[idx], next, &self.cx));
-        if let Some(next) = next {
+        let next = group.replica.configuration().replace(node, replica);
+        if let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx)) {
             tracing::info!(group = group.ids.id, node, %replica, "a new replica has caught up: promoting it to voter");
             self.step_replica(idx, &[], |r, out| {
                 r.reconfigure(next, out);
@@ -254,7 +246,7 @@ impl Shard {
         id: GroupId,
         version: u64,
         change: MembershipChange,
-        until_ns: u64,
+        deadline_ns: u64,
         reply: ReplyTo<MembershipOutcome>,
     ) {
         let checked = match self.groups.find_group_or_catalog(id) {
@@ -265,7 +257,8 @@ impl Shard {
         match checked {
             Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
             Ok((idx, stage)) => {
-                let pending = PendingChange { change, stage, deadline_ns: until_ns, poll_ns: 0, reply };
+                let pending = PendingChange { change, stage, deadline_ns, poll_ns: 0, reply };
+                debug_assert!(!self.leadership.reconfiguring.contains(&idx), "a group has one change at a time");
                 self.groups[idx].change = Some(Box::new(pending));
                 self.leadership.reconfiguring.push(idx);
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
@@ -275,28 +268,32 @@ impl Shard {
         }
     }
 
-    fn first_stage(&self, idx: GroupIdx, change: MembershipChange) -> Result<DepartureStage, MembershipError> {
+    /// The stage in which a change starts: a placed group changes its voters by a replica move.
+    fn first_stage(&self, idx: GroupIdx, change: MembershipChange) -> Result<ChangeStage, MembershipError> {
         let group = &self.groups[idx];
         if !group.is_placed() {
-            return Ok(DepartureStage::Waiting);
+            return Ok(ChangeStage::Waiting);
         }
         let assignment = group.placed.as_ref().map(|placed| placed.assignment());
-        let is_settled =
-            |of: &&Assignment| of.stage == placements::Stage::Settled && of.version >= group.apply.catalog.followed();
-        let assignment = assignment.filter(is_settled).ok_or(MembershipError::Busy)?;
+        let is_stable = |current: &&Assignment| {
+            current.stage == placements::Stage::Settled && current.version >= group.apply.catalog.followed()
+        };
+        let assignment = assignment.filter(is_stable).ok_or(MembershipError::Busy)?;
         let (id, mut nodes) = (group.ids.id, assignment.nodes());
         match change {
-            MembershipChange::Quorum(_) => return Ok(DepartureStage::Waiting),
+            MembershipChange::Quorum(_) => return Ok(ChangeStage::Waiting),
             MembershipChange::Add(node) | MembershipChange::AddWitness(node) => nodes.push(node),
-            MembershipChange::Remove(node) => nodes.retain(|of| *of != node),
-            MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|of| **of == old).for_each(|of| *of = node),
+            MembershipChange::Remove(node) => nodes.retain(|other| *other != node),
+            MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|id| **id == old).for_each(|id| *id = node),
         }
-        let (directory, _) = self.groups.catalog_of(id).expect("it has placed the group");
-        let is_closed =
-            |of: &NodeLayout| of.obstacle().is_some() && nodes.contains(&of.node) && !assignment.wants(of.node);
-        match node_layouts(directory, &self.cx, &self.groups, &self.peers, &self.storage).into_iter().find(is_closed) {
-            Some(closed) => Err(MembershipError::NotCaughtUp(closed.node)),
-            None => Ok(DepartureStage::MoveRequested(Move { group: id, version: assignment.version, nodes })),
+        let (catalog, _) = self.groups.catalog_of(id).expect("a placed group has a catalog");
+        let is_ineligible = |layout: &NodeLayout| {
+            layout.obstacle().is_some() && nodes.contains(&layout.node) && !assignment.wants(layout.node)
+        };
+        match node_layouts(catalog, &self.cx, &self.groups, &self.peers, &self.storage).into_iter().find(is_ineligible)
+        {
+            Some(layout) => Err(MembershipError::NotCaughtUp(layout.node)),
+            None => Ok(ChangeStage::MoveRequested(Move { group: id, version: assignment.version, nodes })),
         }
     }
 
@@ -312,26 +309,25 @@ impl Shard {
         let group = &self.groups[idx];
         let Some(pending) = &group.change else { return };
         // The group may have been placed while the change waited.
-        if !matches!(pending.stage, DepartureStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
+        if !matches!(pending.stage, ChangeStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
             return;
         }
         let configuration = group.replica.configuration();
         let next = match (pending.change, caught_up.map(|peer| &self.peers[peer])) {
             (MembershipChange::Add(node) | MembershipChange::AddWitness(node), Some(peer)) if peer.node == node => {
-                let replica = self.peers.replica_on(&self.groups[idx], peer);
+                let replica = self.peers.replica_on(group, peer);
                 let witness = pending.change == MembershipChange::AddWitness(node);
                 configuration.add(node, replica).filter(|_| replica.is_witness() == witness)
             }
             (MembershipChange::Replace(old, node), Some(peer)) if peer.node == node => {
-                configuration.exchange(old, node, self.peers.replica_on(&self.groups[idx], peer))
+                configuration.exchange(old, node, self.peers.replica_on(group, peer))
             }
             (MembershipChange::Remove(node), _) => configuration.remove(node),
             (MembershipChange::Quorum(phase_2), _) => configuration.resize(phase_2),
             _ => None,
         };
         let is_fenced = caught_up.is_some_and(|peer| self.peers.is_fenced(self.peers[peer].node, &self.cx));
-        let Some(next) = next.filter(|next| self.peers.has_quorums(&self.groups[idx], next, &self.cx) && !is_fenced)
-        else {
+        let Some(next) = next.filter(|next| self.peers.has_quorums(group, next, &self.cx) && !is_fenced) else {
             return;
         };
         let Some(epoch) = group.replica.epoch() else { return };
@@ -339,8 +335,8 @@ impl Shard {
         self.step_replica(idx, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
         let group = &mut self.groups[idx];
         if proposed && let Some(pending) = &mut group.change {
-            tracing::info!(group = group.ids.id, change = ?pending.change, "a change of voters is proposed");
-            pending.stage = DepartureStage::Proposed(next, epoch);
+            tracing::info!(group = group.ids.id, change = ?pending.change, "proposed a membership change");
+            pending.stage = ChangeStage::Proposed(next, epoch);
         }
     }
 
@@ -349,10 +345,10 @@ impl Shard {
         for idx in std::mem::take(&mut self.leadership.reconfiguring) {
             self.propose_change(idx, None);
             self.poll_new_voter(idx);
-            match outcome_of_change(idx, &self.cx, &mut self.groups, &self.peers) {
+            match change_outcome(idx, &self.cx, &mut self.groups, &self.peers) {
                 None => self.leadership.reconfiguring.push(idx),
                 Some(outcome) => {
-                    let pending = self.groups[idx].change.take().expect("it is followed");
+                    let pending = self.groups[idx].change.take().expect("a reconfiguring group has a change");
                     self.clients.send_response(pending.reply, outcome, &mut self.cx);
                 }
             }
@@ -361,18 +357,18 @@ impl Shard {
 
     /// Polls the new voter's progress, or repeats the request to the catalog.
     fn poll_new_voter(&mut self, idx: GroupIdx) {
-        let pending = self.groups[idx].change.as_mut().expect("it is followed");
+        let pending = self.groups[idx].change.as_mut().expect("a reconfiguring group has a change");
         if self.cx.now_ns < pending.poll_ns {
             return;
         }
         pending.poll_ns = self.cx.now_ns + POLL_NS;
         match &pending.stage {
-            DepartureStage::Waiting => notify_learners(&self.groups[idx], &self.cx, &mut self.peers),
-            DepartureStage::MoveRequested(wish) => {
-                let wish = wish.clone();
-                self.send_to_catalog(wish.group, PlacementMessage::Wish(wish));
+            ChangeStage::Waiting => notify_learners(&self.groups[idx], &mut self.peers),
+            ChangeStage::MoveRequested(request) => {
+                let request = request.clone();
+                self.send_to_catalog(request.group, PlacementMessage::Wish(request));
             }
-            DepartureStage::Proposed(..) | DepartureStage::InEffect(_) => {}
+            ChangeStage::Proposed(..) | ChangeStage::InEffect(_) => {}
         }
     }
 
@@ -396,18 +392,23 @@ impl Shard {
         self.peers.push_heartbeat(peer, &heartbeat.encode(), &self.cx);
     }
 
-    pub(crate) fn on_heartbeat(&mut self, peer: usize, body: &[u8], way: HeartbeatPath) -> Result<(), wire::Malformed> {
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        peer: usize,
+        body: &[u8],
+        path: HeartbeatPath,
+    ) -> Result<(), wire::Malformed> {
         let heartbeat = Heartbeat::decode(body)?;
         self.peers[peer].heartbeat_ns = self.cx.now_ns;
         self.peers.mark_peer_up(peer, &self.cx);
         self.leadership.update_peer_health(peer, &heartbeat, &self.cx, &mut self.peers);
-        if way == HeartbeatPath::Connection && heartbeat.support == TAKES_DATAGRAMS {
-            self.peers.offer_udp(peer, &self.cx);
+        if path == HeartbeatPath::Connection && heartbeat.support == ACCEPTS_DATAGRAMS {
+            self.peers.offer_udp(peer);
         }
         if !self.storage.wal_stuck(&self.cx) {
             let mut ack = self.heartbeat_for(peer, heartbeat.sent_ns);
             ack.support = self.peers.grant_support(peer, &self.cx);
-            self.peers.push_heartbeat_ack(peer, &ack.encode(), way, &self.cx);
+            self.peers.push_heartbeat_ack(peer, &ack.encode(), path);
         }
         // Piggyback a heartbeat that is due soon on the acknowledgement.
         if self.cx.started && self.cx.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].heartbeat_due_ns {
@@ -417,20 +418,10 @@ impl Shard {
     }
 
     fn heartbeat_for(&self, peer: usize, sent_ns: u64) -> Heartbeat {
-        let full = self.storage.writer().out_of_space().is_some();
-        Heartbeat {
-            sent_ns,
-            condition: Some(self.leadership.condition_for(
-                peer,
-                &self.cx,
-                &self.groups,
-                &self.peers,
-                &self.storage,
-                &self.writes,
-            )),
-            full,
-            support: 0,
-        }
+        let Self { cx, groups, peers, storage, writes, leadership, .. } = self;
+        let full = storage.writer().out_of_space().is_some();
+        let condition = Some(leadership.condition_for(peer, cx, groups, peers, storage, writes));
+        Heartbeat { sent_ns, condition, full, support: 0 }
     }
 
     /// Transfers a group's leadership at a caller's request.
@@ -441,13 +432,13 @@ impl Shard {
         timeout_ns: u64,
         reply: ReplyTo<Result<(), TransferError>>,
     ) {
-        let refused = match self.groups.find(id) {
+        let result = match self.groups.find(id) {
             None => Err(TransferError::UnknownGroup(id)),
             Some(_) if self.cx.stopping => Err(TransferError::Stopping),
             Some(idx) => {
                 match self.leadership.begin_transfer(idx, to, timeout_ns, &self.cx, &mut self.groups, &self.peers) {
                     Ok(true) => {
-                        let transfer = self.groups[idx].transfer.as_mut().expect("it has just begun");
+                        let transfer = self.groups[idx].transfer.as_mut().expect("the transfer has just begun");
                         transfer.reply = Some(reply);
                         return;
                     }
@@ -456,7 +447,7 @@ impl Shard {
                 }
             }
         };
-        self.clients.send_response(reply, refused, &mut self.cx);
+        self.clients.send_response(reply, result, &mut self.cx);
     }
 
     /// Steps down so that another node is elected. Returns false if this node does not lead the group.
@@ -479,13 +470,10 @@ impl Shard {
         for idx in std::mem::take(&mut self.leadership.transfers.groups) {
             match self.step_transfer(idx) {
                 None => self.leadership.transfers.groups.push(idx),
-                Some(end) => self.leadership.end_transfer(
-                    &mut self.groups[idx],
-                    end,
-                    &mut self.cx,
-                    &mut self.clients,
-                    &mut self.peers,
-                ),
+                Some(result) => {
+                    let Self { cx, groups, peers, clients, leadership, .. } = self;
+                    leadership.end_transfer(&mut groups[idx], result, cx, clients, peers);
+                }
             }
         }
         self.release_peers();
@@ -493,16 +481,15 @@ impl Shard {
         self.leadership.step_leaving(is_evacuated, &self.cx, &self.peers);
     }
 
+    /// Advances a group's transfer, and returns its result once it has ended.
     fn step_transfer(&mut self, idx: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.cx.now_ns;
-        let group = &self.groups[idx];
-        let LeaderTransfer { peer, ballot, deadline_ns: until_ns, campaign_sent_ns: ordered_ns, .. } =
-            group.transfer.as_ref().expect("it is in the list");
-        let (peer, ordered_ns) = (*peer, *ordered_ns);
-        let expired = *until_ns <= now_ns;
-        if group.replica.epoch() != Some(*ballot) {
-            let leader = self.groups[idx].leader_node();
-            return match leader {
+        let group = &mut self.groups[idx];
+        let &LeaderTransfer { peer, ballot, deadline_ns, campaign_sent_ns, .. } =
+            group.transfer.as_ref().expect("a listed group has a transfer");
+        let expired = deadline_ns <= now_ns;
+        if group.replica.epoch() != Some(ballot) {
+            return match group.leader_node() {
                 Some(node) if node == self.peers[peer].node => Some(Ok(())),
                 None if !expired => None,
                 leader => Some(Err(TransferError::NotLeader { leader })),
@@ -512,47 +499,44 @@ impl Shard {
             mark(Mark::TransferFailed);
             return Some(Err(TransferError::TimedOut));
         }
-        if ordered_ns.is_none() && self.peers[peer].fitness.is_leaving() {
+        if campaign_sent_ns.is_none() && self.peers[peer].fitness.is_leaving() {
             return Some(Err(TransferError::NotReady(self.peers[peer].node)));
         }
-        let member = self.peers.member_id_of(&self.groups[idx], peer);
-        let due = ordered_ns.is_none_or(|since| since + CAMPAIGN_RETRY_NS <= now_ns);
+        let member = self.peers.member_id_of(group, peer);
+        let due = campaign_sent_ns.is_none_or(|sent_ns| sent_ns + CAMPAIGN_RETRY_NS <= now_ns);
         // Finish a partly proposed large entry first.
-        let cuts = group.proposals.open().front().is_some_and(OpenBatch::has_begun);
+        let is_mid_entry = group.proposals.open().front().is_some_and(OpenBatch::has_begun);
         let lag = group.replica.lag_of(member);
-        let holds = pauses_proposals(&mut self.groups[idx], lag, &self.cx);
-        if holds && cuts && self.leadership.avoids_leadership() {
+        let is_paused = pauses_proposals(group, lag, &self.cx);
+        if is_paused && is_mid_entry && self.leadership.avoids_leadership() {
             // Extend the timeout: the parts take long on a slow disk, and later proposals would wait for them anyway.
-            let transfer = self.groups[idx].transfer.as_mut().expect("it is under way");
+            let transfer = group.transfer.as_mut().expect("the transfer is in progress");
             if transfer.reply.is_none() {
                 transfer.deadline_ns = transfer.deadline_ns.max(now_ns + TRANSFER_TIMEOUT_NS);
             }
         }
-        if holds && due && !cuts && lag == Some(0) {
+        if is_paused && due && !is_mid_entry && lag == Some(0) {
             // From here on, the target may become leader at any time.
-            give_up_lease(&mut self.groups[idx], &self.peers);
+            give_up_lease(group, &self.peers);
+            debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers) || is(Bug::LeaseIsKeptInTransfer));
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
-            let awaits_restart = self.leadership.is_leaving() && self.groups[idx].preference.preferred == self.cx.node;
-            let taken_over_ns = now_ns
-                + self.cx.timeouts.scaled(TAKE_OVER_NS)
-                + self.leadership.election_sync_ns(&self.groups[idx], &self.peers);
-            let transfer = self.groups[idx].transfer.as_mut().expect("it is under way");
+            let awaits_restart = self.leadership.is_leaving() && group.preference.preferred == self.cx.node;
+            let taken_over_ns =
+                now_ns + self.cx.timeouts.scaled(TAKE_OVER_NS) + self.leadership.election_sync_ns(group, &self.peers);
+            let transfer = group.transfer.as_mut().expect("the transfer is in progress");
             if transfer.campaign_sent_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
             }
-            let stays = transfer.reply.is_some() || awaits_restart;
-            self.step_replica(idx, &[], |r, out| r.transfer_leadership(member, stays, out));
+            let pins_leadership = transfer.reply.is_some() || awaits_restart;
+            self.step_replica(idx, &[], |r, out| r.transfer_leadership(member, pins_leadership, out));
         }
         None
     }
 
     /// Starts a graceful shutdown. `on_left` is called when the phase ends.
     pub(crate) fn begin_leaving(&mut self, on_left: OnLeft) {
-        let now_ns = self.cx.now_ns;
-        self.leadership.transfers.leaving =
-            Some(Leaving { began_ns: now_ns, progress_ns: now_ns, transferred: 0, on_left: Some(on_left) });
-        self.leadership.transfers.evacuation.restart();
+        self.leadership.start_leaving(on_left, self.cx.now_ns);
         if self.cx.started {
             (0..self.peers.len()).for_each(|peer| self.send_heartbeat(peer));
         }
@@ -568,7 +552,8 @@ impl Shard {
             if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
                 continue;
             }
-            let is_successor = |idx: &GroupIdx| self.groups[*idx].transfer.as_ref().is_some_and(|of| of.peer == peer);
+            let is_successor =
+                |idx: &GroupIdx| self.groups[*idx].transfer.as_ref().is_some_and(|transfer| transfer.peer == peer);
             let needs_vote = |idx: GroupIdx| {
                 !self.groups[idx].proposals.in_flight().is_empty()
                     && self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers)

@@ -1,4 +1,4 @@
-//! Maps peers to group members, and installs a peer's apply state in place of trimmed slots.
+//! Maps peers to group members.
 //!
 //! A connection belongs to one WAL of a peer, and thus to one replica of each group in that WAL. A group's
 //! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
@@ -10,7 +10,6 @@ use synod_core::{Configuration, MemberId, ReplicaId, Value};
 use super::Peers;
 use super::peer::Peer;
 use crate::codec::wire;
-
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::{Group, GroupIds};
@@ -31,7 +30,7 @@ impl Peers {
         self.replica_on(group, &self.all[peer])
     }
 
-    /// Like [`Shard::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
+    /// Like [`Self::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
     /// rules cover only groups whose home is this shard.
     pub(crate) fn replica_on(&self, group: &Group, peer: &Peer) -> ReplicaId {
         if !self.is_counterpart(group, peer) {
@@ -44,8 +43,8 @@ impl Peers {
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
     pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<usize> {
-        if let Some(place) = member.learner_peer() {
-            return self.counterpart(group, place);
+        if let Some(node_idx) = member.learner_peer() {
+            return self.counterpart(group, node_idx);
         }
         let voter = group.replica.voter(member)?;
         self.peer_on(group, voter.node).filter(|peer| self.replica_of(group, *peer) == voter.replica)
@@ -53,11 +52,12 @@ impl Peers {
 
     /// How many of a configuration's voters have responded recently, including this node.
     pub(crate) fn reachable(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
-        let answers = |node: u64, replica: ReplicaId| {
-            let lately = |peer: &Peer| cx.now_ns < peer.acked_ns + cx.timeouts.scaled(QUORUM_LOST_NS);
-            node == cx.node || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && lately(peer))
+        let has_responded = |node: u64, replica: ReplicaId| {
+            let is_recent = |peer: &Peer| cx.now_ns < peer.acked_ns + cx.timeouts.scaled(QUORUM_LOST_NS);
+            node == cx.node
+                || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && is_recent(peer))
         };
-        configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()
+        configuration.voters.iter().filter(|voter| has_responded(voter.node, voter.replica)).count()
     }
 
     /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.
@@ -65,11 +65,9 @@ impl Peers {
         self.reachable(group, configuration, cx) >= configuration.quorums().both()
     }
 
-    pub(crate) fn send_replica_id(&mut self, peer: usize, uid: u128, replica: u128, cx: &Context) {
-        let now_us = cx.now_us();
-        if self.all[peer].connection.is_some() {
-            self.all[peer].push_control(|out| wire::append_named(out, uid, replica), now_us);
-        }
+    /// Announces this node's replica id in a migrated group.
+    pub(crate) fn send_replica_id(&mut self, peer: usize, uid: u128, replica: u128) {
+        self.all[peer].push_control(|out| wire::append_replica_id(out, uid, replica));
     }
 
     /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.

@@ -10,8 +10,8 @@ pub(crate) mod forgetting;
 use super::Peers;
 use super::grants::IssuedGrant;
 use crate::api::outcome::NodeId;
-use crate::codec::wire::registrations::INTRODUCTIONS;
-use crate::codec::wire::{Malformed, registrations};
+use crate::codec::wire::Malformed;
+use crate::codec::wire::registrations::{self, REGISTRATIONS};
 use crate::config::Member;
 use crate::config::introductions::Introduction;
 use crate::shard::context::Context;
@@ -59,9 +59,9 @@ impl Peers {
     }
 
     /// Sends a peer all registrations. Shard 0 does this for the whole node.
-    pub(super) fn send_registrations(&mut self, peer: usize, cx: &Context) {
+    pub(super) fn send_registrations(&mut self, peer: usize) {
         if self.shard == 0 && !self.registry.list.is_empty() {
-            self.push_wire_frame(peer, INTRODUCTIONS, &registrations::encode(&self.registry.list), cx);
+            self.push_wire_frame(peer, REGISTRATIONS, &registrations::encode(&self.registry.list));
         }
     }
 

@@ -14,7 +14,7 @@ use synod_transport::lane::{Lane, LaneOffer};
 
 use super::peer::Peer;
 use super::{PEER_SILENT_NS, Peers};
-use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, LANE, Malformed, TAKES_DATAGRAMS};
+use crate::codec::wire::{ACCEPTS_DATAGRAMS, HEARTBEAT, HEARTBEAT_ACK, Malformed, UDP_OFFER};
 use crate::marks::{Mark, mark};
 use crate::metrics::Datagrams;
 use crate::shard::context::Context;
@@ -64,38 +64,38 @@ pub(crate) struct UdpHeartbeats {
 
 impl UdpHeartbeats {
     /// Enables UDP heartbeats. The driver receives datagrams on `port`.
-    pub(crate) fn open(&mut self, port: u16, draw_token: TokenGenerator) {
-        self.socket = Some((port, draw_token));
+    pub(crate) fn open(&mut self, port: u16, new_token: TokenGenerator) {
+        self.socket = Some((port, new_token));
     }
 
     /// The value by which heartbeats advertise UDP support.
     pub(crate) fn advertisement(&self) -> u64 {
-        if self.socket.is_some() { TAKES_DATAGRAMS } else { 0 }
+        if self.socket.is_some() { ACCEPTS_DATAGRAMS } else { 0 }
     }
 }
 
 impl Peers {
     /// Datagram counters, and the number of peers currently reachable by UDP.
     pub(crate) fn datagrams(&self) -> Datagrams {
-        let carries = |peer: &&Peer| peer.udp.as_ref().is_some_and(|udp| udp.lane.is_working());
-        Datagrams { peers: self.all.iter().filter(carries).count(), ..self.udp.counts }
+        let is_working = |peer: &&Peer| peer.udp.as_ref().is_some_and(|udp| udp.lane.is_working());
+        Datagrams { peers: self.all.iter().filter(is_working).count(), ..self.udp.counts }
     }
 
     /// Sends a peer this shard's UDP port and a token, once per connection.
-    pub(crate) fn offer_udp(&mut self, peer: usize, cx: &Context) {
-        let Some((port, draw_token)) = &mut self.udp.socket else { return };
+    pub(crate) fn offer_udp(&mut self, peer: usize) {
+        let Some((port, new_token)) = &mut self.udp.socket else { return };
         if self.all[peer].udp.is_none() {
             assert!(self.all[peer].connection.is_some(), "a UDP channel needs a connection");
-            let offer = LaneOffer { port: *port, token: draw_token() };
+            let offer = LaneOffer { port: *port, token: new_token() };
             self.all[peer].udp = Some(UdpChannel { lane: Lane::new(offer.token), tcp_sent_ns: 0, warned: false });
-            self.push_wire_frame(peer, LANE, &offer.encode(), cx);
+            self.push_wire_frame(peer, UDP_OFFER, &offer.encode());
         }
     }
 
     /// Handles a peer's offer of a UDP port and token.
-    pub(crate) fn on_udp_offer(&mut self, peer: usize, body: &[u8], cx: &Context) -> Result<(), Malformed> {
+    pub(crate) fn on_udp_offer(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
         let offer = LaneOffer::decode(body).ok_or(Malformed("a UDP heartbeat offer"))?;
-        self.offer_udp(peer, cx);
+        self.offer_udp(peer);
         if let Some(udp) = &mut self.all[peer].udp {
             udp.lane.open(offer);
         }
@@ -105,25 +105,25 @@ impl Peers {
     /// Sends a heartbeat by UDP if possible, and by TCP unless UDP alone suffices.
     pub(crate) fn push_heartbeat(&mut self, peer: usize, body: &[u8], cx: &Context) {
         let sent = self.push_datagram(peer, HEARTBEAT, body);
-        let now_ns = cx.now_ns;
+
         if let Some(udp) = &mut self.all[peer].udp {
-            let carried = udp.lane.is_working();
-            let enough = sent && udp.lane.ask();
-            if carried && !enough {
+            let was_working = udp.lane.is_working();
+            let suffices = sent && udp.lane.ask();
+            if was_working && !suffices {
                 mark(Mark::LaneFellSilent);
             }
-            if enough && now_ns < udp.tcp_sent_ns + TCP_HEARTBEAT_NS {
+            if suffices && cx.now_ns < udp.tcp_sent_ns + TCP_HEARTBEAT_NS {
                 return;
             }
-            udp.tcp_sent_ns = now_ns;
+            udp.tcp_sent_ns = cx.now_ns;
         }
-        self.push_wire_frame(peer, HEARTBEAT, body, cx);
+        self.push_wire_frame(peer, HEARTBEAT, body);
     }
 
     /// Acknowledges a heartbeat over the transport on which it arrived.
-    pub(crate) fn push_heartbeat_ack(&mut self, peer: usize, body: &[u8], way: HeartbeatPath, cx: &Context) {
-        if way == HeartbeatPath::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
-            self.push_wire_frame(peer, HEARTBEAT_ACK, body, cx);
+    pub(crate) fn push_heartbeat_ack(&mut self, peer: usize, body: &[u8], path: HeartbeatPath) {
+        if path == HeartbeatPath::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
+            self.push_wire_frame(peer, HEARTBEAT_ACK, body);
         }
     }
 

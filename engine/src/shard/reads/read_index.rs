@@ -206,7 +206,7 @@ impl Reads {
         for peer in 0..peers.len() {
             let shared = round.iter().filter(|(idx, _)| peers.peer_has_replica(&groups[*idx], peer));
             let entries: Vec<ListEntry> = shared.map(|(_, entry)| *entry).collect();
-            push_list(peer, read_index::ROUND, &header, &entries, cx, peers);
+            push_list(peer, read_index::ROUND, &header, &entries, peers);
         }
         let forward = std::mem::take(&mut self.read_index.forward);
         for peer in 0..peers.len() {
@@ -217,7 +217,7 @@ impl Reads {
                 number: u64::from(*quorum),
             };
             let entries: Vec<ListEntry> = requests.map(entry).collect();
-            push_list(peer, read_index::POINTS, &header, &entries, cx, peers);
+            push_list(peer, read_index::READ_INDEX, &header, &entries, peers);
         }
     }
 
@@ -311,16 +311,9 @@ pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
 }
 
 /// Queues a list for a peer, in as many wire frames as it needs: none if it is empty.
-pub(super) fn push_list(
-    peer: usize,
-    kind: u8,
-    header: &ListHeader,
-    entries: &[ListEntry],
-    cx: &Context,
-    peers: &mut Peers,
-) {
+pub(super) fn push_list(peer: usize, kind: u8, header: &ListHeader, entries: &[ListEntry], peers: &mut Peers) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
-        peers.push_wire_frame(peer, kind, &read_index::encode(header, entries), cx);
+        peers.push_wire_frame(peer, kind, &read_index::encode(header, entries));
     }
 }
 
@@ -347,7 +340,7 @@ pub(super) fn on_round(
         }
     }
     let header = ListHeader { epoch: peers.support_epoch(peer, cx), ..header };
-    push_list(peer, read_index::ROUND_ANSWER, &header, &confirmed, cx, peers);
+    push_list(peer, read_index::ROUND_RESPONSE, &header, &confirmed, peers);
 }
 
 impl From<Result<ReadPoint, ReadError>> for ReplyV1 {

@@ -51,8 +51,9 @@ impl Shard {
         }
         match self.storage.index().get(group.ids.uid, slot.0) {
             Some(location) => {
-                let answer = response(Vec::new());
-                self.storage.read_disk(vec![location.record()], ReadPurpose::Part { group: idx, slot, answer, reply });
+                let response = response(Vec::new());
+                self.storage
+                    .read_disk(vec![location.record()], ReadPurpose::Part { group: idx, slot, response, reply });
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
         }
@@ -142,13 +143,13 @@ impl Shard {
             read_index::ROUND => {
                 on_round(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers, &mut self.storage)
             }
-            read_index::ROUND_ANSWER => {
+            read_index::ROUND_RESPONSE => {
                 self.reads.on_round_response(peer, header, entries, &self.cx, &mut self.groups, &self.peers)
             }
-            read_index::POINTS => {
+            read_index::READ_INDEX => {
                 self.reads.on_read_index_request(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers)
             }
-            read_index::POINTS_ANSWER => self.on_read_index_response(peer, header, entries),
+            read_index::READ_INDEX_RESPONSE => self.on_read_index_response(peer, header, entries),
             _ => return Err(Malformed("the kind of list")),
         }
         Ok(())
@@ -207,9 +208,9 @@ impl Shard {
                 {
                     let header = ListHeader { number, ..ListHeader::default() };
                     let entry = ListEntry { uid: self.groups[idx].ids.uid, ballot, number: index };
-                    push_list(peer, read_index::POINTS_ANSWER, &header, &[entry], &self.cx, &mut self.peers);
+                    push_list(peer, read_index::READ_INDEX_RESPONSE, &header, &[entry], &mut self.peers);
                     // The follower may not know yet that the read index is chosen.
-                    send_hint_now(&self.groups[idx], peer, &self.cx, &mut self.peers);
+                    send_hint_now(&self.groups[idx], peer, &mut self.peers);
                 }
             }
         }

@@ -5,19 +5,17 @@
 use std::mem::offset_of;
 use std::rc::Rc;
 
-use synod_core::{Body, MemberId, Message, RecordSeq, Slot, Vote};
+use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
-use super::frames::TrackedRecord;
-use super::frames::{FramedValue, InFlightFrame};
+use super::frames::{FramedValue, InFlightFrame, TrackedRecord};
 use crate::api::batch::Entries;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
-use crate::codec::persist::base_of;
-use crate::codec::persist::record_header;
-use crate::codec::persist::stay_header;
+use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
 use crate::shard::context::Context;
@@ -26,16 +24,12 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::fetch;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::state::anchors::WRITTEN_AT_START;
-use crate::state::anchors::padding;
+use crate::state::anchors::{WRITTEN_AT_START, padding};
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::sessions::command::has_user_entries;
-use synod_core::Ballot;
-use synod_core::Record;
-use synod_core::planted::{Bug, is};
 
 /// Splits a record read from the WAL into its header and body.
 pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
@@ -107,12 +101,14 @@ impl GroupRecords {
         self.durable
     }
 
+    /// A reference, for prefetching.
     pub(crate) fn reappended(&self) -> &Option<(Slot, u64)> {
         &self.reappended
     }
 
     pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
         assert!(seq <= self.appended, "a record that was never appended cannot be durable");
+        debug_assert!(seq >= self.durable, "records become durable in sequence order");
         self.durable = seq;
     }
 
@@ -123,31 +119,28 @@ impl GroupRecords {
 }
 
 impl Storage {
-    /// Appends a record to the open WAL frame.
-    ///
-    /// Returns the buffer that the WAL frame has replaced, for reuse.
+    /// Appends a record to the open WAL frame. The frame then holds the record's batch, whose own buffer is returned
+    /// for reuse.
     pub(crate) fn persist(
         &mut self,
         idx: GroupIdx,
         (seq, chosen): (RecordSeq, Slot),
-        record: &synod_core::Record<Payload>,
+        record: &Record<Payload>,
         received: &[u8],
         cx: &mut Context,
         groups: &mut Groups,
     ) -> Option<Entries> {
-        self.guard_record(&mut groups[idx], record, received, cx);
         let group = &mut groups[idx];
+        self.guard_record(group, record, received, cx);
         debug_assert!(seq > group.records.durable, "a new record cannot be durable already");
         let (header, mut encoded) = match record {
-            synod_core::Record::Installed { .. } => group.summary_record(),
+            Record::Installed { .. } => group.summary_record(),
             _ => (record_header(group.ids.uid, chosen, record), Vec::new()),
         };
         let stored = match record {
-            synod_core::Record::Accept { slot, ballot, value, .. } => Some((*slot, *ballot, value)),
-            synod_core::Record::Learned { slot, value } => Some((*slot, synod_core::Ballot::ZERO, value)),
-            synod_core::Record::Promise { .. } | synod_core::Record::Chosen | synod_core::Record::Installed { .. } => {
-                None
-            }
+            Record::Accept { slot, ballot, value, .. } => Some((*slot, *ballot, value)),
+            Record::Learned { slot, value } => Some((*slot, Ballot::ZERO, value)),
+            Record::Promise { .. } | Record::Chosen | Record::Installed { .. } => None,
         };
         let payload = stored.and_then(|(_, _, value)| match &value.body {
             Body::Batch(_) if value.is_stub() => {
@@ -163,46 +156,37 @@ impl Storage {
         });
         if let Some(payload) = payload
             && let Some((frame, _)) = payload.framed()
-            && self.frames.open.iter().any(|filling| std::rc::Rc::ptr_eq(&filling.frame, &frame))
+            && self.frames.open.iter().any(|open| Rc::ptr_eq(&open.frame, &frame))
         {
             // A new leader is re-proposing, at its own ballot, a value that was just re-appended. A value cannot be
             // copied out of a frame that is still open.
             payload.detach();
         }
-        let (filling, span) = match payload {
-            Some(payload) => payload.with_parts(received, |parts| {
-                let (filling, span) = self.frames.push(&header, parts);
-                (filling.id, span)
-            }),
-            None => {
-                let (filling, span) = self.frames.push(&header, &[&encoded]);
-                (filling.id, span)
-            }
+        let span = match payload {
+            Some(payload) => payload.with_parts(received, |parts| self.frames.push(&header, parts).1),
+            None => self.frames.push(&header, &[&encoded]).1,
         };
-        let back = self.frames.open.back_mut().expect("the record was just pushed");
-        debug_assert_eq!(back.id, filling);
-        let spare = payload.and_then(|payload| payload.set_framed(std::rc::Rc::clone(&back.frame), span));
-        if matches!(record, synod_core::Record::Installed { .. }) {
-            let state = group.anchor();
-            back.tracked.push((idx, state, span));
+        let open = self.frames.open.back_mut().expect("the record was just pushed");
+        let spare = payload.and_then(|payload| payload.set_framed(Rc::clone(&open.frame), span));
+        if matches!(record, Record::Installed { .. }) {
+            open.tracked.push((idx, group.anchor(), span));
         }
         if let Some((slot, ballot, _)) = stored {
-            let counts = has_user_entries(header.flags, header.numbers[5]);
-            back.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries: counts });
-            let frame = back.id;
+            let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
+            open.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries });
             if slot <= group.records.last_recorded {
                 let lowest = group.records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
-                group.records.reappended = Some((lowest, frame));
+                group.records.reappended = Some((lowest, open.id));
             } else {
                 group.records.last_recorded = slot;
             }
         }
-        match back.waits.last_records.last_mut() {
-            Some((marked, last)) if *marked == idx => *last = seq,
-            _ => back.waits.last_records.push((idx, seq)),
+        match open.waiters.last_records.last_mut() {
+            Some((other, last)) if *other == idx => *last = seq,
+            _ => open.waiters.last_records.push((idx, seq)),
         }
         group.records.appended = seq;
-        group.records.last_frame = filling;
+        group.records.last_frame = open.id;
         spare
     }
 
@@ -212,16 +196,15 @@ impl Storage {
         group: &mut Group,
         to: MemberId,
         message: Message<Payload>,
-        cx: &Context,
         peers: &mut Peers,
     ) {
-        let (uid, now_us) = (group.ids.uid, cx.now_us());
+        let uid = group.ids.uid;
         let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
         let framed = match &value.body {
             Body::Batch(payload) => payload.framed(),
             Body::Noop | Body::EpochStart | Body::Configuration(_) => None,
         };
-        let part = match framed {
+        let chunk = match framed {
             Some((frame, span)) => RecordChunk::Shared(frame, span.start, span.end),
             None => {
                 let mut record = Vec::new();
@@ -234,106 +217,88 @@ impl Storage {
             return group.replica.disconnected(to);
         };
         // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
-        if let Some(filling) = self.frames.open.back_mut() {
-            filling.sends.push((peer as u16, part));
-        } else if !peers[peer].push_bulk(part, now_us) {
+        if let Some(open) = self.frames.open.back_mut() {
+            open.sends.push((peer as u16, chunk));
+        } else if !peers[peer].push_bulk(chunk) {
             group.replica.disconnected(to);
         }
     }
 
-    pub(crate) fn send_vote(
-        &self,
-        group: &Group,
-        peer: u16,
-        vote: &Vote<Payload>,
-        wal_us: u32,
-        cx: &Context,
-        peers: &mut Peers,
-    ) {
-        let (uid, now_us) = (group.ids.uid, cx.now_us());
+    /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
+    pub(crate) fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
+        let uid = group.ids.uid;
         let log_end = self.writer.durable_through();
         let peer = &mut peers[peer as usize];
         match vote {
             Vote::Accepted { ballot, up_to, stable } => {
                 let ack = Ack { uid, ballot: *ballot, up_to: *up_to, stable: *stable, wal_us };
-                peer.push_ack(&ack, log_end, now_us);
+                peer.push_ack(&ack, log_end);
             }
-            vote => peer.push_control(|out| wire::append_vote(out, uid, vote, log_end), now_us),
+            vote => peer.push_control(|out| wire::append_vote(out, uid, vote, log_end)),
         }
     }
 
     /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
     /// overlap.
-    fn prefetch_locations(&self, held: &[FramedValue], groups: &Groups) {
+    fn prefetch_locations(&self, values: &[FramedValue], groups: &Groups) {
         if groups.len() < groups.prefetch_min {
             return;
         }
-        for value in held {
+        for value in values {
             groups[value.group].fetch_fields(offset_of!(Group, ids), offset_of!(Group, records.has_unused_formats));
         }
-        for value in held {
+        for value in values {
             self.index.visit_location(groups[value.group].ids.uid, value.slot.0, fetch);
         }
     }
 
-    /// Seals a frame, hands it to the disk and its Accepts to the peers, and enters its values into the index and the cache.
+    /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
     /// `alone`: nothing else waits for the shard's thread, so the write may block it.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
-        let filling = self.frames.open.pop_front().expect("a frame is open");
-        self.own_log.idle_since = (cx.now_ns, filling.is_marker);
-        let frame = Rc::clone(&filling.frame);
-        let used = frame.with_bytes(<[u8]>::len) as u64;
-        let (sequence, generation, offset) = self.writer.append(Rc::clone(&frame), alone, &mut self.disk_ops);
-        self.prefetch_locations(&filling.values, groups);
-        let counts = |held: &&FramedValue| held.has_user_entries && held.slot > groups[held.group].records.counted;
-        let values = filling.values.iter().filter(counts).count();
-        let padding = padding(frame.sealed_bytes().len() as u64, used, values);
-        let mut cached: Vec<(GroupIdx, Slot)> = Vec::with_capacity(filling.values.len());
-        for FramedValue { group, slot, ballot, span, has_user_entries: counts } in &filling.values {
-            let place = SlotLocation {
-                generation,
-                offset: offset + u64::from(span.start),
-                bytes: span.end - span.start,
-                ballot: ballot.pack(),
-            };
-            let of = &mut groups[*group];
-            self.index.insert(of.ids.uid, slot.0, place);
-            if *counts && *slot > of.records.counted {
-                (of.records.counted, of.records.written) =
-                    (*slot, of.records.written + u64::from(place.bytes) + padding);
+        let open = self.frames.open.pop_front().expect("a frame is open");
+        self.wal_end.idle_since = (cx.now_ns, open.is_marker);
+        let used = open.frame.with_bytes(<[u8]>::len) as u64;
+        let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
+        self.prefetch_locations(&open.values, groups);
+        let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
+        let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
+        let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
+        let mut cached = Vec::with_capacity(open.values.len());
+        for value in &open.values {
+            let (group, bytes) = (&mut groups[value.group], value.span.end - value.span.start);
+            let offset = offset + u64::from(value.span.start);
+            let location = SlotLocation { generation, offset, bytes, ballot: value.ballot.pack() };
+            self.index.insert(group.ids.uid, value.slot.0, location);
+            if counts(value, group) {
+                group.records.counted = value.slot;
+                group.records.written += u64::from(bytes) + padding;
             }
             // A removed or still arriving group has no values in memory.
-            if !groups[*group].is_vacant() {
-                cached.push((*group, *slot));
+            if !group.is_vacant() {
+                cached.push((value.group, value.slot));
             }
         }
         self.cached.push_back(cached);
-        let now_us = cx.now_us();
-        for (peer, part) in filling.sends {
-            if !peers[peer as usize].push_bulk(part, now_us) {
+        for (peer, chunk) in open.sends {
+            if !peers[peer as usize].push_bulk(chunk) {
                 // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
-                for FramedValue { group, .. } in &filling.values {
+                for FramedValue { group, .. } in &open.values {
                     let member = peers.member_id_of(&groups[*group], peer as usize);
                     groups[*group].replica.disconnected(member);
                 }
             }
         }
-        self.record_locations(&filling.tracked, (generation, offset), sequence, groups);
-        self.frames.in_flight.push_back(InFlightFrame {
-            id: filling.id,
-            sequence,
-            submitted_ns: cx.now_ns,
-            waits: filling.waits,
-        });
+        self.record_locations(&open.tracked, (generation, offset), sequence, groups);
+        let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
+        self.frames.in_flight.push_back(frame);
     }
 
-    /// Sends a vote once the group's record `seq` is durable. There is no other way to send a vote.
+    /// Sends a vote once the group's record `seq`  is durable. Every vote takes this path.
     pub(crate) fn send_vote_after(
         &mut self,
         idx: GroupIdx,
         seq: RecordSeq,
         (peer, vote): (u16, Vote<Payload>),
-        cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
@@ -345,23 +310,21 @@ impl Storage {
         };
         if seq > group.records.durable
             && !early
-            && let Some(waits) = self.frames.waiters(group.records.last_frame)
+            && let Some(waiters) = self.frames.waiters(group.records.last_frame)
         {
-            waits.push_vote(peer, idx, vote);
+            waiters.push_vote(peer, idx, vote);
         } else {
-            self.send_vote(group, peer, &vote, 0, cx, peers);
+            self.send_vote(group, peer, &vote, 0, peers);
         }
     }
 
     /// Removes the oldest frame in flight, if the WAL is durable up to it.
     pub(crate) fn pop_durable(&mut self, through: u64) -> Option<InFlightFrame> {
         assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
-        self.frames.in_flight.front().filter(|frame| frame.sequence <= through)?;
-        let frame = self.frames.in_flight.pop_front()?;
-        assert!(
-            self.frames.in_flight.front().is_none_or(|next| next.id == frame.id + 1),
-            "frames complete in id order"
-        );
+        let in_flight = &mut self.frames.in_flight;
+        in_flight.front().filter(|frame| frame.sequence <= through)?;
+        let frame = in_flight.pop_front()?;
+        assert!(in_flight.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
         Some(frame)
     }
 
@@ -374,18 +337,18 @@ impl Storage {
         groups: &Groups,
     ) -> u64 {
         let written = groups[idx].records.written;
-        let begin = base_of(header, body).filter(|_| header.kind == kind::BASE);
-        let (filling, span) = self.frames.push(header, &[body]);
-        if let Some((ApplyState { slot, next_index, .. }, _)) = begin {
-            filling.tracked.push((idx, TrackedRecord::State { slot, next_index, written }, span));
+        let base = base_of(header, body).filter(|_| header.kind == kind::BASE);
+        let (open, span) = self.frames.push(header, &[body]);
+        if let Some((ApplyState { slot, next_index, .. }, _)) = base {
+            open.tracked.push((idx, TrackedRecord::State { slot, next_index, written }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
             let [slot, ballot, ..] = header.numbers;
             let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
-            let counts = has_user_entries(header.flags, header.numbers[5]);
-            filling.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries: counts });
+            let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
+            open.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries });
         }
-        filling.id
+        open.id
     }
 
     /// Writes an empty frame, to measure how long a sync takes.
@@ -394,19 +357,19 @@ impl Storage {
     }
 
     /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
-    pub(crate) fn persist_catalog_slot(&mut self, directory: &Group) -> u64 {
-        self.frames.push(&record_header(directory.ids.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
+    pub(crate) fn persist_catalog_slot(&mut self, catalog: &Group) -> u64 {
+        self.frames.push(&record_header(catalog.ids.uid, catalog.apply.slot, &Record::Chosen), &[]).0.id
     }
 
     /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
-    pub(crate) fn persist_incarnation(&mut self, uid: u128, stay: u64) {
-        self.frames.push(&stay_header(uid, stay), &[]);
+    pub(crate) fn persist_incarnation(&mut self, uid: u128, incarnation: u64) {
+        self.frames.push(&incarnation_header(uid, incarnation), &[]);
     }
 }
 
 impl Group {
     /// The anchor for a summary written now.
-    pub(crate) fn anchor(&self) -> TrackedRecord {
+    pub(super) fn anchor(&self) -> TrackedRecord {
         let (slot, next_index) = (self.apply.entry_boundary(), self.apply.next_index);
         TrackedRecord::State { slot, next_index, written: self.records.written }
     }

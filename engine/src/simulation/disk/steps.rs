@@ -99,14 +99,14 @@ impl Job {
                 order.into_iter().take(if is(Bug::SyncsCountAlone) { 1 } else { 2 }).collect()
             }
             Op::Read { .. } => [(Step::Read, Name::Segment(0))].into(),
-            Op::Discard { .. } if disk.old_stay => VecDeque::new(),
+            Op::Discard { .. } if disk.keeps_old_segments => VecDeque::new(),
             Op::Discard { generation } => {
                 let name = Name::Segment(*generation);
                 [(Step::Remove, name), (Step::SyncDirectory, name)].into()
             }
             Op::Prepare { generation, recycle } => {
                 let (target, unfinished) = (Name::Segment(*generation), Name::Unfinished(*generation));
-                let old = recycle.filter(|_| !disk.old_stay).map(Name::Segment);
+                let old = recycle.filter(|_| !disk.keeps_old_segments).map(Name::Segment);
                 let found = old.and_then(|old| Some((old, disk.directory.file(old).ok()?.current.len())));
                 let mut steps = VecDeque::new();
                 match found {
@@ -161,10 +161,10 @@ impl SimDisk {
         job.failed = Some(job.error(name, &error));
         job.steps = Some(VecDeque::new());
         match job.op {
-            Op::Discard { .. } => self.old_stay = true,
+            Op::Discard { .. } => self.keeps_old_segments = true,
             // As in the real helper thread, remove the partial file, which only wastes space.
             Op::Prepare { generation, .. } => {
-                self.old_stay |= step == Step::SyncDirectory || matches!(name, Name::Segment(_));
+                self.keeps_old_segments |= step == Step::SyncDirectory || matches!(name, Name::Segment(_));
                 let _ = self.directory.remove(Name::Unfinished(generation));
             }
             Op::Write { .. } | Op::Read { .. } => {}
@@ -239,7 +239,7 @@ impl SimDisk {
     }
 
     /// The completion of a finished job.
-    pub(super) fn answer(&mut self, job: Job) -> Option<DiskDone> {
+    pub(super) fn completion(&mut self, job: Job) -> Option<DiskDone> {
         let result = job.failed.map_or(Ok(()), Err);
         match job.op {
             Op::Write { ticket, .. } => Some(DiskDone::Written { ticket, result }),

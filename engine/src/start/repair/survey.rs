@@ -394,8 +394,8 @@ impl FoundGroup {
 
 fn look_at_checkpoints(log: &Path, cluster: u128) -> Result<Store, RepairError> {
     let path = log.join("checkpoints");
-    let files = SystemFiles::look(path.clone());
-    Store::look(Box::new(files), cluster).map_err(|error| RepairError::Io { path, error })
+    let files = SystemFiles::read_only(path.clone());
+    Store::read_only(Box::new(files), cluster).map_err(|error| RepairError::Io { path, error })
 }
 
 /// Reads WAL records by location.

@@ -292,10 +292,10 @@ fn what_only_a_checkpoint_says_comes_over() {
     let mut encoder = Encoder::new(&Head::new(CLUSTER, uid, state), &mut out).unwrap();
     io::Write::write_all(&mut encoder, &[9; 100_000]).unwrap();
     encoder.finish().unwrap();
-    fs::write(dir.join(whole_name(uid, 6)), &bytes).unwrap();
+    fs::write(dir.join(own_file_name(uid, 6)), &bytes).unwrap();
     // A damaged checkpoint is left out.
     bytes[4000] ^= 1;
-    fs::write(dir.join(whole_name(uid, 9)), &bytes).unwrap();
+    fs::write(dir.join(own_file_name(uid, 9)), &bytes).unwrap();
 
     let repair = room.examine();
     let finding = &repair.findings()[0];

@@ -31,7 +31,7 @@ fn content(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| (at % 251 + bytes) as u8).collect()
 }
 
-fn try_write(store: &mut Store, view: PathBuf) -> Result<Kept, String> {
+fn try_write(store: &mut Store, view: PathBuf) -> Result<CheckpointInfo, String> {
     let view = Box::new(CheckpointFiles::new(view));
     match answer(
         store,
@@ -43,7 +43,7 @@ fn try_write(store: &mut Store, view: PathBuf) -> Result<Kept, String> {
 }
 
 /// A store in `root/from` with a checkpoint of links to the files in `root/live`.
-fn sender(root: &Path) -> (Store, Kept) {
+fn sender(root: &Path) -> (Store, CheckpointInfo) {
     for directory in ["live/deep/er", "view/deep/er", "view/hollow"] {
         fs::create_dir_all(root.join(directory)).unwrap();
     }
@@ -52,17 +52,17 @@ fn sender(root: &Path) -> (Store, Kept) {
         fs::hard_link(root.join("live").join(path), root.join("view").join(path)).unwrap();
     }
     let mut from = store(&root.join("from"));
-    let kept = try_write(&mut from, root.join("view")).unwrap();
+    let info = try_write(&mut from, root.join("view")).unwrap();
     assert!(!root.join("view").exists());
-    (from, kept)
+    (from, info)
 }
 
-fn part_of(kept: &Kept) -> Part {
-    Part { uid: UID, slot: 4, id: kept.id }
+fn part_of(info: &CheckpointInfo) -> FetchId {
+    FetchId { uid: UID, slot: 4, id: info.id }
 }
 
 /// Continues a transfer up to the offset `end`, in pieces of so many bytes.
-fn send(from: &mut Store, to: &mut Store, part: &Part, end: u64, piece: u64) {
+fn send(from: &mut Store, to: &mut Store, part: &FetchId, end: u64, piece: u64) {
     let mut offset = to.begin(part).unwrap();
     while offset < end {
         let bytes = from.read(UID, 4, offset, piece.min(end - offset) as usize).unwrap();
@@ -79,24 +79,24 @@ fn check_installed(store: &mut Store, directory: PathBuf) {
 }
 
 fn names(directory: &Path) -> Vec<String> {
-    SystemFiles::look(directory.to_owned()).list().unwrap()
+    SystemFiles::read_only(directory.to_owned()).list().unwrap()
 }
 
 #[test]
 fn files_are_sent_and_installed_without_a_second_copy() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
-    let (mut from, kept) = sender(root);
+    let (mut from, info) = sender(root);
     let mut to = store(&root.join("to"));
-    send(&mut from, &mut to, &part_of(&kept), kept.bytes, 50_000);
-    assert_eq!(to.finish(&part_of(&kept)), Ok(kept.clone()));
+    send(&mut from, &mut to, &part_of(&info), info.bytes, 50_000);
+    assert_eq!(to.finish(&part_of(&info)), Ok(info.clone()));
     let mut to = store(&root.join("to"));
-    assert_eq!(to.newest(UID).unwrap(), Some(kept));
+    assert_eq!(to.newest(UID).unwrap(), Some(info));
     check_installed(&mut to, root.join("installed"));
     let links = |path: &str| fs::metadata(root.join(path)).unwrap().nlink();
     assert_eq!((links("live/a"), links("installed/a")), (2, 2));
     for (store, directory) in [(&mut from, "from"), (&mut to, "to")] {
-        assert!(fs::metadata(root.join(directory).join(whole_name(UID, 4))).unwrap().len() < 500);
+        assert!(fs::metadata(root.join(directory).join(own_file_name(UID, 4))).unwrap().len() < 500);
         store.remove(UID, 4);
         assert_eq!(names(&root.join(directory)), [""; 0]);
     }
@@ -106,9 +106,9 @@ fn files_are_sent_and_installed_without_a_second_copy() {
 #[test]
 fn a_transfer_goes_on_after_a_restart_whatever_the_crash_has_taken() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut from, kept) = sender(dir.path());
-    let (part, chunk) = (part_of(&kept), CHUNK_BYTES as u64);
-    let cuts = [0, 7, 120, 400, 2 * chunk, 3 * chunk + 400, kept.bytes - 1];
+    let (mut from, info) = sender(dir.path());
+    let (part, chunk) = (part_of(&info), CHUNK_BYTES as u64);
+    let cuts = [0, 7, 120, 400, 2 * chunk, 3 * chunk + 400, info.bytes - 1];
     for (number, (cut, lost)) in cuts.into_iter().flat_map(|cut| (0..4).map(move |lost| (cut, lost))).enumerate() {
         let path = dir.path().join(format!("to-{number}"));
         send(&mut from, &mut store(&path), &part, cut, if cut < 500 { 13 } else { 30_000 });
@@ -122,8 +122,8 @@ fn a_transfer_goes_on_after_a_restart_whatever_the_crash_has_taken() {
         let mut to = store(&path);
         let resumed = to.begin(&part).unwrap();
         assert!(lost > 0 || resumed + chunk + 400 > cut, "it begins again at {resumed} of {cut}");
-        send(&mut from, &mut to, &part, kept.bytes, 100_000);
-        assert_eq!(to.finish(&part).as_ref(), Ok(&kept), "{cut} {lost}");
+        send(&mut from, &mut to, &part, info.bytes, 100_000);
+        assert_eq!(to.finish(&part).as_ref(), Ok(&info), "{cut} {lost}");
         check_installed(&mut to, dir.path().join(format!("installed-{number}")));
     }
 }
@@ -133,12 +133,12 @@ fn a_file_that_changes_or_goes_while_it_is_sent_is_noticed_at_both_ends() {
     let changes: [fn(&Path); 3] = [
         |root| fs::File::options().write(true).open(root.join("live/z")).unwrap().write_all_at(b"!", 9).unwrap(),
         |root| fs::write(root.join("live/z"), b"short").unwrap(),
-        |root| fs::remove_file(root.join("from").join(whole_name(UID, 4) + ".3.file")).unwrap(),
+        |root| fs::remove_file(root.join("from").join(own_file_name(UID, 4) + ".3.file")).unwrap(),
     ];
     for change in changes {
         let dir = tempfile::tempdir().unwrap();
-        let (mut from, kept) = sender(dir.path());
-        let (mut to, part) = (store(&dir.path().join("to")), part_of(&kept));
+        let (mut from, info) = sender(dir.path());
+        let (mut to, part) = (store(&dir.path().join("to")), part_of(&info));
         send(&mut from, &mut to, &part, 100_000, 50_000);
         change(dir.path());
         let offset = to.begin(&part).unwrap();
@@ -176,7 +176,7 @@ fn a_peers_name_that_leads_elsewhere_is_refused() {
     let mut bytes = Vec::new();
     let mut out = |piece: &[u8]| io::Write::write_all(&mut bytes, piece);
     let (_, id) = Encoder::new(&head, &mut out).unwrap().finish().unwrap();
-    let (mut to, part) = (store(&dir.path().join("to")), Part { uid: UID, slot: 4, id });
+    let (mut to, part) = (store(&dir.path().join("to")), FetchId { uid: UID, slot: 4, id });
     to.begin(&part).unwrap();
     to.append(&part, 0, &bytes).unwrap();
     assert_eq!(to.finish(&part), Err("its header is damaged".into()));
@@ -186,9 +186,9 @@ fn a_peers_name_that_leads_elsewhere_is_refused() {
 #[test]
 fn a_set_passes_to_another_shard_and_restores_when_it_is_stored_whole() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut from, kept) = sender(dir.path());
+    let (mut from, info) = sender(dir.path());
     let mut to = store(&dir.path().join("to"));
-    assert_eq!(to.import(UID, from.export(UID, 4).unwrap()), Ok(kept));
+    assert_eq!(to.import(UID, from.export(UID, 4).unwrap()), Ok(info));
     check_installed(&mut to, dir.path().join("moved"));
 
     let whole = from.read(UID, 4, 0, 1 << 20).unwrap();
@@ -196,6 +196,6 @@ fn a_set_passes_to_another_shard_and_restores_when_it_is_stored_whole() {
     let extension = b"\x02\x01\x07\x01a\x01\x85\x80\x0c\x04deep\x00";
     assert_eq!(&whole[96 + 112..][..extension.len()], extension);
     fs::create_dir(dir.path().join("repaired")).unwrap();
-    fs::write(dir.path().join("repaired").join(whole_name(UID, 4)), whole).unwrap();
+    fs::write(dir.path().join("repaired").join(own_file_name(UID, 4)), whole).unwrap();
     check_installed(&mut store(&dir.path().join("repaired")), dir.path().join("copied"));
 }

@@ -116,7 +116,7 @@ impl IdempotentRequests {
         match verdict {
             Verdict::IdReused => self.remove(i).submission.fail(SubmitError::IdReused),
             Verdict::IdOutdated => self.remove(i).submission.fail(SubmitError::IdOutdated),
-            Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.meaning() {
+            Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.error_and_delay() {
                 (error, None) => self.remove(i).submission.fail(error),
                 (error, Some(pause_ns)) => {
                     (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));

@@ -337,7 +337,7 @@ impl Submitter {
     }
 
     fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
-        match obstacle.meaning() {
+        match obstacle.error_and_delay() {
             (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
             (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_queue(error),
             (_, None) => {}
