@@ -53,7 +53,7 @@ impl Store {
             let mut piece = vec![0; PIECE_BYTES];
             loop {
                 if stopping.load(Ordering::Relaxed) {
-                    return Err(io::Error::other("the node stops"));
+                    return Err(io::Error::other("the node is stopping"));
                 }
                 match from.read(&mut piece)? {
                     0 => return Ok(()),

@@ -238,7 +238,7 @@ impl Store {
         let text = |error: io::Error| error.to_string();
         match op {
             StoreOp::Write(_) | StoreOp::FinishWrite(_) | StoreOp::Remove { .. } => {
-                unreachable!("they are carried out on their own")
+                unreachable!("`execute` handles these")
             }
             StoreOp::Forward(done) => done,
             StoreOp::Read { request, uid, slot, offset, bytes } => {
@@ -276,7 +276,7 @@ impl Store {
         if let Err(error) = self.contents.remove(&mut self.files, uid, slot)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, slot, "an old checkpoint cannot be deleted");
+            tracing::warn!(%error, slot, "failed to delete an old checkpoint");
         }
     }
 
@@ -344,7 +344,7 @@ impl Store {
             self.contents.add_pack(number, bytes, &members);
             // Members that were compacted into the new pack are durable now, so their old pack can be deleted.
             if let Err(error) = self.contents.remove_empty_packs(&mut self.files) {
-                tracing::warn!(%error, "a pack of checkpoints that nobody needs cannot be deleted");
+                tracing::warn!(%error, "failed to delete an obsolete checkpoint pack");
             }
         }
     }
@@ -366,7 +366,7 @@ impl Store {
                 match self.files.read(&name, start, (end - start) as usize) {
                     Ok(bytes) => members.push(packs::append(&mut pack, uid, slot, &bytes)),
                     Err(error) => {
-                        tracing::warn!(name, %error, "an old pack of checkpoints cannot be read: it stays where it is");
+                        tracing::warn!(name, %error, "failed to read a checkpoint pack; it will not be compacted");
                         self.contents.mark_unreadable(sparse);
                     }
                 }

@@ -84,7 +84,7 @@ impl Writer {
     }
 
     fn check_stopping(&self) -> io::Result<()> {
-        if self.stopping.load(Ordering::Relaxed) { Err(io::Error::other("the node stops")) } else { Ok(()) }
+        if self.stopping.load(Ordering::Relaxed) { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
     }
 
     fn append(&self, files: &mut dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -133,7 +133,7 @@ impl Writer {
         let manifest = Manifest::of(directory)?;
         head.extension.files = Some(manifest.clone());
         if compact::encode(&head.extension).len() > EXTENSION_BYTES_MAX {
-            return Err(at(directory)(io::Error::other("the names of its files take more than 4 MiB")));
+            return Err(at(directory)(io::Error::other("the list of file names exceeds 4 MiB")));
         }
         for (member, (path, _)) in manifest.files().enumerate() {
             let (name, path) = (member_name(temporary, member), directory.join(path));
@@ -159,7 +159,7 @@ impl Writer {
         let mut encoder = Encoder::new(head, &mut out)?;
         for (name, (path, bytes)) in created.iter().zip(manifest.files()) {
             if io::copy(&mut CheckpointReader::new(files, (name.clone(), 0..bytes)), &mut encoder)? < bytes {
-                return Err(at(&directory.join(path))(io::Error::other("it has changed while it was read")));
+                return Err(at(&directory.join(path))(io::Error::other("the file shrank while it was being read")));
             }
         }
         let sums = encoder.finish()?;

@@ -65,10 +65,10 @@ impl CheckpointMessage {
             WANT => Ok(Self::Want { index: slot }),
             PULL => match u32::try_from(d) {
                 Ok(bytes) if bytes <= PULL_BYTES_MAX => Ok(Self::Pull { part, offset: c, bytes }),
-                _ => Err(Malformed("how much of a checkpoint is asked for")),
+                _ => Err(Malformed("the length of a checkpoint pull")),
             },
             CHUNK if body.len() <= PULL_BYTES_MAX as usize => Ok(Self::Chunk { part, offset: c, bytes: body.to_vec() }),
-            _ => Err(Malformed("a message about checkpoints")),
+            _ => Err(Malformed("a checkpoint message")),
         }
     }
 }

@@ -392,7 +392,7 @@ pub(crate) fn decode_record(
         kind::COMMIT if g == 1 => return Ok(Incoming::Hint(Hint { ballot, first: Slot(d), chosen: Slot(e) })),
         kind::COMMIT => Message::Commit { ballot, first: Slot(d), chosen: Slot(e), low: Slot(c), stalled: f == 1 },
         kind::LEARN_REQUEST => {
-            let bytes = u32::try_from(c).map_err(|_| Malformed("the length of an answer"))?;
+            let bytes = u32::try_from(c).map_err(|_| Malformed("the size limit of a catch-up request"))?;
             Message::LearnRequest { from: Slot(a), bytes }
         }
         kind::BEHIND => Message::Behind { chosen: Slot(e), ballot },

@@ -168,7 +168,7 @@ impl TestCluster {
         (config.segment_mib, config.retain_mib, config.pin) = (4, 64, Some(false));
         let mut options = (self.setup)(&mut config);
         if options.transport.is_some() {
-            return Err(invalid("a test cluster connects its nodes itself: leave `Options::transport` out".into()));
+            return Err(invalid("a test cluster has its own transport: do not set `Options::transport`".into()));
         }
         options.transport = Some(self.network.transport(node));
 

@@ -15,7 +15,7 @@ mod sets;
 const CLUSTER: u128 = 3;
 const UID: u128 = 7;
 
-/// A machine that holds the bytes of a checkpoint.
+/// A state machine that holds the bytes of a checkpoint.
 #[derive(Default)]
 struct Holds(Vec<u8>);
 
@@ -50,7 +50,7 @@ fn data(slot: u64) -> Vec<u8> {
     (0..5 * CHUNK_BYTES + 100).map(|at| (at as u64 * slot / 8) as u8).collect()
 }
 
-/// The answer to an operation.
+/// Executes an operation, and returns its result.
 fn answer(store: &mut Store, op: StoreOp) -> StoreDone {
     let mut answers = Vec::new();
     store.execute([op], |done| answers.push(done));

@@ -137,7 +137,7 @@ impl ForwardMessage {
             }
             message.may_have(&entries).then_some((group, message, entries))
         };
-        parts().ok_or(Malformed("a message about submitted entries"))
+        parts().ok_or(Malformed("a forwarding message"))
     }
 
     fn may_have(&self, tail: &Entries) -> bool {

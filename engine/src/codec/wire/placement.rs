@@ -53,6 +53,6 @@ impl PlacementMessage {
             Self::Profile(Profile { zone: Some(zone), .. }) => check_zone(zone).is_ok(),
             _ => true,
         };
-        compact::decode(body).filter(is_valid).ok_or(Malformed("a message about placement"))
+        compact::decode(body).filter(is_valid).ok_or(Malformed("a placement message"))
     }
 }

@@ -138,7 +138,7 @@ impl Checker {
 
     pub(super) fn verdict(&mut self) -> Result<Report, Failure> {
         if self.last_index() == 0 {
-            self.fail(Check::Progress, "no entry was committed: does `before_propose` refuse the whole load?".into());
+            self.fail(Check::Progress, "no entry was committed: does `before_propose` reject every entry?".into());
         }
         if let Some(error) = self.checkpoint_error.take().filter(|_| !self.has_checkpoint) {
             self.fail(Check::Checkpoint, format!("every checkpoint has failed, the last one with: {error}"));
@@ -231,7 +231,9 @@ impl Checker {
                 self.expect(&*machine, index, Origin::Checkpoint(index))
             }
             Ok(_) => {}
-            Err(error) => self.fail(Check::Checkpoint, format!("a new machine cannot restore the checkpoint: {error}")),
+            Err(error) => {
+                self.fail(Check::Checkpoint, format!("a fresh state machine cannot restore the checkpoint: {error}"))
+            }
         }
     }
 
@@ -250,7 +252,9 @@ impl Checker {
         let reference = self.reference.as_mut().expect("it is opened before the first replica");
         match apply(&mut **reference, batch.first_index, &committed) {
             Ok(()) => drop(self.states.insert(last_index(batch), (self.subject.state)(&**reference))),
-            Err(error) => self.fail(Check::Error, format!("the reference machine cannot apply the batch: {error}")),
+            Err(error) => {
+                self.fail(Check::Error, format!("the reference state machine cannot apply the batch: {error}"))
+            }
         }
         self.log.insert(batch.first_index, committed);
     }
@@ -274,13 +278,13 @@ impl Checker {
         let (check, what) = match origin {
             Origin::Checkpoint(from) if is_deterministic() => (
                 Check::Checkpoint,
-                format!("a machine restored from the checkpoint of index {from} differs from the log"),
+                format!("a state machine restored from the checkpoint at index {from} differs from the reference"),
             ),
             Origin::Disk(from) if is_deterministic() => (
                 Check::DurableIndex,
-                format!("a machine that restarted with durable index {from} differs from the log"),
+                format!("a state machine that restarted with durable index {from} differs from the reference"),
             ),
-            _ => (Check::Determinism, "machines that applied the same entries differ".into()),
+            _ => (Check::Determinism, "state machines that applied the same entries differ".into()),
         };
         let [found, expected] = excerpts([format!("{found:?}"), format!("{expected:?}")]);
         self.fail(check, format!("{what}\n     found: {found}\n  expected: {expected}"));
@@ -299,7 +303,7 @@ pub(super) fn last_index(batch: &CommittedBatch<'_>) -> u64 {
 }
 
 fn apply(machine: &mut dyn StateMachine, first_index: u64, (slot, body): &(u64, Vec<u8>)) -> Result<(), MachineError> {
-    machine.apply(&CommittedBatch::new(*slot, first_index, Batch::decode(body).expect("the judge has encoded it")))
+    machine.apply(&CommittedBatch::new(*slot, first_index, Batch::decode(body).expect("the checker has encoded it")))
 }
 
 /// The parts of two texts around their first difference.

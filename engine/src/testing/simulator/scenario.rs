@@ -30,7 +30,7 @@ pub(super) fn run(checker: &Arc<Mutex<Checker>>, nodes: u64, entries: VecDeque<V
     let largest = entries.iter().map(Vec::len).max().unwrap_or(0);
     assert!(
         largest <= ENTRY_BYTES_MAX,
-        "the load has made an entry of {largest} bytes, and at most 1 MiB can be submitted"
+        "the load generated an entry of {largest} bytes, and at most 1 MiB can be submitted"
     );
     let entry_bytes_max = {
         let mut checker = lock(checker);
@@ -189,7 +189,7 @@ impl Scenario {
                 let (applied, last) = (checker.applied(node), checker.last_index());
                 checker.enter(node, applied);
                 return checker
-                    .fail(Check::Progress, format!("without faults, the group does not settle at index {last}"));
+                    .fail(Check::Progress, format!("without faults, the replicas do not converge on index {last}"));
             }
             self.world.run_for(20 * MS);
         }

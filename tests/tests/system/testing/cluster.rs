@@ -97,7 +97,7 @@ fn mistakes_get_clear_errors() {
     assert!(error(TestCluster::start(0, |_| options())).contains("between 1 and 64 nodes"));
     let network: Arc<synod::simulation::pipes::Network> = Arc::default();
     let with_transport = move |_: &mut _| Options { transport: Some(network.transport(1)), ..options() };
-    assert!(error(TestCluster::start(1, with_transport)).contains("leave `Options::transport` out"));
+    assert!(error(TestCluster::start(1, with_transport)).contains("do not set `Options::transport`"));
 
     let mut cluster = TestCluster::start(1, |_| options()).unwrap();
     assert_eq!(panic_of(|| cluster.kill(2)).unwrap(), "there is no node 2: the cluster has nodes 1 to 1");

@@ -10,7 +10,7 @@ use crate::checkpoint::manifest::{Entry, Manifest};
 const FILES: [(&str, usize); 4] =
     [("a", 3 * CHUNK_BYTES + 5), ("deep/empty", 0), ("deep/er/b", 70), ("z", CHUNK_BYTES)];
 
-/// A machine that installs the files in this directory.
+/// A state machine that installs the files in this directory.
 struct Installs(PathBuf);
 
 impl StateMachine for Installs {
@@ -61,7 +61,7 @@ fn part_of(info: &CheckpointInfo) -> FetchId {
     FetchId { uid: UID, slot: 4, id: info.id }
 }
 
-/// Continues a transfer up to the offset `end`, in pieces of so many bytes.
+/// Continues a transfer up to the offset `end`, in pieces of `piece` bytes.
 fn send(from: &mut Store, to: &mut Store, part: &FetchId, end: u64, piece: u64) {
     let mut offset = to.begin(part).unwrap();
     while offset < end {
