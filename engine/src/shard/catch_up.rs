@@ -1,5 +1,10 @@
 //! Brings lagging replicas up to date, from a peer's log or from a checkpoint, and takes the checkpoints that this
 //! needs.
+//!
+//! Invariants:
+//! - Only chosen slots are served, and only complete, durable checkpoints are offered or installed.
+//! - An apply state is installed only ahead of the replica's commit index.
+//! - Requests, fetches, reads for peers and checkpoint writes in flight are all bounded.
 
 pub(crate) mod checkpoints;
 pub(crate) mod divergence;
@@ -15,6 +20,7 @@ use crate::checkpoint::StoreOp;
 use checkpoints::{CheckpointPolicy, Checkpoints};
 use limit::{CatchUpLimit, RateLimit};
 
+/// A shard's checkpoint scheduler and catch-up throttle.
 pub(crate) struct CatchUp {
     checkpoints: Checkpoints,
     limit: CatchUpLimit,

@@ -1,4 +1,10 @@
 //! Who leads and who votes: elections, heartbeats, leases, leadership transfer and membership changes.
+//!
+//! Invariants:
+//! - A replica neither campaigns nor promises another candidate's ballot while its [lease promise](leases) holds,
+//!   unless the leader transfers leadership, for which it first gives up its lease.
+//! - A group has at most one timer, one leadership transfer and one membership change.
+//! - A quiescent group is not checked on maintenance ticks, and its leader sends nothing for it.
 
 pub(crate) mod announcements;
 pub(crate) mod elections;
@@ -24,11 +30,12 @@ use leases::ClockDrift;
 use refusals::Refusals;
 use transfer::LeaderTransfers;
 
+/// A shard's state for elections, leases, transfers and membership changes.
 pub(crate) struct Leadership {
     elections: Elections,
-    /// Groups that are not [quiescent](announcements): those checked on every maintenance tick, and those with a
-    /// deadline.
+    /// Groups that are not [quiescent](announcements): checked on every maintenance tick.
     active_groups: Vec<GroupIdx>,
+    /// Non-quiescent groups that announce round-robin, each with the earliest time of its next announcement.
     lingering: VecDeque<(u64, GroupIdx)>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     active_groups_max: usize,
@@ -51,26 +58,26 @@ impl Leadership {
             active_groups_max: ACTIVE_GROUPS_MAX,
             reconfiguring: Vec::new(),
             promises_from_ns: 0,
-            drift: ClockDrift::of_percent(clock_drift_percent),
+            drift: ClockDrift::from_percent(clock_drift_percent),
             refusals: Refusals::default(),
         }
     }
 
     /// Records how long the latest WAL frame took to become durable.
-    pub(crate) fn note_sync(&mut self, sync_ns: u64) {
-        self.elections.write_ns = sync_ns;
+    pub(crate) fn record_sync_time(&mut self, sync_ns: u64) {
+        self.elections.sync_ns = sync_ns;
     }
 
-    /// The next election timer or announcement. Announcements wait for the maintenance tick at `beat_due_ns`.
-    pub(crate) fn next_deadline_ns(&self, beat_due_ns: u64) -> impl Iterator<Item = u64> {
-        self.elections.next_ns().into_iter().chain(self.lingering.front().map(|(due_ns, _)| beat_due_ns.max(*due_ns)))
+    /// The next election timer or announcement. Announcements wait for the maintenance tick at `tick_due_ns`.
+    pub(crate) fn next_deadline_ns(&self, tick_due_ns: u64) -> impl Iterator<Item = u64> {
+        self.elections.next_ns().into_iter().chain(self.lingering.front().map(|(due_ns, _)| tick_due_ns.max(*due_ns)))
     }
 
     /// Whether work is in progress that needs the shard's clock.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_leaving()
             || !self.active_groups.is_empty()
-            || self.elections.is_any_due()
+            || self.elections.has_due()
             || !self.reconfiguring.is_empty()
             || self.transfers.is_busy()
     }
@@ -87,7 +94,7 @@ impl Leadership {
 
     /// Treats any number of groups that are not quiescent as many.
     #[cfg(feature = "simulation")]
-    pub(crate) fn crowd(&mut self) {
+    pub(crate) fn force_many_groups(&mut self) {
         self.active_groups_max = 0;
     }
 }
@@ -113,8 +120,8 @@ pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
 fn leading_ballot(group: &Group, cx: &Context) -> Option<Ballot> {
     let replica = &group.replica;
     let ballot = replica.leader()?;
-    let own = replica.configuration().voter(ballot.member).is_some_and(|voter| voter.node == cx.node);
-    if own { replica.epoch() } else { Some(ballot) }
+    let is_own = replica.configuration().voter(ballot.member).is_some_and(|voter| voter.node == cx.node);
+    if is_own { replica.epoch() } else { Some(ballot) }
 }
 
 fn report_configuration(group: &Group, cx: &Context) {

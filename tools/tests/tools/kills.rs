@@ -124,7 +124,7 @@ fn check_clean_stop(others: &Path) {
     wait_for("entries", || (cluster.leader(1).1 > 20).then_some(()));
     kill_process(Pid::from_raw(cluster.pid(1) as i32).unwrap(), Signal::TERM).unwrap();
     let ended = cluster.wait_end(1);
-    assert!(ended.status.success() && ended.stderr.contains("groups were handed over"), "{}", ended.stderr);
+    assert!(ended.status.success() && ended.stderr.contains("transferred leadership"), "{}", ended.stderr);
     assert_eq!(load.join().unwrap() + 1, cluster.leader(1).1, "an append has taken effect without a response");
 }
 

@@ -53,7 +53,8 @@ pub(crate) struct DivergenceCheck {
 impl DivergenceCheck {
     /// Whether the checksum after `slot` is needed.
     pub(crate) fn needs_checksum(&self, slot: Slot) -> bool {
-        slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) || self.peer_checksums.iter().any(|claim| claim.sum.slot == slot)
+        slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS)
+            || self.peer_checksums.iter().any(|remote| remote.sum.slot == slot)
     }
 
     /// The number of unmatched peer checksums.
@@ -80,7 +81,7 @@ impl DivergenceCheck {
         }
         self.peer_checksums
             .iter()
-            .filter_map(|claim| at_slot(&self.own_checksums, claim.sum.slot))
+            .filter_map(|remote| at_slot(&self.own_checksums, remote.sum.slot))
             .max_by_key(|own| own.slot)
     }
 }
@@ -95,31 +96,31 @@ pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut P
     if group.divergence.needs_checksum(sum.slot) {
         group.divergence.record(sum);
         if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
-            broadcast_checksum(group, sum, cx, peers);
+            broadcast_checksum(group, sum, peers);
         }
         compare_checksums(group, cx, peers);
     }
 }
 
 /// Broadcasts the leader's checksum when its group quiesces.
-pub(crate) fn broadcast_final_checksum(group: &mut Group, cx: &Context, peers: &mut Peers) {
+pub(crate) fn broadcast_final_checksum(group: &mut Group, peers: &mut Peers) {
     let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
     if group.replica.leads() && sum.slot == group.replica.log().chosen() {
         group.divergence.record(sum);
-        broadcast_checksum(group, sum, cx, peers);
+        broadcast_checksum(group, sum, peers);
     }
 }
 
 /// Sends a checksum to the group's other replicas, at most once per slot.
-fn broadcast_checksum(group: &mut Group, sum: SlotChecksum, cx: &Context, peers: &mut Peers) {
-    let now_us = cx.now_us();
+fn broadcast_checksum(group: &mut Group, sum: SlotChecksum, peers: &mut Peers) {
+    debug_assert!(sum.slot <= group.apply.slot, "only checksums of applied slots are sent");
     if group.divergence.broadcast_slot >= sum.slot {
         return;
     }
     group.divergence.broadcast_slot = sum.slot;
     let uid = group.ids.uid;
     for peer in peers.replica_peers(group) {
-        peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain), now_us);
+        peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain));
     }
 }
 
@@ -132,44 +133,45 @@ pub(crate) fn on_peer_checksum(
     cx: &mut Context,
     peers: &mut Peers,
 ) {
-    let agreement = &mut group.divergence;
-    let reported = agreement.peer_checksums.iter().any(|claim| claim.peer == peer && claim.reported);
-    agreement.peer_checksums.retain(|claim| claim.peer != peer);
-    agreement.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
+    let check = &mut group.divergence;
+    let reported = check.peer_checksums.iter().any(|remote| remote.peer == peer && remote.reported);
+    check.peer_checksums.retain(|remote| remote.peer != peer);
+    check.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
     if group.apply.slot == slot {
-        agreement.record(SlotChecksum { slot, chain: group.apply.chain });
+        check.record(SlotChecksum { slot, chain: group.apply.chain });
     }
     compare_checksums(group, cx, peers);
 }
 
 fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     if let Some(own) = group.divergence.compare(group.apply.slot) {
-        broadcast_checksum(group, own, cx, peers);
+        broadcast_checksum(group, own, peers);
         on_divergence(group, own, cx, peers);
     }
 }
 
 /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
 fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
-    let mut claims = std::mem::take(&mut group.divergence.peer_checksums);
+    let mut remotes = std::mem::take(&mut group.divergence.peer_checksums);
     let (id, configuration) = (group.ids.id, group.replica.configuration());
-    let votes = |claim: &&PeerChecksum| configuration.voter(peers.member_id_of(group, claim.peer)).is_some();
-    let of_slot: Vec<&PeerChecksum> = claims.iter().filter(|claim| claim.sum.slot == own.slot).filter(votes).collect();
-    let same = |chain| of_slot.iter().filter(|claim| claim.sum.chain == chain).count();
-    let most = of_slot.iter().map(|claim| same(claim.sum.chain)).max().unwrap_or(0);
-    if most * 2 > configuration.voters.len() {
+    let is_voter = |remote: &&PeerChecksum| configuration.voter(peers.member_id_of(group, remote.peer)).is_some();
+    let from_voters: Vec<&PeerChecksum> =
+        remotes.iter().filter(|remote| remote.sum.slot == own.slot).filter(is_voter).collect();
+    let voters_with = |chain| from_voters.iter().filter(|remote| remote.sum.chain == chain).count();
+    let largest = from_voters.iter().map(|remote| voters_with(remote.sum.chain)).max().unwrap_or(0);
+    if largest * 2 > configuration.voters.len() {
         cx.fail(format!(
-            "group {id}: what was applied up to slot {} is not what most voters have, so memory or a disk of this node \
-             has changed it: start it again, and if this comes again, make a new directory for it with `synod init \
+            "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or disk has \
+             corrupted it: restart the node, and if the error recurs, replace its data directory with `synod init \
              --replace`",
             own.slot.0
         ));
     }
-    for claim in claims.iter_mut().filter(|claim| claim.sum.slot == own.slot && !claim.reported) {
-        claim.reported = true;
-        let (node, slot) = (peers[claim.peer].node, own.slot.0);
-        tracing::error!(group = id, node, slot, "another node has applied something else than this one");
+    for remote in remotes.iter_mut().filter(|remote| remote.sum.slot == own.slot && !remote.reported) {
+        remote.reported = true;
+        let (node, slot) = (peers[remote.peer].node, own.slot.0);
+        tracing::error!(group = id, node, slot, "replicas have diverged: a peer's checksum differs");
         cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
     }
-    group.divergence.peer_checksums = claims;
+    group.divergence.peer_checksums = remotes;
 }

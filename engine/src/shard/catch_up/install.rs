@@ -1,4 +1,6 @@
-//! Installs a checkpoint or an apply state in place of entries that the other replicas have trimmed.
+//! Restores state machines from installed checkpoints, and tracks the missing entries that peers have trimmed.
+
+use std::collections::BTreeSet;
 
 use synod_core::planted::{Bug, is};
 
@@ -6,7 +8,6 @@ use super::CatchUp;
 use crate::checkpoint::StoreOp;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
-use std::collections::BTreeSet;
 
 /// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
 /// and leaves a gap in its log.
@@ -26,6 +27,7 @@ pub(crate) struct MissingEntries {
 }
 
 impl MissingEntries {
+    /// When a peer first reported the missing entries as trimmed; 0 if none has.
     pub(crate) fn since_ns(&self) -> u64 {
         self.since_ns
     }
@@ -40,10 +42,9 @@ impl CatchUp {
             && !group.is_machine_busy()
             && let Some(machine) = group.delivery.take_machine()
         {
-            let of = &mut group.checkpoints;
-            of.restore = None;
-            of.restoring = true;
-            let (uid, slot) = (group.ids.uid, of.slot().0);
+            debug_assert!(!group.checkpoints.restoring, "the store holds the state machine during a restore");
+            (group.checkpoints.restore, group.checkpoints.restoring) = (None, true);
+            let (uid, slot) = (group.ids.uid, group.checkpoints.slot().0);
             self.checkpoints.ops.push(StoreOp::Restore { group: idx, uid, slot, machine });
             self.cancel_queued_checkpoint(idx, groups);
         }

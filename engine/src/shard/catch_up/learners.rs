@@ -17,15 +17,15 @@ pub(crate) fn polls_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
     let configuration = group.replica.configuration();
     // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
     let is_awaited = configuration.voter_on(cx.node).is_some();
-    let is_settled = !configuration.voters.is_empty() && !configuration.is_end();
+    let is_configured = !configuration.voters.is_empty() && !configuration.is_end();
     !group.replica.votes()
-        && is_settled
+        && is_configured
         && !is_awaited
         && usize::from(group.catch_up.timeouts) >= peers.nodes().len().min(VOTERS_MAX)
 }
 
 /// Sends the leader's progress to all learners.
-pub(crate) fn notify_learners(group: &Group, cx: &Context, peers: &mut Peers) {
+pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
     if !group.replica.leads() {
         return;
     }
@@ -33,7 +33,7 @@ pub(crate) fn notify_learners(group: &Group, cx: &Context, peers: &mut Peers) {
         let to = peers.member_id_of(group, peer);
         if to.learner_peer().is_some() && peers[peer].connection.is_some() && peers.peer_has_replica(group, peer) {
             let message = group.replica.behind_message();
-            peers.send_message(group, to, &message, cx);
+            peers.send_message(group, to, &message);
         }
     }
 }

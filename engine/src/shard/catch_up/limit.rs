@@ -81,14 +81,14 @@ struct Deficit {
 }
 
 impl Deficit {
-    pub(crate) fn at(&self, now_ns: u64) -> i64 {
+    fn at(&self, now_ns: u64) -> i64 {
         if now_ns < self.expires_ns { self.scaled_slots } else { 0 }
     }
 
     /// One slot was learned, and `chosen` more were chosen in its group.
-    pub(crate) fn count(&mut self, chosen: u64, now_ns: u64) {
-        let owed = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
-        self.scaled_slots = self.at(now_ns).saturating_add(owed - GAIN.1).max(-SURPLUS_SLOTS_MAX * GAIN.1);
+    fn count(&mut self, chosen: u64, now_ns: u64) {
+        let required = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
+        self.scaled_slots = self.at(now_ns).saturating_add(required - GAIN.1).max(-SURPLUS_SLOTS_MAX * GAIN.1);
         self.expires_ns = now_ns + 2 * QUIET_NS;
     }
 }
@@ -100,9 +100,9 @@ pub(crate) struct LearnState {
     /// The group is in the queue, possibly as a stale entry.
     pub(super) queued: bool,
     /// The size of the previous response.
-    pub(super) last_bytes: usize,
+    last_bytes: usize,
     /// The size limit for the next response; zero for the default.
-    pub(super) next_bytes: usize,
+    next_bytes: usize,
     /// The highest commit index in a response during this catch-up; zero before the first.
     pub(super) known_chosen: Slot,
     /// Consecutive timeouts.
@@ -110,6 +110,11 @@ pub(crate) struct LearnState {
 }
 
 impl LearnState {
+    /// Ends a catch-up. The group's entry in the queue remains, as a stale one.
+    pub(super) fn reset(&mut self) {
+        *self = Self { queued: self.queued, ..Self::default() };
+    }
+
     /// Whether the last response was close to full, which suggests a large backlog.
     fn has_backlog(&self) -> bool {
         self.last_bytes >= LEARN_BYTES / 2
@@ -117,12 +122,12 @@ impl LearnState {
 
     /// Sizes the next response. Without throttling, round trips and syncs limit the throughput, and larger responses
     /// amortize both.
-    pub(crate) fn resize(&mut self, held_up: bool) {
-        let asked = self.next_bytes.max(LEARN_BYTES);
-        let was_full = self.timeouts == 0 && self.last_bytes >= asked / 2;
+    fn resize(&mut self, is_rate_limited: bool) {
+        let requested = self.next_bytes.max(LEARN_BYTES);
+        let was_full = self.timeouts == 0 && self.last_bytes >= requested / 2;
         self.next_bytes = match was_full {
-            true if held_up => asked / 2,
-            true => (2 * asked).min(LEARN_BYTES_MAX),
+            true if is_rate_limited => requested / 2,
+            true => (2 * requested).min(LEARN_BYTES_MAX),
             false => 0,
         };
     }
@@ -151,7 +156,7 @@ pub(crate) enum Pacing {
 
 /// A learn request that counts towards [`REQUESTS_MAX`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InFlightLearn {
+struct InFlightLearn {
     idx: GroupIdx,
     /// The size of the group's previous response.
     bytes: usize,
@@ -204,16 +209,10 @@ impl CatchUpLimit {
         self.in_flight.len()
     }
 
-    /// Drops the requests of a removed group.
-    pub(crate) fn forget(&mut self, idx: GroupIdx) {
-        self.waiting.retain(|of| *of != idx);
-        self.in_flight.retain(|of| of.idx != idx);
-    }
-
     /// Whether a group's request may be sent now.
-    pub(crate) fn has_room(&self, idx: GroupIdx, now_ns: u64) -> bool {
-        let idle = self.in_flight.iter().all(|of| of.idx != idx);
-        let bytes: usize = self.in_flight.iter().map(|of| of.bytes).sum();
+    fn has_room(&self, idx: GroupIdx, now_ns: u64) -> bool {
+        let idle = self.in_flight.iter().all(|request| request.idx != idx);
+        let bytes: usize = self.in_flight.iter().map(|request| request.bytes).sum();
         let fits = self.in_flight.len() < REQUESTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
         idle && fits && !self.is_throttled(now_ns)
     }
@@ -234,9 +233,9 @@ impl CatchUpLimit {
     }
 
     /// Ends the group's in-flight request, if any. It counts towards the limits until record `last` is durable.
-    pub(crate) fn end(&mut self, idx: GroupIdx, last: RecordSeq) {
-        if let Some(of) = self.in_flight.iter_mut().find(|of| of.idx == idx) {
-            of.ended_at.get_or_insert(last);
+    fn end(&mut self, idx: GroupIdx, last: RecordSeq) {
+        if let Some(request) = self.in_flight.iter_mut().find(|request| request.idx == idx) {
+            request.ended_at.get_or_insert(last);
         }
     }
 
@@ -274,7 +273,7 @@ pub(crate) enum CatchUpProgress {
 }
 
 impl CatchUpProgress {
-    pub(crate) fn of(message: &Message<Payload>, header: &RecordHeader) -> Self {
+    pub(crate) fn from_message(message: &Message<Payload>, header: &RecordHeader) -> Self {
         match message {
             Message::Learned { slot, through, .. } => {
                 Self::Learned { last: slot >= through, chosen: value_chosen(header) }
@@ -308,88 +307,84 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let in_turn = groups[idx].is_learn_throttled();
-        let held_up = self.limit.is_throttled(cx.now_ns);
+        let is_throttled = groups[idx].is_learn_throttled();
+        let is_rate_limited = self.limit.is_throttled(cx.now_ns);
         let group = &mut groups[idx];
-        group.catch_up.resize(held_up);
+        group.catch_up.resize(is_rate_limited);
         self.limit.end(idx, group.records.appended());
-        if in_turn && (self.limit.has_queued() || !self.may_send_learn(idx, cx, groups)) {
+        if is_throttled && (self.limit.has_queued() || !self.may_send_learn(idx, cx, groups)) {
             mark(Mark::LearnWaits);
-            let asking = &mut groups[idx].catch_up;
-            asking.pacing = Pacing::Queued;
-            if !std::mem::replace(&mut asking.queued, true) {
+            let state = &mut groups[idx].catch_up;
+            state.pacing = Pacing::Queued;
+            if !std::mem::replace(&mut state.queued, true) {
                 self.limit.waiting.push_back(idx);
             }
             return;
         }
-        self.send_learn_request(idx, to, cx, groups, peers);
+        self.send_learn_request(idx, to, groups, peers);
     }
 
     /// Removes completed requests, then returns whether the group's request may be sent.
     pub(super) fn may_send_learn(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
-        self.limit.in_flight.retain_mut(|of| {
-            let group = &groups[of.idx];
+        self.limit.in_flight.retain_mut(|request| {
+            let group = &groups[request.idx];
             if group.replica.learning_source().is_none() {
-                of.ended_at.get_or_insert(group.records.appended());
+                request.ended_at.get_or_insert(group.records.appended());
             }
-            of.ended_at.is_none_or(|last| group.records.durable() < last)
+            request.ended_at.is_none_or(|last| group.records.durable() < last)
         });
         self.limit.has_room(idx, cx.now_ns)
     }
 
-    pub(super) fn send_learn_request(
-        &mut self,
-        idx: GroupIdx,
-        to: MemberId,
-        cx: &Context,
-        groups: &mut Groups,
-        peers: &mut Peers,
-    ) {
+    pub(super) fn send_learn_request(&mut self, idx: GroupIdx, to: MemberId, groups: &mut Groups, peers: &mut Peers) {
         let group = &mut groups[idx];
         if group.catch_up.pacing == Pacing::Queued {
             group.catch_up.pacing = Pacing::Throttled;
         }
-        let (bytes, next, chosen) =
-            (group.catch_up.last_bytes, group.catch_up.next_bytes, group.replica.log().chosen());
-        // A learner polls its peers, and a peer with nothing new does not respond: such polls do not count as in
-        // flight.
-        let lacks = group.replica.votes() || group.catch_up.known_chosen > chosen;
-        if lacks && groups[idx].is_learn_throttled() {
-            self.limit.in_flight.push(InFlightLearn { idx, bytes, ended_at: None });
+        let LearnState { last_bytes, next_bytes, known_chosen, .. } = group.catch_up;
+        let chosen = group.replica.log().chosen();
+        // A learner's poll does not count as in flight: a peer with nothing new does not respond.
+        let expects_response = group.replica.votes() || known_chosen > chosen;
+        if expects_response && group.is_learn_throttled() {
+            debug_assert!(self.limit.in_flight.len() < REQUESTS_MAX, "a throttled request waits for room");
+            self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes, ended_at: None });
         }
-        peers.send_message(&groups[idx], to, &Message::LearnRequest { from: chosen.next(), bytes: next as u32 }, cx);
+        peers.send_message(group, to, &Message::LearnRequest { from: chosen.next(), bytes: next_bytes as u32 });
     }
 
     /// Accounts for a message of `bytes`, before the replica handles it.
     pub(crate) fn account_learned(&mut self, group: &mut Group, progress: CatchUpProgress, bytes: usize, cx: &Context) {
         let CatchUpProgress::Learned { last, chosen } = progress else { return };
         group.replica.set_sender_chosen(chosen);
-        let in_turn = group.is_learn_throttled();
-        let asking = &mut group.catch_up;
-        asking.timeouts = 0;
-        let more = if asking.known_chosen == Slot::ZERO { 0 } else { chosen.0.saturating_sub(asking.known_chosen.0) };
-        asking.known_chosen = asking.known_chosen.max(chosen);
-        if more > 0 {
+        let is_throttled = group.is_learn_throttled();
+        let state = &mut group.catch_up;
+        state.timeouts = 0;
+        let newly_chosen =
+            if state.known_chosen == Slot::ZERO { 0 } else { chosen.0.saturating_sub(state.known_chosen.0) };
+        state.known_chosen = state.known_chosen.max(chosen);
+        if newly_chosen > 0 {
             self.limit.record_commit(cx.now_ns);
         }
-        if in_turn {
+        if is_throttled {
             self.limit.charge(bytes, cx.now_ns);
-            if asking.has_backlog() {
-                self.limit.deficit.count(more, cx.now_ns);
+            if state.has_backlog() {
+                self.limit.deficit.count(newly_chosen, cx.now_ns);
             }
         }
         if let Some(bytes) = self.limit.count_response_bytes(bytes, last) {
-            asking.last_bytes = bytes;
+            state.last_bytes = bytes;
         }
     }
 
-    /// The rate limit holds only while this shard takes part in commits.
-    pub(crate) fn note_live_traffic(&mut self, cx: &Context) {
+    /// Records an accepted value: the rate limit holds only while this shard takes part in commits.
+    pub(crate) fn record_live_traffic(&mut self, cx: &Context) {
         self.limit.record_commit(cx.now_ns);
     }
 
+    /// Drops the requests of a removed group.
     pub(crate) fn forget_learning(&mut self, idx: GroupIdx) {
-        self.limit.forget(idx);
+        self.limit.waiting.retain(|queued| *queued != idx);
+        self.limit.in_flight.retain(|request| request.idx != idx);
     }
 }
 
@@ -415,18 +410,15 @@ mod tests {
         let fill = |bytes: usize| {
             let mut limit = CatchUpLimit::new(None);
             while limit.has_room(GroupIdx::new(99), 0) {
-                limit.in_flight.push(InFlightLearn {
-                    idx: GroupIdx::new(limit.in_flight.len()),
-                    bytes,
-                    ended_at: None,
-                });
+                let idx = GroupIdx::new(limit.in_flight.len());
+                limit.in_flight.push(InFlightLearn { idx, bytes, ended_at: None });
             }
             limit.in_flight.len()
         };
         assert_eq!(fill(0), REQUESTS_MAX);
         assert_eq!(fill(LEARN_BYTES), REQUESTS_MAX);
         assert_eq!(fill(4 * LEARN_BYTES), 2);
-        assert_eq!(fill(1 << 20), 1, "one always may");
+        assert_eq!(fill(1 << 20), 1, "one request is always allowed");
     }
 
     #[test]
@@ -452,10 +444,10 @@ mod tests {
         assert_eq!(until(&limit), Some(S), "six for five is not");
         limit.charge(VALUE_OVERHEAD_BYTES as usize, S);
         limit.deficit.count(0, 3 * S);
-        assert_eq!(until(&limit), Some(3 * S - BURST_NS), "what had to come is no debt");
+        assert_eq!(until(&limit), Some(3 * S - BURST_NS), "values learned while the limit is lifted are not charged");
     }
 
-    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of answers.
+    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of responses.
     #[test]
     fn a_laggard_gains_however_many_slots_are_chosen_between_two_answers() {
         for slots_per_second in [2_000, 9_500, 100_000] {

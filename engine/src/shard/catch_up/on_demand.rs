@@ -19,26 +19,26 @@ use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 
 impl CatchUp {
-    /// Returns whether the newest checkpoint can serve a peer: it `reaches` far enough, and the log continues from it.
+    /// Returns whether the newest checkpoint can serve a peer: it `is_recent` enough, and the log continues from it.
     /// Otherwise queues a new checkpoint.
     pub(super) fn demand_checkpoint(
         &mut self,
         idx: GroupIdx,
         peer: usize,
-        reaches: bool,
+        is_recent: bool,
         cx: &Context,
         groups: &mut Groups,
     ) -> bool {
-        let group = &groups[idx];
-        let of = &group.checkpoints;
-        if reaches && !(of.on_demand && of.slot() < group.retention.reclaimed_to()) {
+        let group = &mut groups[idx];
+        let checkpoints = &group.checkpoints;
+        if is_recent && !(checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to()) {
             return true;
         }
-        if of.on_demand && !of.writing {
+        if checkpoints.on_demand && !checkpoints.writing {
             mark(Mark::CheckpointDemanded);
             // Retain the log after the new checkpoint while it is being written.
             let slot = group.apply.entry_boundary();
-            retain_for_peer(&mut groups[idx], peer, slot, cx);
+            retain_for_peer(group, peer, slot, cx);
         }
         self.schedule_checkpoint(idx, cx, groups);
         false
@@ -46,12 +46,14 @@ impl CatchUp {
 
     /// Deletes a group's on-demand checkpoints once they have been unused for [`SERVED_NS`].
     pub(super) fn drop_unused_checkpoints(&mut self, group: &mut Group, cx: &Context) {
-        let of = &group.checkpoints;
-        let is_unused = !of.is_in_progress() && of.served.is_empty() && of.durable_ns + SERVED_NS <= cx.now_ns;
-        if !of.on_demand || of.retained.is_empty() || !is_unused {
+        let checkpoints = &group.checkpoints;
+        let is_unused = !checkpoints.is_in_progress()
+            && checkpoints.served.is_empty()
+            && checkpoints.durable_ns + SERVED_NS <= cx.now_ns;
+        if !checkpoints.on_demand || checkpoints.retained.is_empty() || !is_unused {
             return;
         }
-        if group.durable_index() >= of.index() || is(Bug::CheckpointsGoBeforeTheMachineSyncs) {
+        if group.durable_index() >= checkpoints.index() || is(Bug::CheckpointsGoBeforeTheMachineSyncs) {
             let uid = group.ids.uid;
             let unused = group.checkpoints.retained.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
             self.checkpoints.ops.extend(unused);
@@ -62,9 +64,9 @@ impl CatchUp {
 /// Offers a new checkpoint to the waiting peers at once. By their next retry a short log may have been trimmed past
 /// it, and likewise past every later checkpoint.
 pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: &mut Peers) {
-    let of = &group.checkpoints;
-    if of.on_demand {
-        Vec::from_iter(of.served.keys().copied()).into_iter().for_each(|peer| offer_newest(group, peer, cx, peers));
+    if group.checkpoints.on_demand {
+        let waiting: Vec<usize> = group.checkpoints.served.keys().copied().collect();
+        waiting.into_iter().for_each(|peer| offer_newest(group, peer, cx, peers));
     }
 }
 

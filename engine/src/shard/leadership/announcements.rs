@@ -36,7 +36,7 @@ pub(crate) struct CommitAnnouncer {
     pub(super) idle_ticks: Option<u32>,
     /// The number of maintenance ticks that found the group busy.
     pub(super) busy_ticks: u32,
-    /// In the shard's list of groups that [linger](super::announcements).
+    /// In the shard's list of groups that [linger](self).
     pub(super) lingers: bool,
 }
 
@@ -52,7 +52,7 @@ impl Leadership {
     pub(crate) fn mark_active(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
         match &mut group.announcer.idle_ticks {
-            Some(beats) => *beats = 0,
+            Some(ticks) => *ticks = 0,
             None => {
                 group.announcer.idle_ticks = Some(0);
                 self.active_groups.push(idx);
@@ -60,6 +60,7 @@ impl Leadership {
         }
     }
 
+    /// Queues the group's next round-robin announcement.
     pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
         if !std::mem::replace(&mut groups[idx].announcer.lingers, true) {
             self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
@@ -87,14 +88,15 @@ impl Leadership {
     }
 }
 
-pub(super) fn send_hint(group: &Group, cx: &Context, peers: &mut Peers) {
+/// Sends the commit index as a hint, which followers do not persist.
+pub(super) fn send_hint(group: &Group, peers: &mut Peers) {
     let Some(hint) = group.replica.hint().filter(|_| !group.frozen) else { return };
     mark(Mark::HintSent);
-    let (uid, now_us) = (group.ids.uid, cx.now_us());
-    for voter in 0..group.replica.members().len() {
-        if let Some(peer) = peers.peer_of(group, group.replica.members()[voter]) {
-            peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
+    let uid = group.ids.uid;
+    for member in group.replica.members() {
+        if let Some(peer) = peers.peer_of(group, *member) {
+            peers[peer].push_control(|out| wire::append_hint(out, uid, hint));
         }
     }
-    notify_learners(group, cx, peers);
+    notify_learners(group, peers);
 }

@@ -3,7 +3,7 @@
 //! A shard's groups often lose their leaders all at once: at startup, or when a node fails. Concurrent elections share
 //! messages and WAL syncs. But thousands at once would time out, restart, and flood the connections with stale
 //! messages. So at most [`ELECTIONS_MAX`] run at a time, and the rest are queued. On a host that is too slow even for
-//! that, [timeouts grow](Shard::grace_ns) with the response time.
+//! that, [timeouts grow](Leadership::grace_ns) with the response time.
 //!
 //! Invariants:
 //! - An election counts towards the limit until its group has a leader that accepts proposals, or its timer fires. A
@@ -30,6 +30,7 @@ use crate::state::payload::Payload;
 const ELECTIONS_MAX: usize = 1024;
 /// With this many concurrent elections, the elections themselves may be slowing responses down.
 const STORM_ELECTIONS: usize = 64;
+/// The most that an election storm delays timers.
 const GRACE_NS_MAX: u64 = 2_000_000_000;
 /// The election timeout: the duration of one attempt, and the wait for a new leader after losing one.
 pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
@@ -39,15 +40,17 @@ const ELECTION_DEFERRED_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
 /// The limit on a preferred leader's early attempts, in case it cannot win.
 const PREFERRED_TRIES: u32 = 40;
+/// How long a leader waits for its quorum.
 const PROGRESS_NS: u64 = 400_000_000;
+/// The timeout of a learn request.
 const LEARN_NS: u64 = 500_000_000;
 /// A learner's polling interval after no peer has responded.
 const LEARN_RARELY_NS: u64 = 10_000_000_000;
 /// The timeout of a learn request to an unreachable peer, if another peer is reachable.
 const LEARN_UNREACHABLE_NS: u64 = 5_000_000;
-
 /// How often leaders recheck their quorums while the same peers stay unresponsive.
 pub(crate) const QUORUM_RECHECK_NS: u64 = 200_000_000;
+
 /// The state of a group's election on this node.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum ElectionState {
@@ -66,12 +69,13 @@ pub(crate) enum ElectionState {
 #[derive(Debug)]
 pub(crate) struct Elections {
     pub(super) timers: BTreeSet<(u64, GroupIdx)>,
-    /// A FIFO queue with each [`Election::Due`] group once, plus stale entries.
+    /// A FIFO queue of the [`ElectionState::Due`] groups, plus stale entries.
     pub(super) due: VecDeque<GroupIdx>,
+    /// The number of elections that count towards the limit, `max`.
     pub(super) running: usize,
     pub(crate) max: usize,
     /// How long the last WAL frame took to become durable.
-    pub(super) write_ns: u64,
+    pub(super) sync_ns: u64,
     /// The unresponsive peers at the last quorum check, and when to repeat the check.
     pub(super) silent_peers: (Vec<usize>, u64),
 }
@@ -79,7 +83,7 @@ pub(crate) struct Elections {
 impl Default for Elections {
     fn default() -> Self {
         let (timers, due) = (BTreeSet::new(), VecDeque::new());
-        Self { timers, due, running: 0, max: ELECTIONS_MAX, write_ns: 0, silent_peers: Default::default() }
+        Self { timers, due, running: 0, max: ELECTIONS_MAX, sync_ns: 0, silent_peers: Default::default() }
     }
 }
 
@@ -100,7 +104,7 @@ impl Elections {
         self.timers.first().map(|(deadline, _)| *deadline)
     }
 
-    pub(super) fn is_any_due(&self) -> bool {
+    pub(super) fn has_due(&self) -> bool {
         !self.due.is_empty()
     }
 }
@@ -113,13 +117,15 @@ pub(crate) fn early_tries(prefers: bool) -> u32 {
 /// A group's timer, and its part in elections.
 pub(crate) struct GroupElection {
     pub(super) state: ElectionState,
+    /// The armed timer and its deadline; no deadline once it has fired.
     pub(super) timer: (Timer, Option<u64>),
     /// The time of its entry in the shard's timer queue: at or before its deadline.
     pub(super) timer_queued: Option<u64>,
     /// The leader last reported to the event listener.
-    pub(super) reported_leader: Option<synod_core::Ballot>,
+    pub(super) reported_leader: Option<Ballot>,
     /// How many more elections start early because this node is the preferred leader.
     pub(super) early_tries: u32,
+    /// The number of elections won.
     won: u64,
     /// The peer that this replica follows as leader.
     follows: Option<usize>,
@@ -178,6 +184,7 @@ impl Group {
 }
 
 impl Leadership {
+    /// Arms the timer that the replica needs. A timer of that kind keeps its deadline unless `rearm` is set.
     pub(crate) fn arm_timer(
         &mut self,
         idx: GroupIdx,
@@ -186,7 +193,7 @@ impl Leadership {
         groups: &mut Groups,
         peers: &Peers,
     ) {
-        let group = &groups[idx];
+        let group = &mut groups[idx];
         let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);
         if wanted == armed && !rearm {
             return;
@@ -194,35 +201,32 @@ impl Leadership {
         let deadline = match wanted {
             Timer::Off => None,
             Timer::Election => {
-                let new = groups[idx].replica.promised() == Ballot::ZERO;
+                let is_new = group.replica.promised() == Ballot::ZERO;
                 // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
-                let defers = self.avoids_leadership() || groups[idx].transfer.is_some();
+                let defers = self.avoids_leadership() || group.transfer.is_some();
                 let range = match election {
                     ElectionState::Running => ELECTION_NS,
                     ElectionState::Transferring => ELECTION_DEFERRED_NS,
                     ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
-                    ElectionState::None | ElectionState::Due if groups[idx].election.early_tries > 0 => {
-                        ELECTION_PREFERRED_NS
-                    }
-                    ElectionState::None | ElectionState::Due if new => ELECTION_DEFERRED_NS,
+                    ElectionState::None | ElectionState::Due if group.election.early_tries > 0 => ELECTION_PREFERRED_NS,
+                    ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
                     ElectionState::None | ElectionState::Due => ELECTION_NS,
                 };
                 let range = cx.timeouts.scaled(range.start)..cx.timeouts.scaled(range.end);
                 // No replica campaigns before it may promise.
-                let from = cx.now_ns.max(self.promises_from(&groups[idx]));
+                let from = cx.now_ns.max(self.promises_from(group));
                 // An election that restarts before the disks have synced would never finish.
-                let sync_ns =
-                    if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[idx], peers) };
+                let sync_ns = if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(group, peers) };
                 Some(from + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
             }
             Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
-            Timer::Learn if !groups[idx].is_learn_queued() && is_learn_peer_unreachable(&groups[idx], peers) => {
+            Timer::Learn if !group.is_learn_queued() && is_learn_peer_unreachable(group, peers) => {
                 Some(cx.now_ns + LEARN_UNREACHABLE_NS)
             }
-            Timer::Learn if polls_rarely(&groups[idx], cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
+            Timer::Learn if polls_rarely(group, cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
             Timer::Learn => Some(cx.now_ns + cx.timeouts.scaled(LEARN_NS)),
         };
-        groups[idx].election.timer = (wanted, deadline);
+        group.election.timer = (wanted, deadline);
         self.queue_timer(idx, groups);
     }
 
@@ -233,7 +237,8 @@ impl Leadership {
         let Some(deadline) = group.election.timer.1 else { return };
         if group.election.timer_queued.is_none_or(|queued| deadline < queued) {
             if let Some(queued) = group.election.timer_queued.replace(deadline) {
-                self.elections.timers.remove(&(queued, idx));
+                let was_queued = self.elections.timers.remove(&(queued, idx));
+                debug_assert!(was_queued, "`timer_queued` names the group's entry");
             }
             self.elections.timers.insert((deadline, idx));
         }
@@ -251,7 +256,7 @@ impl Leadership {
         };
         let delay = peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
         // Phase 1 needs one WAL write at the candidate and one at the voter.
-        (4 * (delay + 2 * self.elections.write_ns)).min(GRACE_NS_MAX)
+        (4 * (delay + 2 * self.elections.sync_ns)).min(GRACE_NS_MAX)
     }
 
     /// Ends the group's election if it has a leader now. Called after each replica event.
@@ -264,8 +269,8 @@ impl Leadership {
 
     /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
     pub(crate) fn defer_to_transfer_target(&mut self, group: &mut Group, vote: &Vote<Payload>) {
-        if let Vote::Prepare { ballot, order, .. } = vote
-            && *order != Ballot::ZERO
+        if let Vote::Prepare { ballot, order: transferred_from, .. } = vote
+            && *transferred_from != Ballot::ZERO
             && *ballot > group.replica.promised()
         {
             self.end_election(group);
@@ -284,9 +289,10 @@ impl Leadership {
 
     /// Cancels the election and timer of a removed or frozen group.
     pub(crate) fn cancel_election(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        self.end_election(&mut groups[idx]);
-        groups[idx].election.timer.1 = None;
-        if let Some(deadline) = groups[idx].election.timer_queued.take() {
+        let group = &mut groups[idx];
+        self.end_election(group);
+        group.election.timer.1 = None;
+        if let Some(deadline) = group.election.timer_queued.take() {
             self.elections.timers.remove(&(deadline, idx));
         }
     }
@@ -300,11 +306,11 @@ impl Leadership {
 /// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica
 /// that waited out each such peer would never catch up.
 fn is_learn_peer_unreachable(group: &Group, peers: &Peers) -> bool {
-    let Some(asked) = group.replica.learning_source() else { return false };
+    let Some(source) = group.replica.learning_source() else { return false };
     let votes = group.replica.votes();
-    let in_vain = peers.peer_of(group, asked).is_none_or(|peer| {
+    let is_unreachable = peers.peer_of(group, source).is_none_or(|peer| {
         // A witness has no values for a learner.
         !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
     });
-    in_vain && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
+    is_unreachable && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))
 }

@@ -1,8 +1,8 @@
-//! Heartbeats between shards, and the deadline of the shard's next tick.
+//! Heartbeats between shards: their interval, and the health reports that they carry.
 //!
 //! Heartbeats are per pair of shards, not per group. Each side sends one every [`HEARTBEAT_NS`] and acknowledges the
 //! other's. A side whose heartbeat is nearly due piggybacks it on its acknowledgement, so an exchange takes three
-//! writes. Heartbeats use [UDP](super::lane) where available.
+//! writes. Heartbeats use [UDP](crate::shard::peers::udp_heartbeats) where available.
 
 use super::Leadership;
 use crate::codec::wire::Heartbeat;
@@ -20,8 +20,14 @@ const _: () = assert!(4 * HEARTBEAT_NS < SUPPORT_NS && 5 * HEARTBEAT_NS < PEER_L
 
 impl Leadership {
     /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.
-    pub(super) fn update_peer_health(&mut self, index: usize, heartbeat: &Heartbeat, cx: &Context, peers: &mut Peers) {
-        let peer = &mut peers[index];
+    pub(super) fn update_peer_health(
+        &mut self,
+        peer_idx: usize,
+        heartbeat: &Heartbeat,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let peer = &mut peers[peer_idx];
         if heartbeat.sent_ns < peer.heartbeat_sent_ns {
             return;
         }
@@ -30,6 +36,6 @@ impl Leadership {
         if heartbeat.full {
             peer.healthy_since_ns = peer.healthy_since_ns.max(cx.now_ns);
         }
-        self.on_condition(index, heartbeat.condition, cx, peers);
+        self.on_condition(peer_idx, heartbeat.condition, cx, peers);
     }
 }

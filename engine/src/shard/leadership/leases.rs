@@ -40,7 +40,7 @@ pub(crate) struct ClockDrift {
 }
 
 impl ClockDrift {
-    pub(super) fn of_percent(percent: u64) -> Self {
+    pub(super) fn from_percent(percent: u64) -> Self {
         assert!(percent < 100, "the configuration is validated");
         Self { percent: if is(Bug::DriftIsIgnored) { 0 } else { percent } }
     }
@@ -80,15 +80,15 @@ struct PeerConfirmation {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseState {
     ballot: Ballot,
-    lease_given_up: bool,
+    given_up: bool,
     /// When lease promises were last requested.
-    pub(super) promise_requested_ns: u64,
+    promise_requested_ns: u64,
     peers: Vec<PeerConfirmation>,
 }
 
 impl LeaseState {
-    /// Whether to ask the voters for their lease promises now: with a round that is `due` anyway, or to renew them in time.
-    pub(crate) fn ask_to_bind(&mut self, due: bool, now_ns: u64) -> bool {
+    /// Whether to request lease promises now: in a ReadIndex round that is `due` anyway, or to renew them in time.
+    pub(crate) fn request_promises(&mut self, due: bool, now_ns: u64) -> bool {
         let due = due || self.promise_requested_ns + LEASE_PROMISE_NS / 2 <= now_ns;
         if due {
             self.promise_requested_ns = now_ns;
@@ -103,9 +103,9 @@ pub(crate) struct GroupLease {
     /// No promise is sent before this time: a lease granted on the group's previous shard may still be valid.
     promises_from_ns: u64,
     /// This voter's lease promise to a leader.
-    lease_promise: Option<LeasePromise>,
+    promise: Option<LeasePromise>,
     /// The lease state, if this replica leads.
-    lease: LeaseState,
+    state: LeaseState,
 }
 
 impl GroupLease {
@@ -127,27 +127,22 @@ impl Leadership {
     fn lease_end(&self, group: &Group, peers: &Peers) -> u64 {
         let Some(ballot) = group.replica.epoch() else { return 0 };
         let needed = group.others_needed();
-        let tenure = Some(&group.lease.lease).filter(|tenure| tenure.ballot == ballot);
-        if tenure.is_some_and(|tenure| tenure.lease_given_up) || needed > 0 && tenure.is_none() {
+        let state = Some(&group.lease.state).filter(|state| state.ballot == ballot);
+        if state.is_some_and(|state| state.given_up) || needed > 0 && state.is_none() {
             return 0;
         }
         if needed == 0 {
             return u64::MAX;
         }
-        quorum_value(
-            group,
-            needed,
-            |peer, confirmed| {
-                let support = &peers[peer].support;
-                // A lease promise counts only within the epoch of the peer's latest grant.
-                if confirmed.epoch == 0 || confirmed.epoch != support.epoch {
-                    return 0;
-                }
-                let supported = support.sent_ns + self.drift.shortened(SUPPORT_NS);
-                supported.min(confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS))
-            },
-            peers,
-        )
+        quorum_value(group, needed, peers, |peer, confirmed| {
+            let grant = &peers[peer].support;
+            // A lease promise counts only within the epoch of the peer's latest grant.
+            if confirmed.epoch == 0 || confirmed.epoch != grant.epoch {
+                return 0;
+            }
+            let grant_end_ns = grant.sent_ns + self.drift.shortened(SUPPORT_NS);
+            grant_end_ns.min(confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS))
+        })
     }
 
     pub(crate) fn holds_lease(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
@@ -175,10 +170,11 @@ impl Leadership {
 
     /// Until when this voter may be bound by a lease promise; 0 if it is not.
     pub(crate) fn lease_promised_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
-        let binding = group.lease.lease_promise.as_ref().filter(|_| lease_promised_to(group, cx, peers).is_some());
-        binding.map_or(0, |binding| binding.until_ns).max(self.promises_from(group))
+        let promise = group.lease.promise.as_ref().filter(|_| lease_promised_to(group, cx, peers).is_some());
+        promise.map_or(0, |promise| promise.until_ns).max(self.promises_from(group))
     }
 
+    /// At startup: waits out the lease promises that the restart has erased.
     pub(crate) fn wait_before_promising(&mut self, cx: &Context, peers: &Peers, storage: &Storage) {
         // An empty WAL has cast no votes.
         if storage.recovered_end() > 0 && !peers.is_empty() {
@@ -199,10 +195,11 @@ impl Leadership {
         match message {
             // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
-                if lease_promised_to(group, cx, peers).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
+                if lease_promised_to(group, cx, peers)
+                    .is_some_and(|(to, promised)| to == peer && promised <= *ballot) =>
             {
                 mark(Mark::BindingReleased);
-                group.lease.lease_promise = None;
+                group.lease.promise = None;
                 false
             }
             // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
@@ -230,42 +227,39 @@ impl Leadership {
         cx: &Context,
         peers: &Peers,
     ) -> bool {
-        let Vote::Prepare { order, .. } = vote else { return false };
-        let bound = lease_promised_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *order);
-        let withholds = !self.may_promise(group, cx) || bound || self.holds_own_lease(group, cx, peers);
+        let Vote::Prepare { order: transferred_from, .. } = vote else { return false };
+        let is_promised =
+            lease_promised_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *transferred_from);
+        // A leader's own vote is part of its lease.
+        let withholds =
+            !self.may_promise(group, cx) || is_promised || !peers.is_empty() && self.holds_lease(group, cx, peers);
         if withholds {
             mark(Mark::PrepareWithheld);
         }
         withholds
     }
-
-    /// Whether this leader's own vote is part of a lease.
-    fn holds_own_lease(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        !peers.is_empty() && self.holds_lease(group, cx, peers)
-    }
 }
 
 /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
 pub(crate) fn lease_state<'a>(group: &'a mut Group, peers: &Peers) -> Option<&'a mut LeaseState> {
-    let count = peers.len();
-    let ballot = group.replica.epoch()?;
-    if group.lease.lease.ballot != ballot {
-        group.lease.lease =
-            LeaseState { ballot, peers: vec![PeerConfirmation::default(); count], ..LeaseState::default() };
+    let (ballot, state) = (group.replica.epoch()?, &mut group.lease.state);
+    if state.ballot != ballot {
+        *state = LeaseState { ballot, ..LeaseState::default() };
     }
-    // Nodes may have been registered since.
-    group.lease.lease.peers.resize(count, PeerConfirmation::default());
-    Some(&mut group.lease.lease)
+    // Nodes can be registered during a ballot.
+    state.peers.resize(peers.len(), PeerConfirmation::default());
+    Some(state)
 }
 
-/// The `needed`-th highest value of `value_of` among the group's other voters.
-fn quorum_value(group: &Group, needed: usize, of: impl Fn(usize, &PeerConfirmation) -> u64, peers: &Peers) -> u64 {
-    let confirmations = &group.lease.lease.peers;
+/// The `needed`-th highest `value` among the group's other voters.
+fn quorum_value(group: &Group, needed: usize, peers: &Peers, value: impl Fn(usize, &PeerConfirmation) -> u64) -> u64 {
+    debug_assert!(needed > 0, "a leader that is a quorum by itself needs no confirmation");
+    let confirmations = &group.lease.state.peers;
     let voters =
         confirmations.iter().enumerate().filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
-    let mut numbers: Vec<u64> = voters.map(|(peer, confirmed)| of(peer, confirmed)).collect();
-    numbers.sort_unstable_by(|a, b| b.cmp(a));
-    numbers.get(needed - 1).copied().unwrap_or(0)
+    let mut values: Vec<u64> = voters.map(|(peer, confirmed)| value(peer, confirmed)).collect();
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.get(needed - 1).copied().unwrap_or(0)
 }
 
 /// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
@@ -273,8 +267,8 @@ pub(crate) fn confirmed_round(group: &Group, peers: &Peers) -> u64 {
     let needed = group.others_needed();
     if needed == 0 {
         u64::MAX
-    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.lease.ballot) {
-        quorum_value(group, needed, |_, confirmed| confirmed.round, peers)
+    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.state.ballot) {
+        quorum_value(group, needed, peers, |_, confirmed| confirmed.round)
     } else {
         0
     }
@@ -285,60 +279,59 @@ pub(super) fn give_up_lease(group: &mut Group, peers: &Peers) {
     if is(Bug::LeaseIsKeptInTransfer) {
         return;
     }
-    if let Some(tenure) = lease_state(group, peers) {
-        tenure.lease_given_up = true;
+    if let Some(state) = lease_state(group, peers) {
+        state.given_up = true;
     }
 }
 
 /// Whether this leader may acquire or renew its lease.
 pub(crate) fn may_lease(group: &mut Group, peers: &Peers) -> bool {
-    lease_state(group, peers).is_some_and(|tenure| !tenure.lease_given_up)
+    lease_state(group, peers).is_some_and(|state| !state.given_up)
 }
 
-/// Confirms a peer's leadership, and makes a lease promise if `bind`. Returns whether it made one, or `None` if
+/// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one, or `None` if
 /// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
 pub(crate) fn confirm_leader(
     group: &mut Group,
     peer: usize,
     ballot: Ballot,
-    bind: bool,
+    wants_promise: bool,
     cx: &Context,
     peers: &Peers,
     storage: &Storage,
 ) -> Option<bool> {
-    let own = ballot.member == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
-    if !own || !group.replica.votes() || storage.has_lost_votes() {
+    let is_current = ballot.member == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
+    if !is_current || !group.replica.votes() || storage.has_lost_votes() {
         return None;
     }
     // A restarted voter waits out its lease promises only if its WAL is not empty.
     let granted = peers[peer].granted;
-    let binds = bind && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
-    if binds {
+    let promises = wants_promise && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
+    if promises {
         let until_ns = cx.now_ns + LEASE_PROMISE_NS;
-        group.lease.lease_promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
+        group.lease.promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
     }
-    Some(binds)
+    Some(promises)
 }
 
-/// Records a voter's confirmation of `ballot` in a ReadIndex round. `bound` is the epoch of its lease promise, if
-/// any.
+/// Records a voter's confirmation of `ballot` in a ReadIndex round. `promise_epoch` is the grant epoch of its lease
+/// promise, if it made one.
 pub(crate) fn on_leader_confirmed(
     group: &mut Group,
     peer: usize,
     ballot: Ballot,
     (round, sent_ns): (u64, u64),
-    bound: Option<u64>,
+    promise_epoch: Option<u64>,
     cx: &Context,
     peers: &Peers,
 ) {
-    let now_ns = cx.now_ns;
-    let Some(tenure) = lease_state(group, peers) else { return };
-    if tenure.ballot != ballot || sent_ns > now_ns {
+    let Some(state) = lease_state(group, peers) else { return };
+    if state.ballot != ballot || sent_ns > cx.now_ns {
         return;
     }
-    let confirmed = &mut tenure.peers[peer];
+    let confirmed = &mut state.peers[peer];
     confirmed.round = confirmed.round.max(round);
-    if let Some(epoch) = bound {
+    if let Some(epoch) = promise_epoch {
         mark(Mark::VoterBound);
         (confirmed.epoch, confirmed.requested_ns) = (epoch, sent_ns);
     }
@@ -346,9 +339,9 @@ pub(crate) fn on_leader_confirmed(
 
 /// The peer and ballot of this voter's lease promise, while it holds.
 fn lease_promised_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
-    let binding = group.lease.lease_promise.as_ref()?;
-    let lasts = binding.ballot == group.replica.promised()
-        && cx.now_ns < binding.until_ns
-        && peers[binding.peer].granted.holds(binding.epoch, cx.now_ns);
-    lasts.then_some((binding.peer, binding.ballot))
+    let promise = group.lease.promise.as_ref()?;
+    let lasts = promise.ballot == group.replica.promised()
+        && cx.now_ns < promise.until_ns
+        && peers[promise.peer].granted.holds(promise.epoch, cx.now_ns);
+    lasts.then_some((promise.peer, promise.ballot))
 }

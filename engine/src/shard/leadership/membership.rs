@@ -4,7 +4,7 @@
 //! slot after the new configuration is chosen. That takes a leader elected by the new voters, so the old voters are no
 //! longer needed.
 //!
-//! Invariant: a group has at most one pending change, and is then in the shard's list of changing groups.
+//! Invariant: a group has at most one pending change, and is then in [`Leadership::reconfiguring`].
 
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
@@ -28,14 +28,15 @@ pub(super) const POLL_NS: u64 = 500_000_000;
 /// A membership change in progress.
 pub(crate) struct PendingChange {
     pub(super) change: MembershipChange,
-    pub(super) stage: DepartureStage,
+    pub(super) stage: ChangeStage,
     pub(super) deadline_ns: u64,
     /// When to next poll the new voter's progress, or repeat the request to the catalog.
     pub(super) poll_ns: u64,
     pub(super) reply: ReplyTo<MembershipOutcome>,
 }
 
-pub(crate) enum DepartureStage {
+/// The progress of a [`PendingChange`].
+pub(crate) enum ChangeStage {
     /// Not proposed yet: the leader is busy, or the new voter is catching up.
     Waiting,
     /// The group is placed, so the change is requested from its catalog as a replica move.
@@ -50,8 +51,7 @@ impl Leadership {
     /// Whether a change that involves `node` is proposed but not yet known to be chosen.
     pub(crate) fn has_proposed_vote_for(&self, node: u64, groups: &Groups) -> bool {
         let mut changes = self.reconfiguring.iter().filter_map(|idx| groups[*idx].change.as_ref());
-        changes
-            .any(|pending| matches!(pending.stage, DepartureStage::Proposed(..)) && pending.change.node() == Some(node))
+        changes.any(|pending| matches!(pending.stage, ChangeStage::Proposed(..)) && pending.change.node() == Some(node))
     }
 
     /// Fails the group's membership change, if one is in progress.
@@ -72,10 +72,10 @@ impl Leadership {
 
 /// A group's membership, as known on this node.
 pub(crate) fn membership(group: &Group, cx: &Context, peers: &Peers) -> Membership {
-    membership_of(group, group.replica.configuration(), cx, peers)
+    membership_under(group, group.replica.configuration(), cx, peers)
 }
 
-fn membership_of(group: &Group, configuration: &Configuration, cx: &Context, peers: &Peers) -> Membership {
+fn membership_under(group: &Group, configuration: &Configuration, cx: &Context, peers: &Peers) -> Membership {
     let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
     let mut learners: Vec<u64> =
         peers.replica_peers(group).into_iter().map(|peer| peers[peer].node).chain([cx.node]).collect();
@@ -86,6 +86,7 @@ fn membership_of(group: &Group, configuration: &Configuration, cx: &Context, pee
     Membership { version: configuration.version, phase_1, phase_2, majority, voters, witnesses, learners }
 }
 
+/// Checks that this node can start `change` on the configuration with this `version`.
 pub(super) fn check_change(
     group: &Group,
     version: u64,
@@ -130,8 +131,8 @@ pub(super) fn check_change(
             if configuration.add(node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
         {
             let (voters, witnesses) = (configuration.voters.len() + 1, configuration.witnesses() + 1);
-            let (room, is_witness) = (voters <= VOTERS_MAX, is_witness(node));
-            Err(if room && is_witness {
+            let (has_room, is_witness) = (voters <= VOTERS_MAX, is_witness(node));
+            Err(if has_room && is_witness {
                 quorum_error(configuration.phase_2, voters, witnesses)
             } else {
                 MembershipError::TooMany
@@ -164,23 +165,23 @@ pub(super) fn check_change(
 }
 
 /// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
-fn outcome_of_move(
-    idx: GroupIdx,
-    wish: &Move,
+fn move_outcome(
+    group: &Group,
+    request: &Move,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
-    let assignment = groups.assignment_of(wish.group)?;
-    if assignment.version == wish.version {
+    let assignment = groups.assignment_of(request.group)?;
+    if assignment.version == request.version {
         return None;
     }
-    if assignment.nodes() != wish.nodes {
+    if assignment.nodes() != request.nodes {
         return Some(Err(MembershipError::Unknown));
     }
-    let membership = Membership { learners: Vec::new(), ..membership(&groups[idx], cx, peers) };
+    let membership = Membership { learners: Vec::new(), ..membership(group, cx, peers) };
     let is_known =
-        membership.voters.len() == wish.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
+        membership.voters.len() == request.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
     (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
 }
 
@@ -189,68 +190,68 @@ fn too_few_reachable(group: &Group, next: &Configuration, cx: &Context, peers: &
     MembershipError::TooFew { voters, needed, reached: peers.reachable(group, next, cx) }
 }
 
-pub(super) fn outcome_of_change(
+/// The outcome of the group's pending change; `None` while the change is in progress.
+pub(super) fn change_outcome(
     idx: GroupIdx,
     cx: &Context,
     groups: &mut Groups,
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
-    let leader = groups[idx].leader_node();
     let group = &mut groups[idx];
     let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
-    let governing = group.replica.configuration();
-    let pending = group.change.as_mut().expect("it is followed");
-    if let DepartureStage::Proposed(next, _) = &pending.stage
-        && governing.version >= next.version
+    let current = group.replica.configuration();
+    let pending = group.change.as_mut().expect("a reconfiguring group has a change");
+    if let ChangeStage::Proposed(next, _) = &pending.stage
+        && current.version >= next.version
     {
-        if governing != next {
+        if current != next {
             // Another configuration replaced or followed the proposed one; this node cannot tell which.
             return Some(Err(MembershipError::Unknown));
         }
-        pending.stage = DepartureStage::InEffect(next.clone());
+        pending.stage = ChangeStage::InEffect(next.clone());
     }
-    let late = cx.now_ns >= pending.deadline_ns || cx.stopping;
+    let is_late = cx.now_ns >= pending.deadline_ns || cx.stopping;
+    let group = &groups[idx];
+    let (pending, current) = (group.change.as_ref()?, group.replica.configuration());
     match &pending.stage {
         // A later configuration also proves success: the new voters, or their successors, chose it.
-        DepartureStage::InEffect(next) if chosen > group.replica.configured_at() || governing != next => {
-            let next = next.clone();
-            Some(Ok(membership_of(&groups[idx], &next, cx, peers)))
+        ChangeStage::InEffect(next) if chosen > group.replica.configured_at() || current != next => {
+            Some(Ok(membership_under(group, next, cx, peers)))
         }
-        DepartureStage::MoveRequested(wish) => {
-            let wish = wish.clone();
-            outcome_of_move(idx, &wish, cx, groups, peers).or(late.then_some(Err(MembershipError::Unknown)))
+        ChangeStage::MoveRequested(request) => {
+            move_outcome(group, request, cx, groups, peers).or(is_late.then_some(Err(MembershipError::Unknown)))
         }
         // A new leader has started without the change, so waiting would only use up the caller's timeout.
-        DepartureStage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
-        DepartureStage::Waiting if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
-        DepartureStage::Waiting if late => {
-            let (change, configuration) = (pending.change, governing.clone());
-            Some(Err(match change {
-                MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
-                    let peer = peers.peer_on(&groups[idx], node).map(|peer| &peers[peer]);
-                    let next = peer.and_then(|peer| configuration.add(node, peers.replica_on(&groups[idx], peer)));
-                    match next.filter(|next| {
-                        peers.reachable(&groups[idx], next, cx) > peers.reachable(&groups[idx], &configuration, cx)
-                    }) {
-                        Some(next) if !peers.has_quorums(&groups[idx], &next, cx) => {
-                            too_few_reachable(&groups[idx], &next, cx, peers)
-                        }
-                        _ => MembershipError::NotCaughtUp(node),
-                    }
-                }
-                MembershipChange::Replace(_, node) => MembershipError::NotCaughtUp(node),
-                MembershipChange::Remove(node) => MembershipError::WouldStop(node),
-                MembershipChange::Quorum(phase_2) => match configuration.resize(phase_2) {
-                    Some(next) => too_few_reachable(&groups[idx], &next, cx, peers),
-                    None => MembershipError::Quorum { phase_2, voters: configuration.voters.len() },
-                },
-            }))
-        }
-        _ if late => Some(Err(MembershipError::Unknown)),
+        ChangeStage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
+        ChangeStage::Waiting if !leads => Some(Err(Rejection::NotLeader { leader: group.leader_node() }.into())),
+        ChangeStage::Waiting if is_late => Some(Err(timeout_error(group, pending.change, cx, peers))),
+        _ if is_late => Some(Err(MembershipError::Unknown)),
         _ => None,
     }
 }
 
+/// Why a change could not be proposed before its deadline.
+fn timeout_error(group: &Group, change: MembershipChange, cx: &Context, peers: &Peers) -> MembershipError {
+    let current = group.replica.configuration();
+    match change {
+        MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
+            let peer = peers.peer_on(group, node).map(|peer| &peers[peer]);
+            let next = peer.and_then(|peer| current.add(node, peers.replica_on(group, peer)));
+            match next.filter(|next| peers.reachable(group, next, cx) > peers.reachable(group, current, cx)) {
+                Some(next) if !peers.has_quorums(group, &next, cx) => too_few_reachable(group, &next, cx, peers),
+                _ => MembershipError::NotCaughtUp(node),
+            }
+        }
+        MembershipChange::Replace(_, node) => MembershipError::NotCaughtUp(node),
+        MembershipChange::Remove(node) => MembershipError::WouldStop(node),
+        MembershipChange::Quorum(phase_2) => match current.resize(phase_2) {
+            Some(next) => too_few_reachable(group, &next, cx, peers),
+            None => MembershipError::Quorum { phase_2, voters: current.voters.len() },
+        },
+    }
+}
+
+/// Logs and reports a new configuration.
 pub(crate) fn on_reconfigured(group: &Group, cx: &Context) {
     let configuration = group.replica.configuration();
     if configuration.version > 0 {

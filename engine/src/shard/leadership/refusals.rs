@@ -14,7 +14,6 @@ use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::shard::storage::retention::retention_policy;
 use crate::shard::writes::Writes;
-use crate::state::group_idx::GroupIdx;
 
 /// The cached flags and their expiry time. Computing the flags scans all groups.
 #[derive(Default)]
@@ -28,17 +27,13 @@ impl Leadership {
         }
         let Refusals(cached) = &self.refusals;
         if cx.now_ns >= cached.get().1 {
-            let is_refused = |idx: &GroupIdx| {
-                let group = &groups[*idx];
+            let is_refused = |group: &&Group| {
                 group.kind.is_user_group()
                     && group.replica.leads()
-                    && storage.overload_for(&groups[*idx], writes.queued_bytes(), cx).is_some()
+                    && storage.overload_for(group, writes.queued_bytes(), cx).is_some()
             };
-            let refused = groups.indexes().filter(is_refused);
-            cached.set((
-                refused.fold(0, |flags, idx| flags | refusal_flag(&groups[idx], cx)),
-                groups.next_sweep_ns(HEARTBEAT_NS, cx),
-            ));
+            let flags = groups.iter().filter(is_refused).fold(0, |flags, group| flags | refusal_flag(group, cx));
+            cached.set((flags, groups.next_sweep_ns(HEARTBEAT_NS, cx)));
         }
         cached.get().0
     }

@@ -94,8 +94,8 @@ pub(crate) struct LeaderTransfers {
     /// Whether the last round reached that limit.
     failback_full: bool,
     disk: SlowDiskDetector,
-    pub(super) evacuation: Evacuation,
-    pub(super) leaving: Option<Leaving>,
+    evacuation: Evacuation,
+    leaving: Option<Leaving>,
     /// When the latest shutdown announcement of a peer expires.
     pub(super) peers_leave_until_ns: u64,
 }
@@ -155,29 +155,28 @@ impl Leadership {
         groups: &mut Groups,
         peers: &Peers,
     ) -> Result<bool, TransferError> {
-        let group = &groups[idx];
+        let group = &mut groups[idx];
         let Some(ballot) = group.replica.epoch() else {
-            return Err(TransferError::NotLeader { leader: groups[idx].leader_node() });
+            return Err(TransferError::NotLeader { leader: group.leader_node() });
         };
         if group.transfer.is_some() {
             return Err(TransferError::Busy);
         }
         if to == cx.node {
-            pin_leadership(&mut groups[idx], peers);
+            pin_leadership(group, peers);
             return Ok(false);
         }
         if cx.config.is_witness(to) {
             return Err(TransferError::Witness(to));
         }
-        let ready = |index: &usize| {
-            let peer = &peers[*index];
+        let is_ready = |peer_idx: &usize| {
+            let peer = &peers[*peer_idx];
             peer.connection.is_some()
                 && !peer.fitness.is_leaving()
-                && peers.member_id_of(&groups[idx], *index).learner_peer().is_none()
+                && peers.member_id_of(group, *peer_idx).learner_peer().is_none()
         };
-        let peer = peers.peer_on(&groups[idx], to).filter(ready);
-        let peer = peer.ok_or(TransferError::NotReady(to))?;
-        let transfer = LeaderTransfer {
+        let peer = peers.peer_on(group, to).filter(is_ready).ok_or(TransferError::NotReady(to))?;
+        group.transfer = Some(LeaderTransfer {
             peer,
             ballot,
             deadline_ns: cx.now_ns.saturating_add(timeout_ns),
@@ -185,8 +184,8 @@ impl Leadership {
             pauses_proposals: false,
             campaign_sent_ns: None,
             reply: None,
-        };
-        groups[idx].transfer = Some(transfer);
+        });
+        debug_assert!(!self.transfers.groups.contains(&idx), "only groups with a transfer are listed");
         self.transfers.groups.push(idx);
         Ok(true)
     }
@@ -209,13 +208,13 @@ impl Leadership {
     pub(super) fn end_transfer(
         &mut self,
         group: &mut Group,
-        end: Result<(), TransferError>,
+        result: Result<(), TransferError>,
         cx: &mut Context,
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
         let Some(LeaderTransfer { peer, reply, .. }) = group.transfer.take() else { return };
-        if end.is_ok() {
+        if result.is_ok() {
             mark(Mark::Transferred);
             self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(cx.now_ns));
         } else {
@@ -225,9 +224,9 @@ impl Leadership {
             (self.transfers.failback_limit, self.transfers.failback_full) = (FAILBACK_GROUPS_MIN, false);
             peers[peer].healthy_since_ns = cx.now_ns + FAILBACK_BACKOFF_NS - HEALTHY_NS;
         }
-        tracing::debug!(group = group.ids.id, to = peers[peer].node, ?end, "handed over");
+        tracing::debug!(group = group.ids.id, to = peers[peer].node, ?result, "leadership transfer ended");
         if let Some(reply) = reply {
-            clients.send_response(reply, end, cx);
+            clients.send_response(reply, result, cx);
         }
     }
 
@@ -241,18 +240,15 @@ impl Leadership {
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        self.transfers.groups.retain(|of| *of != idx);
+        self.transfers.groups.retain(|other| *other != idx);
         self.end_transfer(&mut groups[idx], Err(error), cx, clients, peers);
     }
 
     /// Tracks a group that this node leads, if its preferred leader is another node.
     pub(crate) fn track_unpreferred(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        if group.preference.preferred != 0
-            && group.preference.preferred != cx.node
-            && !group.preference.leads_unpreferred
-        {
-            group.preference.leads_unpreferred = true;
+        let preference = &mut groups[idx].preference;
+        if preference.preferred != 0 && preference.preferred != cx.node && !preference.leads_unpreferred {
+            preference.leads_unpreferred = true;
             self.transfers.unpreferred.push(idx);
         }
     }
@@ -274,10 +270,10 @@ impl Leadership {
             // The last round was full and had no failure.
             self.transfers.failback_limit = (2 * self.transfers.failback_limit).min(FAILBACK_GROUPS_MAX);
         }
-        let (mut begun, most) = (self.transfers.groups.len(), self.transfers.failback_limit);
-        let mut strays = std::mem::take(&mut self.transfers.unpreferred);
-        strays.retain(|idx| {
-            if begun >= most {
+        let (mut in_progress, limit) = (self.transfers.groups.len(), self.transfers.failback_limit);
+        let mut unpreferred = std::mem::take(&mut self.transfers.unpreferred);
+        unpreferred.retain(|idx| {
+            if in_progress >= limit {
                 return true;
             }
             let group = &mut groups[*idx];
@@ -285,20 +281,20 @@ impl Leadership {
                 group.preference.leads_unpreferred = false;
                 return false;
             }
-            let (home, sent_here) = (group.preference.preferred, group.preference.transferred_here);
-            let stays = sent_here == Some(peers.boot_of(home));
-            if !stays
-                && can_take_over(&groups[*idx], home, cx, peers)
-                && self.begin_transfer(*idx, home, FAILBACK_TIMEOUT_NS, cx, groups, peers) == Ok(true)
+            let (preferred, transferred_here) = (group.preference.preferred, group.preference.transferred_here);
+            let is_pinned = transferred_here == Some(peers.boot_of(preferred));
+            if !is_pinned
+                && can_take_over(group, preferred, cx, peers)
+                && self.begin_transfer(*idx, preferred, FAILBACK_TIMEOUT_NS, cx, groups, peers) == Ok(true)
             {
                 mark(Mark::GroupGoesHome);
-                begun += 1;
+                in_progress += 1;
             }
             true
         });
-        self.transfers.failback_full = begun >= most;
-        strays.append(&mut self.transfers.unpreferred);
-        self.transfers.unpreferred = strays;
+        self.transfers.failback_full = in_progress >= limit;
+        unpreferred.append(&mut self.transfers.unpreferred);
+        self.transfers.unpreferred = unpreferred;
     }
 
     /// Fails all transfers because the node is stopping.
@@ -354,6 +350,7 @@ fn can_take_over(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bo
     lag.is_some_and(|lag| lag <= FAILBACK_LAG_MAX) && is_peer_healthy(peer, cx, peers)
 }
 
+/// Whether a peer has been fit to lead for [`HEALTHY_NS`].
 fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
     let peer = &peers[peer];
     let has_good_disk = peer.fitness.disk() == DiskSpeed::Normal
@@ -368,8 +365,8 @@ fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
 }
 
 impl From<Result<(), TransferError>> for ReplyV1 {
-    fn from(end: Result<(), TransferError>) -> Self {
-        match end {
+    fn from(result: Result<(), TransferError>) -> Self {
+        match result {
             Ok(()) => Self::Done,
             Err(TransferError::NotLeader { leader }) => {
                 Self::Rejected { rejection: RejectionV1::NotLeader, leader: leader.unwrap_or(0) }

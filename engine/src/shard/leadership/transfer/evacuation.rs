@@ -34,12 +34,7 @@ pub(crate) struct Evacuation {
 }
 
 impl Evacuation {
-    /// Forces a sweep in the next turn.
-    pub(crate) fn restart(&mut self) {
-        *self = Self::default();
-    }
-
-    pub(crate) fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         self.queue.len()
     }
 
@@ -64,11 +59,8 @@ impl Leadership {
         let mut is_done = false;
         if self.transfers.evacuation.queue.is_empty() && cx.now_ns >= self.transfers.evacuation.sweep_ns {
             let leads = |idx: &GroupIdx| groups[*idx].replica.leads() && !groups[*idx].is_vacant();
-            let queue: Vec<GroupIdx> = groups
-                .indexes()
-                .filter(leads)
-                .filter(|idx| self.successor(&groups[*idx], cx, peers).is_some())
-                .collect();
+            let has_successor = |idx: &GroupIdx| self.successor(&groups[*idx], cx, peers).is_some();
+            let queue: Vec<GroupIdx> = groups.indexes().filter(leads).filter(has_successor).collect();
             is_done = queue.is_empty() && !self.transfers.is_busy();
             let sweep_ns =
                 if self.is_leaving() { cx.now_ns + SWEEP_LEAVING_NS } else { groups.next_sweep_ns(SWEEP_SLOW_NS, cx) };
@@ -81,15 +73,9 @@ impl Leadership {
                 && !groups[idx].frozen
                 && let Some(peer) = self.successor(&groups[idx], cx, peers)
             {
+                let timeout_ns = TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers);
                 // The next sweep retries a group that is already in a transfer or does not accept proposals yet.
-                let _ = self.begin_transfer(
-                    idx,
-                    peers[peer].node,
-                    TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers),
-                    cx,
-                    groups,
-                    peers,
-                );
+                let _ = self.begin_transfer(idx, peers[peer].node, timeout_ns, cx, groups, peers);
             }
         }
         is_done
@@ -109,23 +95,32 @@ impl Leadership {
         let lags = |peer: usize| {
             group.replica.lag_of(peers.member_id_of(group, peer)).is_some_and(|lag| lag > FAILBACK_LAG_MAX)
         };
-        let is_able = |index: &usize| {
-            let peer = &peers[*index];
+        let is_eligible = |peer_idx: &usize| {
+            let peer = &peers[*peer_idx];
             let is_faster = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
                 && (peer.fitness.disk() == DiskSpeed::Normal || is(Bug::DisksAreJudgedAlone));
-            !peers.replica_of(group, *index).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
+            !peers.replica_of(group, *peer_idx).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
         };
-        let rank = |index: &usize| {
-            let peer = &peers[*index];
-            // A node that has just started refuses to campaign. After a failed transfer, `healthy_ns` is in the future.
-            let doubt_ns = if now_ns < peer.healthy_since_ns + 2 * SUPPORT_NS { peer.healthy_since_ns } else { 0 };
+        let rank = |peer_idx: &usize| {
+            let peer = &peers[*peer_idx];
+            // A node that has just started refuses to campaign. After a failed transfer, `healthy_since_ns` is
+            // in the future.
+            let penalty_ns = if now_ns < peer.healthy_since_ns + 2 * SUPPORT_NS { peer.healthy_since_ns } else { 0 };
             let is_quiet = now_ns > peer.acked_ns + 3 * HEARTBEAT_NS;
             let is_slow = peer.fitness.disk() == DiskSpeed::Slow;
             // Spreads the groups over peers that are equally good.
-            let lot = (group.ids.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let lot = (lot ^ lot >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            (peer.disk_full, is_quiet, doubt_ns, lags(*index), is_slow, peer.node != group.preference.preferred, lot)
+            let hash = (group.ids.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let hash = (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            (
+                peer.disk_full,
+                is_quiet,
+                penalty_ns,
+                lags(*peer_idx),
+                is_slow,
+                peer.node != group.preference.preferred,
+                hash,
+            )
         };
-        peers.staying_voters(group).filter(is_able).min_by_key(rank)
+        peers.staying_voters(group).filter(is_eligible).min_by_key(rank)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use synod_core::planted::{Bug, is};
 
-use super::evacuation::TRANSFER_TIMEOUT_NS;
+use super::evacuation::{Evacuation, TRANSFER_TIMEOUT_NS};
 use crate::codec::wire::condition::Condition;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -31,11 +31,11 @@ pub(crate) type OnLeft = Box<dyn FnOnce(usize) + Send>;
 
 /// The progress of a shard that is leaving.
 pub(crate) struct Leaving {
-    pub(in crate::shard::leadership) began_ns: u64,
-    pub(in crate::shard::leadership) progress_ns: u64,
-    pub(in crate::shard::leadership) transferred: usize,
+    began_ns: u64,
+    progress_ns: u64,
+    transferred: usize,
     /// `None` once the phase has ended.
-    pub(in crate::shard::leadership) on_left: Option<OnLeft>,
+    on_left: Option<OnLeft>,
 }
 
 impl Leaving {
@@ -50,6 +50,12 @@ impl Leadership {
         self.transfers.leaving.is_some()
     }
 
+    /// Starts the phase, with an evacuation sweep in the next turn.
+    pub(crate) fn start_leaving(&mut self, on_left: OnLeft, now_ns: u64) {
+        let leaving = Leaving { began_ns: now_ns, progress_ns: now_ns, transferred: 0, on_left: Some(on_left) };
+        (self.transfers.leaving, self.transfers.evacuation) = (Some(leaving), Evacuation::default());
+    }
+
     /// Ends the phase once the groups are transferred and the peers have released this shard, or on timeout.
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
@@ -61,9 +67,9 @@ impl Leadership {
         }
         let (shard, groups) = (cx.shard, leaving.transferred);
         if !is_evacuated && self.transfers.groups.len() + self.transfers.evacuation.waiting() > 0 {
-            tracing::warn!(shard, groups, "not all groups were handed over in time: the others will elect a leader");
+            tracing::warn!(shard, groups, "leadership transfers timed out: the remaining groups will elect leaders");
         } else if groups > 0 {
-            tracing::info!(shard, groups, "groups were handed over before the stop");
+            tracing::info!(shard, groups, "transferred leadership before shutdown");
         }
         leaving.on_left.take().into_iter().for_each(|on_left| on_left(groups));
     }

@@ -73,9 +73,9 @@ impl SlowDiskDetector {
     fn evaluate(&mut self, peers_us: Option<u32>, now_ns: u64) {
         let (mut sorted, count) = (self.samples_us, self.count.min(SAMPLES));
         sorted[..count].sort_unstable();
-        let kept = &sorted[..count - count / 8];
-        let sum: u64 = kept.iter().copied().map(u64::from).sum();
-        let own_us = sum.checked_div(kept.len() as u64).map_or(0, |mean| mean.max(1));
+        let fastest = &sorted[..count - count / 8];
+        let sum: u64 = fastest.iter().copied().map(u64::from).sum();
+        let own_us = sum.checked_div(fastest.len() as u64).map_or(0, |mean| mean.max(1));
         self.typical_us = own_us as u32;
         self.peers_us = peers_us.unwrap_or(self.peers_us);
         let limit_us = FLOOR_US.max(FACTOR * u64::from(self.peers_us));
@@ -133,20 +133,19 @@ impl Leadership {
         own_ns.max(quorum_us.map_or(0, allowance_ns))
     }
 
-    /// Called once a turn.
+    /// Samples, evaluates and probes the disk. Called once a turn.
     pub(crate) fn watch_disk(&mut self, cx: &Context, peers: &Peers, storage: &mut Storage) {
         let (now_ns, sequence) = (cx.now_ns, storage.writer().durable_through());
         if sequence > storage.recovered_end() {
-            self.transfers.disk.sample(sequence, self.elections.write_ns, now_ns);
+            self.transfers.disk.sample(sequence, self.elections.sync_ns, now_ns);
         }
         if now_ns < self.transfers.disk.due_ns || !cx.started {
             return;
         }
         // Slightly early, so that an idle shard skips no tick.
         self.transfers.disk.due_ns = now_ns + EVALUATE_NS * 3 / 4;
-        let config = &cx.config;
         // A witness writes no payloads, so its sync times are not comparable.
-        let full_replicas = peers.iter().filter(|peer| peer.is_up() && !config.is_witness(peer.node));
+        let full_replicas = peers.iter().filter(|peer| peer.is_up() && !cx.config.is_witness(peer.node));
         let mut times_us: Vec<u32> = full_replicas.map(|peer| peer.fitness.sync_us()).filter(|us| *us > 0).collect();
         times_us.sort_unstable();
         let median_us = times_us.get(times_us.len().saturating_sub(1) / 2).copied();
@@ -193,13 +192,13 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// One write and one verdict every 100 ms; the sync times repeat.
-    fn run(watch: &mut SlowDiskDetector, steps: usize, syncs_ms: &[u64], peers_ms: u32) -> DiskSpeed {
+    fn run(detector: &mut SlowDiskDetector, steps: usize, syncs_ms: &[u64], peers_ms: u32) -> DiskSpeed {
         for sync_ms in syncs_ms.iter().cycle().take(steps) {
-            let (sequence, now_ns) = (watch.sampled.0 + 1, watch.sampled.1 + EVALUATE_NS);
-            watch.sample(sequence, sync_ms * MS, now_ns);
-            watch.evaluate(Some(peers_ms * 1000), now_ns);
+            let (sequence, now_ns) = (detector.sampled.0 + 1, detector.sampled.1 + EVALUATE_NS);
+            detector.sample(sequence, sync_ms * MS, now_ns);
+            detector.evaluate(Some(peers_ms * 1000), now_ns);
         }
-        watch.speed
+        detector.speed
     }
 
     #[test]
@@ -214,12 +213,12 @@ mod tests {
 
     #[test]
     fn a_burst_passes_and_a_verdict_outlasts_small_changes() {
-        let mut watch = SlowDiskDetector::default();
-        run(&mut watch, 20, &[1], 1);
-        assert_eq!(run(&mut watch, 5, &[400], 1), DiskSpeed::Suspect);
-        assert!((0..30).all(|_| run(&mut watch, 1, &[1], 1) != DiskSpeed::Slow));
-        assert_eq!(run(&mut watch, 40, &[25], 1), DiskSpeed::Slow);
-        assert_eq!(run(&mut watch, 40, &[15], 1), DiskSpeed::Slow);
-        assert_eq!(run(&mut watch, 16, &[5], 1), DiskSpeed::Normal);
+        let mut detector = SlowDiskDetector::default();
+        run(&mut detector, 20, &[1], 1);
+        assert_eq!(run(&mut detector, 5, &[400], 1), DiskSpeed::Suspect);
+        assert!((0..30).all(|_| run(&mut detector, 1, &[1], 1) != DiskSpeed::Slow));
+        assert_eq!(run(&mut detector, 40, &[25], 1), DiskSpeed::Slow);
+        assert_eq!(run(&mut detector, 40, &[15], 1), DiskSpeed::Slow);
+        assert_eq!(run(&mut detector, 16, &[5], 1), DiskSpeed::Normal);
     }
 }
