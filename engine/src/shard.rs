@@ -212,7 +212,7 @@ impl Shard {
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
         self.serve_index_reads();
 
-        // Pass applied entries to the apply threads, and advance leadership transfers.
+        // Pass chosen entries to the apply threads, and advance leadership transfers.
         self.applier.start_apply_jobs(&mut self.groups);
         self.step_transfers();
         if self.writes.completions() > 0 {

@@ -1,5 +1,7 @@
 //! What every part of a shard needs: the clock, the node's config, and the ways to report to the driver and to the
 //! embedder.
+//!
+//! Invariant: time and randomness come only from the driver and the seed, so the simulator can replay a run.
 
 pub(crate) mod counters;
 pub(crate) mod events;
@@ -18,10 +20,14 @@ use events::OnEvent;
 use timeouts::Timeouts;
 
 pub(crate) struct Context {
+    /// Requests to the driver, which drains them.
     pub(crate) notices: Vec<Notice>,
+    /// Latency histograms for the phases of a commit.
     pub(crate) phases: Phases,
     pub(crate) counters: ShardCounters,
+    /// The driver's last clock reading. The shard never reads a clock itself.
     pub(crate) now_ns: u64,
+    /// The WAL has opened its first segment, so timers run.
     pub(crate) started: bool,
     pub(crate) node: u64,
     /// This shard's number.
@@ -29,10 +35,13 @@ pub(crate) struct Context {
     /// How many shards the node has.
     pub(crate) shards: usize,
     pub(crate) shard_map: ShardMap,
+    /// The current shard of every group on the node.
     pub(crate) placement: Arc<Placement>,
+    /// The state of a xorshift generator; never 0.
     random: u64,
     /// The fatal error that stops this shard.
     fatal: Option<String>,
+    /// Shutdown has begun.
     pub(crate) stopping: bool,
     /// The embedder's event listener.
     pub(crate) listener: Option<OnEvent>,
@@ -63,12 +72,6 @@ impl Context {
             counters: ShardCounters::default(),
         }
     }
-}
-
-impl Context {
-    pub(crate) fn now_us(&self) -> u64 {
-        self.now_ns / 1000
-    }
 
     pub(crate) fn random_in(&mut self, range: std::ops::Range<u64>) -> u64 {
         self.random ^= self.random << 13;
@@ -86,7 +89,7 @@ impl Context {
         self.fatal.is_some()
     }
 
-    /// The reason why the shard must stop, if there is one.
+    /// Returns the fatal error, if there is one.
     pub(crate) fn check_failure(&self) -> Result<(), String> {
         self.fatal.clone().map_or(Ok(()), Err)
     }

@@ -1,9 +1,8 @@
-//! A shard's state for one group: the replica, open batches, in-flight proposals and apply state.
+//! A shard's state for one group: its replica, and one field for each part of the shard. Also the batches of proposals.
 //!
 //! Invariants:
-//! - `durable <= appended`.
 //! - A batch of a session, or with a large entry, is never shared with other proposals.
-//! - The WAL keeps every slot after `gone`.
+//! - The WAL keeps every slot after [`GroupRetention::reclaimed_to`].
 
 use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
@@ -20,8 +19,7 @@ use super::leadership::announcements::CommitAnnouncer;
 use super::leadership::elections::GroupElection;
 use super::leadership::leases::GroupLease;
 use super::leadership::membership::PendingChange;
-use super::leadership::transfer::LeaderTransfer;
-use super::leadership::transfer::Preference;
+use super::leadership::transfer::{LeaderTransfer, Preference};
 use super::reads::GroupReads;
 use super::storage::records::GroupRecords;
 use super::storage::retention::GroupRetention;
@@ -136,14 +134,14 @@ pub(crate) enum GroupKind {
     Catalog,
     /// A dynamic group, created by the command in this slot of its catalog.
     Dynamic(Slot),
-    /// A vacant entry in `Shard::groups`.
+    /// A tombstone in the [table](super::groups::Groups) of groups.
     Vacant,
 }
 
 impl GroupKind {
     /// The kind of a group created in this catalog slot; slot 0 means a static group.
-    pub(crate) fn from_creation_slot(made: Slot) -> Self {
-        if made == Slot::ZERO { Self::Static } else { Self::Dynamic(made) }
+    pub(crate) fn from_creation_slot(slot: Slot) -> Self {
+        if slot == Slot::ZERO { Self::Static } else { Self::Dynamic(slot) }
     }
 
     /// The prefix of the group's session ids, so that a group re-created under the same id rejects its predecessor's
@@ -173,7 +171,7 @@ pub(crate) struct GroupIds {
 
 /// A replica, and each part's state for it.
 ///
-/// Fields are ordered by use, so that a loop over many groups [prefetches](super::prefetch) only part of each.
+/// Fields are ordered by use, so that a loop over many groups [prefetches](super::groups::prefetch) only part of each.
 #[repr(C, align(64))]
 pub(crate) struct Group {
     // Used by proposals.
@@ -190,7 +188,7 @@ pub(crate) struct Group {
     pub(crate) frozen: bool,
     pub(crate) records: GroupRecords,
     pub(crate) election: GroupElection,
-    pub(crate) announcing: CommitAnnouncer,
+    pub(crate) announcer: CommitAnnouncer,
     pub(crate) replica: Replica<Payload>,
 
     // Used when applying.
@@ -198,7 +196,7 @@ pub(crate) struct Group {
     pub(crate) delivery: GroupDelivery,
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
-    pub(crate) agreement: DivergenceCheck,
+    pub(crate) divergence: DivergenceCheck,
     pub(crate) reads: GroupReads,
     pub(crate) checkpoints: GroupCheckpoints,
 
@@ -238,10 +236,8 @@ impl Group {
     /// that an idle shard has none.
     ///
     /// The pattern names every field, so that a new field must be classified here. Work that callers wait for must also
-    /// be failed in [`Shard::remove_group`](super::Shard::retire) and when the group is [frozen](super::moving), and be
-    /// driven by `Shard::tick`.
+    /// be failed in `Shard::remove_group` and `Shard::freeze_group`, and be driven by [`tick`](super::Shard::tick).
     pub(crate) fn pending_work(&self) -> PendingWork {
-        // Exhaustive, so that a new field must be considered here.
         let Self {
             transfer,
             proposals,
@@ -264,10 +260,10 @@ impl Group {
             retention: _,
             // Work that the replica starts on its own, and for which no caller waits.
             election: _,
-            announcing: _,
+            announcer: _,
             lease: _,
             preference: _,
-            agreement: _,
+            divergence: _,
             missing: _,
             catch_up: _,
         } = self;
@@ -279,36 +275,38 @@ impl Group {
         }
     }
 
+    /// A static group whose WAL holds the slots after `reclaimed_to`, and whose state machine was restored up to index
+    /// `restored`.
     pub(crate) fn new(
-        names: GroupIds,
+        ids: GroupIds,
         replica: Replica<Payload>,
         apply: ApplyState,
-        (indexes, gone): (Indexes, Slot),
+        (indexes, reclaimed_to): (Indexes, Slot),
         machine: Option<Box<dyn StateMachine>>,
         checkpoints: GroupCheckpoints,
         restored: u64,
     ) -> Self {
         Self {
-            ids: names,
+            ids,
             kind: GroupKind::Static,
             dropping: false,
             frozen: false,
             transfer: None,
             proposals: GroupProposals::new(machine.as_deref()),
             election: GroupElection::default(),
-            announcing: CommitAnnouncer::default(),
+            announcer: CommitAnnouncer::default(),
             records: GroupRecords::new(replica.log().last(), machine.as_deref()),
             delivery: GroupDelivery::new(machine, apply.next_index, restored),
             replica,
             apply,
             indexes,
-            agreement: DivergenceCheck::default(),
+            divergence: DivergenceCheck::default(),
             reads: GroupReads::default(),
             checkpoints,
             missing: MissingEntries::default(),
             catch_up: LearnState::default(),
             change: None,
-            retention: GroupRetention::new(gone),
+            retention: GroupRetention::new(reclaimed_to),
             lease: GroupLease::default(),
             preference: Preference::default(),
             migration: 0,
@@ -355,40 +353,35 @@ impl Group {
 
     /// The last slot whose entries the state machine no longer needs.
     pub(crate) fn consumed(&self) -> Slot {
-        match self.has_machine() {
-            false => self.apply.slot,
-            true => {
-                let mut next = self.restored_index() + 1;
-                if self.delivery.machine_next() >= self.first_index() {
-                    // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
-                    next = next.min(self.delivery.machine_next());
-                }
-                let after = self.indexes.partition_point(|(_, first)| *first < next);
-                // The slot before the first one that is not fully consumed.
-                match self.indexes.get(after) {
-                    Some((slot, first)) if *first == next => Slot(slot.0 - 1),
-                    _ if next >= self.apply.next_index => self.apply.slot,
-                    _ if after == 0 => Slot::ZERO,
-                    _ => Slot(self.indexes[after - 1].0.0 - 1),
-                }
-            }
+        if !self.has_machine() {
+            return self.apply.slot;
+        }
+        let mut next = self.restored_index() + 1;
+        if self.delivery.machine_next() >= self.first_index() {
+            // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
+            next = next.min(self.delivery.machine_next());
+        }
+        let after = self.indexes.partition_point(|(_, first)| *first < next);
+        // The slot before the first one that is not fully consumed.
+        match self.indexes.get(after) {
+            Some((slot, first)) if *first == next => Slot(slot.0 - 1),
+            _ if next >= self.apply.next_index => self.apply.slot,
+            _ if after == 0 => Slot::ZERO,
+            _ => Slot(self.indexes[after - 1].0.0 - 1),
         }
     }
-}
 
-impl Group {
-    /// The node that leads a group, if known.
-    pub(crate) fn leader_of(&self) -> Option<u64> {
-        let replica = &self.replica;
-        Some(replica.configuration().voter(replica.leader()?.member)?.node)
+    /// The node that leads the group, if known.
+    pub(crate) fn leader_node(&self) -> Option<u64> {
+        Some(self.replica.configuration().voter(self.replica.leader()?.member)?.node)
     }
 
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
     /// maps to no existing session.
     pub(crate) fn convert_session_id(&self, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
         session.map(|(id, sequence)| {
-            let mark = if is_session(id) { self.kind.session_id_prefix() } else { 0 };
-            (id ^ mark, sequence)
+            let prefix = if is_session(id) { self.kind.session_id_prefix() } else { 0 };
+            (id ^ prefix, sequence)
         })
     }
 
@@ -398,7 +391,7 @@ impl Group {
     }
 
     /// The epoch at which this node accepts proposals for the group.
-    pub(crate) fn epoch_of(&self) -> Option<Epoch> {
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
         self.replica.epoch().map(Epoch)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A [`GroupIdx`] stays valid for the life of the shard: a removed group leaves a tombstone.
-//! - No lookup returns a tombstone. A lookup by uid returns no frozen group either, so messages from peers do not reach one.
+//! - No lookup returns a tombstone. A lookup by uid skips frozen groups too, so peers' messages do not reach them.
 
 pub(crate) mod prefetch;
 
@@ -21,6 +21,9 @@ use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Assignment;
 use prefetch::GROUPS_MIN;
+
+/// The minimum interval between two sweeps over all groups, per group.
+const SWEEP_NS: u64 = 250_000;
 
 pub(crate) struct Groups {
     all: Vec<Group>,
@@ -49,7 +52,7 @@ impl Groups {
             shard_map,
             shard,
         };
-        table.indexes().for_each(|idx| table.enter(idx));
+        table.indexes().for_each(|idx| table.register(idx));
         table
     }
 
@@ -57,7 +60,7 @@ impl Groups {
         self.all.len()
     }
 
-    /// All indexes, those of tombstones too. The iterator does not borrow the table.
+    /// All indexes, including tombstones. The iterator does not borrow the table.
     pub(crate) fn indexes(&self) -> impl Iterator<Item = GroupIdx> + use<> {
         (0..self.all.len()).map(GroupIdx::new)
     }
@@ -74,12 +77,17 @@ impl Groups {
         self.indexes().zip(&self.all)
     }
 
-    /// The users' groups: no catalogs and no tombstones.
+    /// The indexes of all groups and catalogs, without tombstones.
+    pub(crate) fn live_groups(&self) -> impl Iterator<Item = GroupIdx> {
+        self.indexes().filter(|idx| !self[*idx].is_vacant())
+    }
+
+    /// Static and dynamic groups: no catalogs and no tombstones.
     pub(crate) fn user_groups(&self) -> impl Iterator<Item = &Group> {
         self.all.iter().filter(|group| group.kind.is_user_group())
     }
 
-    /// The users' group with this number.
+    /// The user group with this number.
     pub(crate) fn find(&self, id: GroupId) -> Option<GroupIdx> {
         match self.dense_position(id) {
             Some(position) => self.by_number.get(position).copied().flatten(),
@@ -98,8 +106,8 @@ impl Groups {
 
     /// Like [`Self::find_uid`], without hashing if the result of an `earlier` lookup still holds.
     pub(crate) fn find_uid_again(&self, uid: u128, earlier: Option<GroupIdx>) -> Option<GroupIdx> {
-        let holds = |group: &Group| group.ids.uid == uid && !group.frozen && group.kind != GroupKind::Vacant;
-        let earlier = earlier.filter(|idx| holds(&self[*idx]));
+        let is_valid = |group: &Group| group.ids.uid == uid && !group.frozen && !group.is_vacant();
+        let earlier = earlier.filter(|idx| is_valid(&self[*idx]));
         debug_assert!(earlier.is_none() || earlier == self.find_uid(uid));
         earlier.or_else(|| self.find_uid(uid))
     }
@@ -112,36 +120,62 @@ impl Groups {
         self.catalogs.values().copied()
     }
 
-    /// The users' groups with the lowest numbers above `after`, in order: as many as fit into one response.
+    /// The user groups with the lowest numbers above `after`, in order: as many as fit into one response.
     pub(crate) fn page_after(&self, after: GroupId) -> Vec<GroupIdx> {
         let is_after = |idx: &GroupIdx| self[*idx].ids.id > after;
-        let begin = usize::try_from(after / self.shard_map.shards).unwrap_or(usize::MAX);
-        let dense = self.by_number.iter().skip(begin).flatten().copied().filter(is_after).take(GROUPS_TOLD_MAX);
+        let start = usize::try_from(after / self.shard_map.shards).unwrap_or(usize::MAX);
+        let dense = self.by_number.iter().skip(start).flatten().copied().filter(is_after).take(GROUPS_TOLD_MAX);
         let mut page: Vec<GroupIdx> = dense.chain(self.others.values().copied().filter(is_after)).collect();
         page.sort_unstable_by_key(|idx| self[*idx].ids.id);
         page.truncate(GROUPS_TOLD_MAX);
         page
     }
 
+    /// The group's assignment to nodes in the local catalog, if it has one.
+    pub(crate) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
+        self.catalog_of(group).and_then(|(_, catalog)| catalog.assignment(group))
+    }
+
+    /// The nodes that the group is assigned to.
+    pub(crate) fn assigned_nodes(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+        self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
+    }
+
+    /// The epoch at which this shard leads the group, if it does.
+    pub(crate) fn leader_epoch(&self, group: GroupId) -> Option<u64> {
+        Some(self[self.find(group)?].epoch()?.number())
+    }
+
+    /// The index and state of a group's catalog, if the catalog is on this shard.
+    pub(crate) fn catalog_of(&self, id: GroupId) -> Option<(GroupIdx, &CatalogState)> {
+        let idx = self.catalog(self.shard_map.catalog(id))?;
+        Some((idx, &self[idx].apply.catalog))
+    }
+
+    /// The time of the next sweep over all groups: after `every_ns`, or later if many groups would keep an idle shard
+    /// busy.
+    pub(crate) fn next_sweep_ns(&self, every_ns: u64, cx: &Context) -> u64 {
+        cx.now_ns + every_ns.max(SWEEP_NS * self.len() as u64)
+    }
+
     /// Adds a group, or a tombstone that reserves the index for a group that migrates here.
     pub(crate) fn push(&mut self, group: Group) -> GroupIdx {
         let idx = GroupIdx::new(self.all.len());
         self.all.push(group);
-        self.enter(idx);
+        self.register(idx);
         idx
     }
 
+    /// Installs a migrated group at the index that its tombstone reserved.
     pub(crate) fn replace_tombstone(&mut self, idx: GroupIdx, group: Group) {
-        assert!(self[idx].kind == GroupKind::Vacant && self[idx].ids.uid == group.ids.uid, "the index was reserved");
+        assert!(self[idx].is_vacant() && self[idx].ids.uid == group.ids.uid, "the index was reserved");
         self[idx] = group;
-        self.enter(idx);
+        self.register(idx);
     }
 
+    /// Replaces a user group with a tombstone.
     pub(crate) fn remove(&mut self, idx: GroupIdx, tombstone: Group) {
-        assert!(
-            self[idx].kind.is_user_group() && tombstone.kind == GroupKind::Vacant,
-            "only a users' group is removed"
-        );
+        assert!(self[idx].kind.is_user_group() && tombstone.is_vacant(), "only a user group is removed");
         let (id, uid) = (self[idx].ids.id, self[idx].ids.uid);
         if self.find(id) == Some(idx) {
             match self.dense_position(id) {
@@ -155,6 +189,7 @@ impl Groups {
 
     /// Freezes a group while it migrates to another shard, or thaws it.
     pub(crate) fn set_frozen(&mut self, idx: GroupIdx, frozen: bool) {
+        debug_assert!(frozen || !self[idx].is_vacant(), "no lookup returns a tombstone");
         self[idx].frozen = frozen;
         let uid = self[idx].ids.uid;
         if frozen {
@@ -169,18 +204,20 @@ impl Groups {
         self.all.clear();
     }
 
-    pub(crate) fn enter(&mut self, idx: GroupIdx) {
-        let Group { kind, ids: ref names, .. } = self.all[idx.position()];
-        match (kind, self.dense_position(names.id)) {
+    /// Adds a group to the lookup tables, unless it is a tombstone.
+    fn register(&mut self, idx: GroupIdx) {
+        let Group { kind, ref ids, .. } = self.all[idx.position()];
+        match (kind, self.dense_position(ids.id)) {
             (GroupKind::Vacant, _) => return,
-            (GroupKind::Catalog, _) => drop(self.catalogs.insert(names.home, idx)),
-            (_, None) => drop(self.others.insert(names.id, idx)),
+            (GroupKind::Catalog, _) => drop(self.catalogs.insert(ids.home, idx)),
+            (_, None) => drop(self.others.insert(ids.id, idx)),
             (_, Some(position)) => {
                 self.by_number.resize(self.by_number.len().max(position + 1), None);
                 self.by_number[position] = Some(idx);
             }
         }
-        self.by_uid.insert(names.uid, idx);
+        debug_assert!(!self.all[idx.position()].frozen, "a lookup by uid skips frozen groups");
+        self.by_uid.insert(ids.uid, idx);
     }
 
     /// The position in `by_number`, for a static group whose home is this shard.
@@ -201,41 +238,5 @@ impl Index<GroupIdx> for Groups {
 impl IndexMut<GroupIdx> for Groups {
     fn index_mut(&mut self, idx: GroupIdx) -> &mut Group {
         &mut self.all[idx.position()]
-    }
-}
-
-/// The minimum interval between two sweeps over all groups, per group.
-const SWEEP_NS: u64 = 250_000;
-
-impl Groups {
-    /// The group's assignment to nodes in the local catalog, if it has one.
-    pub(crate) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
-        self.catalog_of(group).and_then(|(_, directory)| directory.assignment(group))
-    }
-
-    /// The nodes that the group is assigned to.
-    pub(crate) fn assigned_nodes(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
-        self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
-    }
-
-    /// The epoch at which this shard leads the group, if it does.
-    pub(crate) fn leader_epoch(&self, group: GroupId) -> Option<u64> {
-        Some(self[self.find(group)?].epoch()?.number())
-    }
-
-    /// The index and state of a group's catalog, if the catalog is on this shard.
-    pub(crate) fn catalog_of(&self, id: GroupId) -> Option<(GroupIdx, &CatalogState)> {
-        let place = self.catalog(self.shard_map.catalog(id))?;
-        Some((place, &self[place].apply.catalog))
-    }
-
-    /// The time of the next sweep over all groups: after `every_ns`, or later if many groups would keep an idle shard
-    /// busy.
-    pub(crate) fn next_sweep_ns(&self, every_ns: u64, cx: &Context) -> u64 {
-        cx.now_ns + every_ns.max(SWEEP_NS * self.len() as u64)
-    }
-
-    pub(crate) fn live_groups(&self) -> impl Iterator<Item = GroupIdx> {
-        self.indexes().filter(|idx| !self[*idx].is_vacant())
     }
 }

@@ -3,6 +3,12 @@
 //!
 //! The storage performs no I/O. It queues disk operations for the driver, and learns their results through
 //! [`Shard::on_disk`](super::Shard::on_disk).
+//!
+//! Invariants:
+//! - A group's records are appended, and become durable, in sequence order ([`records`]).
+//! - A vote is sent only after the frame with its record, and every earlier frame, is durable ([`frames`]).
+//! - A value leaves memory only after it is applied and can be read back ([`cache`]).
+//! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
 
 pub(crate) mod cache;
 pub(crate) mod compaction;
@@ -25,8 +31,8 @@ use std::collections::VecDeque;
 use synod_core::Slot;
 use synod_wal::buf::BufPool;
 use synod_wal::index::Index;
-use synod_wal::ops::DiskOp;
-use synod_wal::writer::Writer;
+use synod_wal::ops::{DiskDone, DiskOp};
+use synod_wal::writer::{WalError, WalEvent, Writer};
 
 use super::context::Context;
 use super::groups::Groups;
@@ -40,10 +46,8 @@ use retention::Retention;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
 use summaries::SummaryQueue;
-use synod_wal::ops::DiskDone;
-use synod_wal::writer::{WalError, WalEvent};
 use trim_requests::TrimRequest;
-use wal_end::OwnLog;
+use wal_end::WalEnd;
 
 pub(crate) struct Storage {
     writer: Writer,
@@ -58,9 +62,9 @@ pub(crate) struct Storage {
     summaries: SummaryQueue,
     compaction: Compaction,
     spares: SpareSegments,
-    /// The WAL has opened a new segment since the last maintenance tick.
+    /// The WAL has opened a new segment since the last [`Self::take_rolled`].
     rolled: bool,
-    own_log: OwnLog,
+    wal_end: WalEnd,
     formats: FormatGuard,
     trim_requests: Vec<TrimRequest>,
     disk_reads: DiskReads,
@@ -72,7 +76,7 @@ impl Storage {
     pub(crate) fn new(writer: Writer, index: Index, memory: MemoryLimits, retention: Retention) -> Self {
         Self {
             frames: WalFrames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
-            own_log: OwnLog::ending_at(writer.durable_through()),
+            wal_end: WalEnd::ending_at(writer.durable_through()),
             writer,
             index,
             memory,
@@ -90,9 +94,7 @@ impl Storage {
             trim_requests: Vec::new(),
         }
     }
-}
 
-impl Storage {
     /// Estimated memory for the slots' WAL locations and first entry indexes, in bytes.
     pub(crate) fn index_bytes(&self) -> usize {
         self.index.memory_bytes() / 3 * 5
@@ -134,12 +136,12 @@ impl Storage {
 
     /// Whether a peer has seen votes that this WAL has lost. Its replicas must not vote again.
     pub(crate) fn has_lost_votes(&self) -> bool {
-        self.own_log.lost_votes
+        self.wal_end.lost_votes
     }
 
     /// The sequence number of the last frame that recovery found.
     pub(crate) fn recovered_end(&self) -> u64 {
-        self.own_log.recovered_end
+        self.wal_end.recovered_end
     }
 
     /// Whether a new segment was opened since the last call.
@@ -154,9 +156,9 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) -> Result<Vec<WalEvent>, WalError> {
-        let (mut events, was_starved) = (Vec::new(), self.writer.out_of_space().is_some());
+        let (mut events, was_full) = (Vec::new(), self.writer.out_of_space().is_some());
         self.writer.on_done(done, &mut self.disk_ops, &mut events)?;
-        self.report_disk_full(was_starved, cx, groups);
+        self.report_disk_full(was_full, cx, groups);
         Ok(events)
     }
 
@@ -176,10 +178,11 @@ impl Storage {
             || !self.frames.is_idle()
             || !self.disk_reads.in_flight.is_empty()
             || !self.trim_requests.is_empty()
-            || self.own_log.votes_from_ns.is_some()
+            || self.wal_end.votes_from_ns.is_some()
             || self.compaction.is_active()
     }
 
+    /// Drops the reads in flight, and with them their callers.
     pub(crate) fn abandon(&mut self) {
         self.disk_reads.in_flight.clear();
     }

@@ -1,4 +1,4 @@
-//! A shard's counters, and the snapshot of them for [`monitoring`](crate::monitoring).
+//! A shard's counters, for [`monitoring`](crate::monitoring).
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,10 @@ const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "s
 /// Counters since the shard started.
 pub(crate) struct ShardCounters {
     pub(crate) started_ns: u64,
+    /// The time from submitting a WAL frame until it is durable, in nanoseconds.
     pub(crate) log_sync: Histogram<u64>,
     pub(crate) leader_changes: u64,
+    /// Entries with an outcome, and the failed ones by reason.
     pub(crate) proposals: u64,
     pub(crate) failed: BTreeMap<&'static str, u64>,
 }

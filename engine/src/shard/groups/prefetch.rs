@@ -21,7 +21,7 @@ const LINE_BYTES: usize = 64;
 /// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// Every event reads from the batches in flight, which end `Group::proposals`, onwards.
+/// The first offset in `Group` that every event reads: the batches in flight, at the end of `Group::proposals`.
 const EVENT_START: usize = offset_of!(Group, ids) - size_of::<VecDeque<()>>();
 /// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
 const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
@@ -85,7 +85,7 @@ impl Group {
     }
 
     #[inline(always)]
-    pub(crate) fn prefetch(&self, work: PrefetchFor, stage: usize) {
+    fn prefetch(&self, work: PrefetchFor, stage: usize) {
         let fields = |from, to| self.fetch_fields(from, to);
         let log = self.replica.log();
         let payload = |slot| match &log.get(slot)?.value.body {
@@ -149,6 +149,7 @@ fn fetch_end<T>(queue: &VecDeque<T>) {
     fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
 }
 
+/// Prefetches the cache lines that cover one value.
 #[inline(always)]
 pub(crate) fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());

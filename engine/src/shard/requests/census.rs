@@ -31,25 +31,24 @@ impl Shard {
     /// Measures all queues. The limits hold between turns.
     pub(crate) fn census(&self) -> [Bound; 26] {
         let bound = |name, value: usize, max: usize| Bound { name, value: value as u64, max: max as u64 };
-        let most = |of: &dyn Fn(&Group) -> usize| self.groups.iter().map(of).max().unwrap_or(0);
+        let most = |measure: &dyn Fn(&Group) -> usize| self.groups.iter().map(measure).max().unwrap_or(0);
         let unchosen = |group: &Group| {
             let log = group.replica.log();
             (log.last().0 - log.chosen().0) as usize
         };
-        let votes = self.storage.frames().open.iter().map(|f| f.waits.votes.len()).sum::<usize>()
-            + self.storage.frames().in_flight.iter().map(|f| f.waits.votes.len()).sum::<usize>();
+        let votes = self.storage.frames().waiting_votes();
         let outbox = self.peers.iter().map(|peer| peer.outbox.queued_bytes()).max().unwrap_or(0);
         let unsent = self.peers.iter().map(Peer::unsent_bytes).max().unwrap_or(0);
         // One peer message may overshoot the memory limit by a wire frame's worth of records.
         let memory =
             self.storage.memory().full_bytes() + self.storage.memory().replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
         let [index_reads, tailing_reads] = self.reads.sizes();
-        let [submitted, large, closed_handles] = self.writes.sizes();
+        let [submitted, large, closed_proposers] = self.writes.sizes();
         [
             bound("outbox bytes", outbox, 2 * PEER_OUTBOX_BYTES_MAX),
             bound("unsent bytes after a turn", unsent, FRAME_BODY_BYTES_MAX as usize),
             bound("log memory bytes", self.storage.frames().bytes_in_use(), memory),
-            bound("frames in flight", self.storage.frames().in_flight.len(), FRAMES_IN_FLIGHT_MAX),
+            bound("frames in flight", self.storage.frames().in_flight(), FRAMES_IN_FLIGHT_MAX),
             bound(
                 "votes awaiting durability",
                 votes,
@@ -67,7 +66,7 @@ impl Shard {
             bound("queued catch-up requests", self.catch_up.limit().waiting(), self.groups.len()),
             bound("catch-up requests in flight", self.catch_up.limit().in_flight(), REQUESTS_MAX),
             bound("checksums that differ", most(&|group| group.divergence.peer_checksums()), self.peers.len()),
-            bound("closed proposers", closed_handles, CLOSED_PROPOSERS_MAX),
+            bound("closed proposers", closed_proposers, CLOSED_PROPOSERS_MAX),
             bound("disk reads", self.storage.reads_in_flight(), READS_MAX),
             bound("ReadIndex reads", index_reads, POINT_READS_MAX),
             bound("reads that wait for entries", tailing_reads, LOG_READS_MAX),
@@ -87,8 +86,8 @@ impl Shard {
 /// The number of groups with unfinished work that needs ticks.
 fn unfinished_groups(groups: &Groups) -> usize {
     let is_unfinished = |group: &&Group| {
-        let PendingWork { proposals, reads, admin_commands: orders, state: _ } = group.pending_work();
-        proposals || reads || orders
+        let PendingWork { proposals, reads, admin_commands, state: _ } = group.pending_work();
+        proposals || reads || admin_commands
     };
     groups.iter().filter(is_unfinished).count()
 }

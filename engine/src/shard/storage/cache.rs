@@ -85,12 +85,12 @@ impl Storage {
     /// replaces another, or is chosen and thus soon evictable, may use a reserve: otherwise memory full of unchosen
     /// values could never drain.
     pub(crate) fn has_memory_for(&self, group: &Group, message: &Message<Payload>) -> bool {
-        let longer = match message {
+        let extends_log = match message {
             Message::Accept { slot, .. } => *slot > group.replica.log().last(),
             Message::Learned { .. } => false,
             _ => return true,
         };
-        let reserve = if longer { 0 } else { self.memory.replaced_bytes };
+        let reserve = if extends_log { 0 } else { self.memory.replaced_bytes };
         self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
     }
 
@@ -123,14 +123,14 @@ impl Storage {
 
     /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
     /// leader.
-    fn may_evict_early(&self, held: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
-        let is_everywhere = |(idx, slot): &(GroupIdx, Slot)| {
+    fn may_evict_early(&self, values: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
+        let is_replicated = |(idx, slot): &(GroupIdx, Slot)| {
             let replica = &groups[*idx].replica;
             !replica.leads() || *slot <= replica.low()
         };
         self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
             && cx.now_ns >= self.full_cache_until_ns
-            && held.iter().all(is_everywhere)
+            && values.iter().all(is_replicated)
     }
 
     /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
@@ -139,19 +139,19 @@ impl Storage {
             return;
         }
         let durable = self.cached.len().saturating_sub(self.frames.in_flight.len());
-        for place in 0..durable {
+        for position in 0..durable {
             let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].apply.slot;
-            if !self.cached[place].is_empty() && self.cached[place].iter().all(applied) {
+            if !self.cached[position].is_empty() && self.cached[position].iter().all(applied) {
                 mark(Mark::CacheReleasedBehind);
-                let held = std::mem::take(&mut self.cached[place]);
-                self.evict_values(&held, groups);
+                let values = std::mem::take(&mut self.cached[position]);
+                self.evict_values(&values, groups);
             }
         }
     }
 
-    fn evict_values(&mut self, held: &[(GroupIdx, Slot)], groups: &mut Groups) {
-        for (step, (idx, slot)) in held.iter().enumerate() {
-            groups.prefetch(PrefetchFor::Evict, step, |step| held.get(step).map(|(idx, _)| *idx));
+    fn evict_values(&self, values: &[(GroupIdx, Slot)], groups: &mut Groups) {
+        for (step, (idx, slot)) in values.iter().enumerate() {
+            groups.prefetch(PrefetchFor::Evict, step, |step| values.get(step).map(|(idx, _)| *idx));
             let group = &mut groups[*idx];
             debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
             if let Some((lowest, frame)) = group.records.reappended

@@ -3,7 +3,7 @@
 //! Groups share segments, which are reclaimed whole, oldest first. Without compaction, an idle group or reader would
 //! either pin everything its neighbors write or lose its entries. Compaction copies a group's chosen values, preceded
 //! by a *base*: the apply state before the first of them. Recovery orders the copies before the rest of the log
-//! (`crate::state::compacted`).
+//! ([`crate::state::compacted`]).
 //!
 //! Invariants:
 //! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
@@ -15,6 +15,7 @@
 use std::collections::VecDeque;
 
 use synod_core::{Ballot, Slot};
+use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::recover::SegmentInfo;
@@ -26,7 +27,7 @@ use super::retention::RetentionWindow;
 use crate::codec::persist::{base_of, base_record, kept_header};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, GroupKind};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
 use crate::state::anchors::Anchor;
@@ -83,19 +84,19 @@ struct CompactionBatch {
 
 /// The state of compaction.
 #[derive(Debug, Default)]
-pub(crate) struct Compaction {
+pub(super) struct Compaction {
     generation: u64,
     queue: VecDeque<CopyPlan>,
     batch: Option<CompactionBatch>,
     /// The WAL locations of copies that may not be durable yet.
     pending_locations: Vec<(GroupIdx, TrackedRecord, RecordPlace, u64)>,
     resume_ns: u64,
-    /// Bytes written to the WAL, minus [`COPY_COST`] times the bytes copied: see [`Shard::is_worth_copying`].
+    /// Bytes written to the WAL, minus [`COPY_COST`] times the bytes copied: see [`Storage::is_worth_copying`].
     credit: i64,
 }
 
 impl Compaction {
-    pub(crate) fn is_active(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.batch.is_some() || !self.queue.is_empty()
     }
 
@@ -110,8 +111,8 @@ impl Compaction {
     }
 
     /// Drops the pending copies of a removed group.
-    pub(crate) fn remove_group(&mut self, idx: GroupIdx) {
-        self.queue.retain(|copy| copy.idx != idx);
+    pub(super) fn remove_group(&mut self, idx: GroupIdx) {
+        self.queue.retain(|plan| plan.idx != idx);
         self.pending_locations.retain(|(group, ..)| *group != idx);
     }
 }
@@ -119,15 +120,14 @@ impl Compaction {
 impl Group {
     /// The index of the first entry that took effect with the value in a slot; 0 when none did.
     fn index_at(&self, slot: Slot) -> u64 {
-        let idx = self.indexes.partition_point(|(first, _)| *first <= slot);
-        let found = idx.checked_sub(1).map(|idx| self.indexes[idx]);
+        let after = self.indexes.partition_point(|(first, _)| *first <= slot);
+        let found = after.checked_sub(1).map(|position| self.indexes[position]);
         found.filter(|(first, _)| first.0 + self.indexes.slots(*first) - 1 == slot.0).map_or(0, |(_, index)| index)
     }
-}
 
-impl Group {
+    /// Whether this is still the group that a copy was planned for, and it is not migrating.
     fn may_copy(&self, uid: u128) -> bool {
-        self.ids.uid == uid && self.kind != GroupKind::Vacant && !self.frozen
+        self.ids.uid == uid && !self.is_vacant() && !self.frozen
     }
 }
 
@@ -145,14 +145,15 @@ impl Storage {
         if self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping {
             return;
         }
-        let plan: VecDeque<CopyPlan> =
+        let plans: VecDeque<CopyPlan> =
             retaining.iter().filter_map(|idx| self.plan_copy(*idx, oldest.generation, window, cx, groups)).collect();
-        if plan.len() == retaining.len() && self.is_worth_copying(oldest, &plan, window, cx, groups) {
+        if plans.len() == retaining.len() && self.is_worth_copying(oldest, &plans, window, cx, groups) {
             mark(Mark::SegmentCleaned);
-            (self.compaction.generation, self.compaction.queue) = (oldest.generation, plan);
+            (self.compaction.generation, self.compaction.queue) = (oldest.generation, plans);
         }
     }
 
+    /// Plans the copies that free a group from the segment; `None` until it has a durable summary in a newer one.
     fn plan_copy(
         &self,
         idx: GroupIdx,
@@ -168,7 +169,7 @@ impl Storage {
             (group.retention.reclaimed_to..to).contains(&anchor.slot)
                 && anchor.sequence <= durable
                 && (anchor.slot == group.retention.reclaimed_to
-                    || self.trim_blocker(&groups[idx], anchor, window, cx).is_none())
+                    || self.trim_blocker(group, anchor, window, cx).is_none())
         };
         let base = match group.last_anchors(may_begin).max_by_key(|anchor| anchor.slot) {
             Some(anchor) => (anchor.slot, anchor.next_index, anchor.written),
@@ -177,7 +178,7 @@ impl Storage {
         };
         assert!((group.retention.reclaimed_to..=to).contains(&base.0), "copies start within the retained log");
         let next = base.0.next();
-        let has_copies = self.index.get(uid, next.0).is_some_and(|place| place.generation > generation);
+        let has_copies = self.is_stored_after(group, next, generation);
         let from = if has_copies { group.retention.copied_to.max(base.0) } else { base.0 };
         let written_at = |slot: Slot| {
             group.retention.anchors.last_that(|anchor| anchor.slot <= slot).map_or(base.2, |anchor| anchor.written)
@@ -190,25 +191,25 @@ impl Storage {
     fn is_worth_copying(
         &self,
         oldest: SegmentInfo,
-        plan: &VecDeque<CopyPlan>,
+        plans: &VecDeque<CopyPlan>,
         window: RetentionWindow,
         cx: &Context,
         groups: &Groups,
     ) -> bool {
-        let bytes: u64 = plan.iter().map(|copy| copy.bytes).sum();
+        let bytes: u64 = plans.iter().map(|plan| plan.bytes).sum();
         let total = self.writer.bytes_live();
         // These bytes are copied once per full turnover of the WAL.
-        let live: u64 = plan.iter().map(|copy| groups[copy.idx].live_bytes(|_| false)).sum();
-        let is_replaced = 4 * live <= total && 0 <= self.compaction.credit;
+        let live: u64 = plans.iter().map(|plan| groups[plan.idx].live_bytes(|_| false)).sum();
+        let is_amortized = 4 * live <= total && 0 <= self.compaction.credit;
         let is_full =
             total >= self.writer.bytes_max() / 8 * 7 || self.writer.out_of_space().is_some() || self.is_shrinking();
         let fits = self.writer.out_of_space().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
-        let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
+        let is_cheap = 4 * bytes <= oldest.bytes_used || is_amortized;
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
-        let is_awaited = plan
+        let is_awaited = plans
             .iter()
-            .any(|copy| copy.base.0 > groups[copy.idx].retention.reclaimed_to && self.has_trim_request(copy.idx));
-        fits && (is_little
+            .any(|plan| plan.base.0 > groups[plan.idx].retention.reclaimed_to && self.has_trim_request(plan.idx));
+        fits && (is_cheap
             || is_awaited
             || (is_full || self.is_trim_requested(oldest.generation, groups))
                 && self.compaction_frees(window, cx, groups))
@@ -220,8 +221,8 @@ impl Storage {
             return;
         }
         self.finish_compaction_batch(cx, groups);
-        let waits = self.compaction.batch.is_some() || cx.now_ns < self.compaction.resume_ns || is_migrating;
-        if !waits && !self.memory_full() && self.writer.open_generation().is_some() {
+        let is_paused = self.compaction.batch.is_some() || cx.now_ns < self.compaction.resume_ns || is_migrating;
+        if !is_paused && !self.memory_full() && self.writer.open_generation().is_some() {
             self.start_compaction_batch(cx, groups);
         }
     }
@@ -232,24 +233,24 @@ impl Storage {
         if !self.is_durable(frame) {
             return;
         }
-        let lot = self.compaction.batch.take().expect("a batch is in flight");
-        for (idx, tracked, place, sequence) in std::mem::take(&mut self.compaction.pending_locations) {
+        let batch = self.compaction.batch.take().expect("a batch is in flight");
+        for (idx, tracked, location, sequence) in std::mem::take(&mut self.compaction.pending_locations) {
             let group = &mut groups[idx];
             match tracked {
                 TrackedRecord::Copy { slot, ballot } => {
-                    let RecordPlace { generation, offset, bytes } = place;
-                    let place = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
-                    self.index.insert(group.ids.uid, slot.0, place);
+                    let RecordPlace { generation, offset, bytes } = location;
+                    let location = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
+                    self.index.insert(group.ids.uid, slot.0, location);
                 }
                 TrackedRecord::Base { slot, next_index, written }
                 | TrackedRecord::State { slot, next_index, written } => {
-                    group.retention.bases.insert(Anchor { slot, next_index, written, location: place, sequence });
+                    group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
                 }
             }
         }
-        for (idx, uid, to) in lot.completed {
-            if groups[idx].may_copy(uid) {
-                let group = &mut groups[idx];
+        for (idx, uid, to) in batch.completed {
+            let group = &mut groups[idx];
+            if group.may_copy(uid) {
                 group.retention.copied_to = to.max(group.retention.copied_to);
                 group.retention.old_copy.set(None);
             }
@@ -265,51 +266,47 @@ impl Storage {
     fn start_compaction_batch(&mut self, cx: &Context, groups: &Groups) {
         assert!(self.compaction.batch.is_none(), "one compaction batch at a time");
         let generation = self.compaction.generation;
-        let (mut items, mut places, mut ended, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-        while let Some(mut copy) = self.compaction.queue.pop_front() {
-            let CopyPlan { idx, uid, base, to, .. } = copy;
-            if !groups[idx].may_copy(uid) || groups[idx].retention.reclaimed_to > base.0 {
+        let (mut items, mut locations, mut completed, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        while let Some(mut plan) = self.compaction.queue.pop_front() {
+            let CopyPlan { idx, uid, base, to, .. } = plan;
+            let group = &groups[idx];
+            if !group.may_copy(uid) || group.retention.reclaimed_to > base.0 {
                 // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
             }
-            let group = &groups[idx];
-            if !copy.begun {
-                copy.begun = true;
+            if !plan.begun {
+                plan.begun = true;
                 let anchor = group.anchor_at(base.0);
                 bytes += anchor.map_or(0, |anchor| u64::from(anchor.location.bytes));
-                places.extend(anchor.map(|anchor| anchor.location));
+                locations.extend(anchor.map(|anchor| anchor.location));
                 items.push(CopyItem::Base { idx, uid, base, is_read: anchor.is_some() });
             }
-            while copy.next <= to && bytes < BATCH_BYTES_MAX && items.len() < BATCH_RECORDS_MAX {
-                let slot = copy.next;
-                copy.next = slot.next();
-                let Some(place) = self.index.get(uid, slot.0) else {
-                    return self.fail_compaction(
-                        idx,
-                        &format!("slot {slot} is missing from the WAL index"),
-                        cx,
-                        groups,
-                    );
+            while plan.next <= to && bytes < BATCH_BYTES_MAX && items.len() < BATCH_RECORDS_MAX {
+                let slot = plan.next;
+                plan.next = slot.next();
+                let Some(location) = self.index.get(uid, slot.0) else {
+                    let reason = format!("slot {slot} is missing from the WAL index");
+                    return self.fail_compaction(idx, &reason, cx, groups);
                 };
-                if slot > group.retention.copied_to || place.generation <= generation {
-                    bytes += u64::from(place.bytes);
-                    places.push(place.record());
+                if slot > group.retention.copied_to || location.generation <= generation {
+                    bytes += u64::from(location.bytes);
+                    locations.push(location.record());
                     items.push(CopyItem::Value { idx, uid, slot, first_index: group.index_at(slot) });
                 }
                 // Copy intermediate states too, so that a prefix of the copies can be trimmed later.
-                let passed =
+                let anchor =
                     group.anchor_at(slot).filter(|anchor| slot < to && anchor.location.generation <= generation);
-                if let Some(Anchor { location: place, next_index, written, .. }) = passed.copied() {
-                    bytes += u64::from(place.bytes);
-                    places.push(place);
+                if let Some(Anchor { location, next_index, written, .. }) = anchor.copied() {
+                    bytes += u64::from(location.bytes);
+                    locations.push(location);
                     items.push(CopyItem::Base { idx, uid, base: (slot, next_index, written), is_read: true });
                 }
             }
-            if copy.next <= to {
-                self.compaction.queue.push_front(copy);
+            if plan.next <= to {
+                self.compaction.queue.push_front(plan);
                 break;
             }
-            ended.push((idx, uid, to));
+            completed.push((idx, uid, to));
             if bytes >= BATCH_BYTES_MAX || items.len() >= BATCH_RECORDS_MAX {
                 break;
             }
@@ -318,15 +315,15 @@ impl Storage {
             return;
         }
         debug_assert_eq!(
-            places.len(),
+            locations.len(),
             items.iter().filter(|item| !matches!(item, CopyItem::Base { is_read: false, .. })).count()
         );
         self.compaction.credit -= COPY_COST * bytes as i64;
-        self.compaction.batch = Some(CompactionBatch { items, completed: ended, since_ns: cx.now_ns, frame: None });
-        if places.is_empty() {
+        self.compaction.batch = Some(CompactionBatch { items, completed, since_ns: cx.now_ns, frame: None });
+        if locations.is_empty() {
             self.on_compaction_read(Vec::new(), cx, groups);
         } else {
-            self.read_disk(places, ReadPurpose::Compaction);
+            self.read_disk(locations, ReadPurpose::Compaction);
         }
     }
 
@@ -345,7 +342,7 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) {
-        let Some(items) = self.compaction.batch.as_mut().map(|lot| std::mem::take(&mut lot.items)) else { return };
+        let Some(items) = self.compaction.batch.as_mut().map(|batch| std::mem::take(&mut batch.items)) else { return };
         let mut records = result.into_iter();
         let mut frame = 0;
         for item in items {
@@ -364,9 +361,9 @@ impl Storage {
                 Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
             }
         }
-        if let Some(lot) = &mut self.compaction.batch {
-            assert!(lot.frame.is_none(), "a batch is read once");
-            lot.frame = Some(frame);
+        if let Some(batch) = &mut self.compaction.batch {
+            assert!(batch.frame.is_none(), "a batch is read once");
+            batch.frame = Some(frame);
         }
     }
 
@@ -394,35 +391,30 @@ impl Storage {
                 (idx, kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
             }
         };
-        let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((idx, tracked, span));
-        Ok(filling.id)
+        let (open, span) = self.frames.push(&header, &[&body]);
+        open.tracked.push((idx, tracked, span));
+        Ok(open.id)
     }
 
     /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
     pub(super) fn record_locations(
         &mut self,
-        tracked: &[(GroupIdx, TrackedRecord, synod_wal::frame::RecordSpan)],
+        tracked: &[(GroupIdx, TrackedRecord, RecordSpan)],
         (generation, offset): (u64, u64),
         sequence: u64,
         groups: &mut Groups,
     ) {
         for (idx, tracked, span) in tracked {
-            let place =
+            let location =
                 RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
             match *tracked {
                 TrackedRecord::State { slot, next_index, written } => {
-                    groups[*idx].retention.anchors.insert(Anchor {
-                        slot,
-                        next_index,
-                        written,
-                        location: place,
-                        sequence,
-                    });
+                    let anchor = Anchor { slot, next_index, written, location, sequence };
+                    groups[*idx].retention.anchors.insert(anchor);
                     self.retention.last_scan.last_summary_frame = sequence;
                 }
                 TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
-                    self.compaction.pending_locations.push((*idx, *tracked, place, sequence))
+                    self.compaction.pending_locations.push((*idx, *tracked, location, sequence))
                 }
             }
         }
@@ -435,12 +427,12 @@ mod tests {
     use crate::shard::tests::started_with;
 
     #[test]
-    fn copying_pauses_three_times_as_long_as_it_took_unless_the_machine_slept_meanwhile() {
+    fn compaction_pauses_three_times_as_long_as_a_batch_took_up_to_a_limit() {
         let pause_after = |took_ns: u64| {
             let mut shard = started_with(1);
-            let lot =
+            let batch =
                 CompactionBatch { items: Vec::new(), completed: Vec::new(), since_ns: shard.cx.now_ns, frame: Some(0) };
-            shard.storage.compaction.batch = Some(lot);
+            shard.storage.compaction.batch = Some(batch);
             shard.cx.now_ns += took_ns;
             shard.storage.step_compaction(false, &shard.cx, &mut shard.groups);
             assert!(!shard.storage.compaction.is_active());

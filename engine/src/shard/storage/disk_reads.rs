@@ -11,11 +11,11 @@ use crate::shard::request::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
 #[derive(Default)]
-pub(crate) struct DiskReads {
+pub(super) struct DiskReads {
     /// Disk reads in flight, by request id.
     pub(super) in_flight: HashMap<u64, ReadPurpose>,
     /// The id of the last disk read.
-    pub(super) last_request_id: u64,
+    last_request_id: u64,
 }
 
 impl Storage {
@@ -30,11 +30,12 @@ impl Storage {
         cancelled.map(|(_, purpose)| purpose).collect()
     }
 
-    pub(crate) fn read_disk(&mut self, places: Vec<RecordPlace>, purpose: ReadPurpose) {
+    /// Queues a read of the records at these locations.
+    pub(crate) fn read_disk(&mut self, locations: Vec<RecordPlace>, purpose: ReadPurpose) {
         self.disk_reads.last_request_id += 1;
         let request = self.disk_reads.last_request_id;
         self.disk_reads.in_flight.insert(request, purpose);
-        self.disk_ops.push(DiskOp::Read { request, places });
+        self.disk_ops.push(DiskOp::Read { request, places: locations });
     }
 
     /// The evicted slots from position `start` in the group's `indexes`, up to about `bytes_max`, and their WAL
@@ -45,22 +46,20 @@ impl Storage {
         start: usize,
         bytes_max: usize,
     ) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
-        let mut bytes = 0;
-        let mut slots = Vec::new();
-        let mut places = Vec::new();
+        let (mut slots, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (slot, first) in group.indexes.range(start..) {
             if *slot > group.replica.log().floor() || group.indexes.slots(*slot) > 1 {
                 break;
             }
-            let Some(place) = self.index.get(group.ids.uid, slot.0) else { break };
-            bytes += place.bytes as usize;
+            let Some(location) = self.index.get(group.ids.uid, slot.0) else { break };
+            bytes += location.bytes as usize;
             if bytes > bytes_max && !slots.is_empty() {
                 break;
             }
             slots.push((*slot, *first));
-            places.push(place.record());
+            locations.push(location.record());
         }
-        (slots, places)
+        (slots, locations)
     }
 
     #[cfg(feature = "simulation")]

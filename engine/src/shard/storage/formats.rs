@@ -31,7 +31,7 @@ pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send +
 
 /// A shard's downgrade protection state.
 #[derive(Default)]
-pub(crate) struct FormatGuard {
+pub(super) struct FormatGuard {
     /// `None` without a data directory, as in the simulator.
     record: Option<RecordFormat>,
     /// Recording a format failed: no further WAL frame may be written.
@@ -120,6 +120,7 @@ impl Storage {
         }
     }
 
+    /// Sets the callback that records formats in the data directory.
     pub(crate) fn set_format_recorder(&mut self, record: RecordFormat) {
         self.formats.record = Some(record);
     }

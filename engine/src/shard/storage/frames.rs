@@ -11,7 +11,7 @@ use std::rc::Rc;
 use rustc_hash::FxHashSet;
 use synod_core::{Ballot, RecordSeq, Slot, Vote};
 use synod_wal::buf::BufPool;
-use synod_wal::frame::{Frame, RecordSpan, SharedFrame};
+use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
 use synod_wal::record::{RecordHeader, record_bytes};
 
 use crate::marks::{Mark, mark};
@@ -21,21 +21,23 @@ use crate::state::payload::Payload;
 
 /// The minimum initial size of a frame's buffer, which grows on demand.
 const FRAME_BYTES_MIN: usize = 4 << 10;
+/// Superseded votes are dropped only once the votes outnumber [`FrameWaiters::last_records`] by this many.
+const VOTES_MIN: usize = 256;
 
 /// A value in a WAL frame, to be entered into the WAL index.
 #[derive(Debug)]
-pub(crate) struct FramedValue {
-    pub(crate) group: GroupIdx,
-    pub(crate) slot: Slot,
-    pub(crate) ballot: Ballot,
-    pub(crate) span: RecordSpan,
+pub(super) struct FramedValue {
+    pub(super) group: GroupIdx,
+    pub(super) slot: Slot,
+    pub(super) ballot: Ballot,
+    pub(super) span: RecordSpan,
     /// The value has user entries, which count towards the group's retention.
-    pub(crate) has_user_entries: bool,
+    pub(super) has_user_entries: bool,
 }
 
 /// A record whose WAL location must be remembered.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum TrackedRecord {
+pub(super) enum TrackedRecord {
     /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor).
     State { slot: Slot, next_index: u64, written: u64 },
     /// The same state, rewritten by compaction ahead of the values it copies.
@@ -46,16 +48,16 @@ pub(crate) enum TrackedRecord {
 
 /// A WAL frame that is open for records, or is full and waits to be submitted.
 #[derive(Debug)]
-pub(crate) struct OpenFrame {
-    pub(crate) id: u64,
-    pub(crate) frame: Rc<SharedFrame>,
-    pub(crate) waits: FrameWaiters,
-    pub(crate) values: Vec<FramedValue>,
-    pub(crate) tracked: Vec<(GroupIdx, TrackedRecord, RecordSpan)>,
+pub(super) struct OpenFrame {
+    pub(super) id: u64,
+    pub(super) frame: Rc<SharedFrame>,
+    pub(super) waiters: FrameWaiters,
+    pub(super) values: Vec<FramedValue>,
+    pub(super) tracked: Vec<(GroupIdx, TrackedRecord, RecordSpan)>,
     /// Records to send once the frame is sealed: (peer, records).
-    pub(crate) sends: Vec<(u16, RecordChunk)>,
-    /// Whether this is an empty marker frame: see [`Frames::push_marker`].
-    pub(crate) is_marker: bool,
+    pub(super) sends: Vec<(u16, RecordChunk)>,
+    /// Whether this is an empty marker frame: see [`WalFrames::push_marker`].
+    pub(super) is_marker: bool,
 }
 
 /// Work that waits for a WAL frame to become durable.
@@ -99,16 +101,13 @@ impl FrameWaiters {
     }
 }
 
-/// Superseded votes are dropped only once the votes outnumber `Waits::last_records` by this many.
-const VOTES_MIN: usize = 256;
-
 /// A submitted WAL frame that is not yet durable.
 #[derive(Debug)]
 pub(crate) struct InFlightFrame {
     pub(crate) id: u64,
-    pub(crate) sequence: u64,
+    pub(super) sequence: u64,
     pub(crate) submitted_ns: u64,
-    pub(crate) waits: FrameWaiters,
+    pub(crate) waiters: FrameWaiters,
 }
 
 /// All WAL frames that are not yet durable.
@@ -116,13 +115,13 @@ pub(crate) struct InFlightFrame {
 pub(crate) struct WalFrames {
     pool: BufPool,
     frame_bytes_max: usize,
-    pub(crate) open: VecDeque<OpenFrame>,
-    pub(crate) in_flight: VecDeque<InFlightFrame>,
+    pub(super) open: VecDeque<OpenFrame>,
+    pub(super) in_flight: VecDeque<InFlightFrame>,
     next_id: u64,
 }
 
 impl WalFrames {
-    pub(crate) fn new(pool: BufPool, frame_bytes_max: usize) -> Self {
+    pub(super) fn new(pool: BufPool, frame_bytes_max: usize) -> Self {
         Self { pool, frame_bytes_max, open: VecDeque::new(), in_flight: VecDeque::new(), next_id: 1 }
     }
 
@@ -146,14 +145,14 @@ impl WalFrames {
 
     /// The frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
-        let need = record_bytes(body_len);
+        let needed = record_bytes(body_len);
         if self.open.is_empty() || !self.fits(body_len) {
-            let bytes = (synod_wal::frame::FRAME_HEADER_BYTES + need).max(FRAME_BYTES_MIN);
+            let bytes = (FRAME_HEADER_BYTES + needed).max(FRAME_BYTES_MIN);
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             self.open.push_back(OpenFrame {
                 id: self.next_id,
                 frame: SharedFrame::new(Frame::new(buf)),
-                waits: FrameWaiters::default(),
+                waiters: FrameWaiters::default(),
                 values: Vec::new(),
                 tracked: Vec::new(),
                 sends: Vec::new(),
@@ -161,23 +160,23 @@ impl WalFrames {
             });
             self.next_id += 1;
         }
-        let filling = self.open.back_mut().expect("a frame is open");
-        debug_assert_eq!(filling.id + 1, self.next_id, "only the newest frame accepts records");
-        if filling.frame.remaining() < need {
-            let used = filling.frame.with_bytes(<[u8]>::len);
-            let bytes = (used + need).max(4 * used).min(self.frame_bytes_max);
+        let open = self.open.back_mut().expect("a frame is open");
+        debug_assert_eq!(open.id + 1, self.next_id, "only the newest frame accepts records");
+        if open.frame.remaining() < needed {
+            let used = open.frame.with_bytes(<[u8]>::len);
+            let bytes = (used + needed).max(4 * used).min(self.frame_bytes_max);
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
-            filling.frame.grow(buf);
+            open.frame.grow(buf);
         }
-        filling
+        open
     }
 
     /// Appends a record to the open frame.
-    pub(crate) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
-        let filling = self.frame_for(header.body_len as usize);
-        let span = filling.frame.push(header, body);
-        filling.is_marker = false;
-        (filling, span)
+    pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
+        let open = self.frame_for(header.body_len as usize);
+        let span = open.frame.push(header, body);
+        open.is_marker = false;
+        (open, span)
     }
 
     /// Queues an empty marker frame, which records how far the WAL was durable before it.
@@ -187,15 +186,16 @@ impl WalFrames {
     }
 
     /// Drops all pending work of a removed group.
-    pub(crate) fn remove_group(&mut self, idx: GroupIdx) {
-        self.open.iter_mut().for_each(|filling| {
-            filling.values.retain(|held| held.group != idx);
-            filling.tracked.retain(|(group, ..)| *group != idx);
+    pub(super) fn remove_group(&mut self, idx: GroupIdx) {
+        self.open.iter_mut().for_each(|open| {
+            open.values.retain(|value| value.group != idx);
+            open.tracked.retain(|(group, ..)| *group != idx);
         });
-        let waits = self.open.iter_mut().map(|f| &mut f.waits).chain(self.in_flight.iter_mut().map(|f| &mut f.waits));
-        for waits in waits {
-            waits.last_records.retain(|(group, _)| *group != idx);
-            waits.votes.retain(|(_, group, _)| *group != idx);
+        let waiters =
+            self.open.iter_mut().map(|f| &mut f.waiters).chain(self.in_flight.iter_mut().map(|f| &mut f.waiters));
+        for waiters in waiters {
+            waiters.last_records.retain(|(group, _)| *group != idx);
+            waiters.votes.retain(|(_, group, _)| *group != idx);
         }
     }
 
@@ -205,12 +205,12 @@ impl WalFrames {
     }
 
     /// The work that waits for frame `id`; `None` once the frame is durable.
-    pub(crate) fn waiters(&mut self, id: u64) -> Option<&mut FrameWaiters> {
+    pub(super) fn waiters(&mut self, id: u64) -> Option<&mut FrameWaiters> {
         debug_assert!(id < self.next_id, "a future frame would be mistaken for a durable one");
-        if let Some(flying) = self.in_flight.iter_mut().find(|f| f.id == id) {
-            return Some(&mut flying.waits);
+        if let Some(frame) = self.in_flight.iter_mut().find(|f| f.id == id) {
+            return Some(&mut frame.waiters);
         }
-        self.open.iter_mut().find(|f| f.id == id).map(|f| &mut f.waits)
+        self.open.iter_mut().find(|f| f.id == id).map(|f| &mut f.waiters)
     }
 
     /// Whether the frame with this id is open or in flight.
@@ -221,6 +221,17 @@ impl WalFrames {
     /// Whether no frame is open or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.open.is_empty()
+    }
+
+    /// The number of votes that wait for a frame.
+    pub(crate) fn waiting_votes(&self) -> usize {
+        let waiters = self.open.iter().map(|f| &f.waiters).chain(self.in_flight.iter().map(|f| &f.waiters));
+        waiters.map(|waiters| waiters.votes.len()).sum()
+    }
+
+    /// How many frames are submitted but not yet durable.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
     /// How many frames are open: not yet submitted.
@@ -236,8 +247,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_that_wait_for_a_disk_that_hangs_are_bounded() {
-        let mut waits = FrameWaiters::default();
+    fn votes_waiting_on_a_stalled_disk_are_bounded() {
+        let mut waiters = FrameWaiters::default();
         let ballot = |round| Ballot { round, member: MemberId(2) };
         let report = |round| Vote::Report {
             ballot: ballot(round),
@@ -246,27 +257,13 @@ mod tests {
             accepted: ballot(1),
             value: synod_core::Value { origin: ballot(1), body: synod_core::Body::Noop },
         };
-        for round in 2..5000 {
-            waits.push_vote(
-                0,
-                GroupIdx::new(7),
-                Vote::Accepted { ballot: ballot(1), up_to: Slot(round), stable: Slot(0) },
-            );
-            waits.push_vote(
-                0,
-                GroupIdx::new(7),
-                Vote::Promise { ballot: ballot(round), attempt: 1, chosen: Slot(0), reports: 1 },
-            );
-            waits.push_vote(0, GroupIdx::new(7), report(round));
-        }
-        assert!(waits.votes.len() <= 2 * VOTES_MIN, "{} votes wait", waits.votes.len());
-        waits.drop_superseded();
-        let last = [
-            Vote::Accepted { ballot: ballot(1), up_to: Slot(4999), stable: Slot(0) },
-            Vote::Promise { ballot: ballot(4999), attempt: 1, chosen: Slot(0), reports: 1 },
-            report(4999),
-        ];
-        let left: Vec<String> = waits.votes.iter().map(|(.., vote)| format!("{vote:?}")).collect();
-        assert_eq!(left, last.map(|vote: Vote<Payload>| format!("{vote:?}")));
+        let accepted = |slot| Vote::Accepted { ballot: ballot(1), up_to: Slot(slot), stable: Slot(0) };
+        let promise = |round| Vote::Promise { ballot: ballot(round), attempt: 1, chosen: Slot(0), reports: 1 };
+        let votes = |round| [accepted(round), promise(round), report(round)];
+        (2..5000).flat_map(votes).for_each(|vote| waiters.push_vote(0, GroupIdx::new(7), vote));
+        assert!(waiters.votes.len() <= 2 * VOTES_MIN, "{} votes wait", waiters.votes.len());
+        waiters.drop_superseded();
+        let left: Vec<String> = waiters.votes.iter().map(|(.., vote)| format!("{vote:?}")).collect();
+        assert_eq!(left, votes(4999).map(|vote: Vote<Payload>| format!("{vote:?}")));
     }
 }

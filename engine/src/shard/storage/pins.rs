@@ -8,14 +8,15 @@
 //!   start.
 //! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
 
+use std::collections::BTreeMap;
+
 use super::Storage;
 use crate::api::outcome::GroupId;
-use crate::client::log_requests::READER_NAME_BYTES_MAX;
+use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use std::collections::BTreeMap;
 
 /// The limit on pins per group.
 pub(crate) const PINS_MAX: usize = 64;
@@ -25,13 +26,13 @@ const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
 
 /// A reader's claim on a group's log from `index` on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pin {
+pub(super) struct Pin {
     pub(super) index: u64,
     /// When the pin expires unless renewed; `None` for a cursor.
-    pub(super) until_ns: Option<u64>,
+    until_ns: Option<u64>,
     /// False for a new cursor until it is durable.
-    pub(super) is_durable: bool,
-    pub(super) is_hold: bool,
+    is_durable: bool,
+    is_hold: bool,
 }
 
 /// A step in updating a cursor. The new position is persisted between `Hold` and `Advance`.
@@ -53,23 +54,74 @@ pub(crate) struct Pins {
 }
 
 impl Group {
-    /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
+    /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
+    pub(super) fn set_pin(&mut self, name: String, pin: Option<(u64, u64)>, cx: &Context) -> Result<(), String> {
+        let (id, first_index) = (self.ids.id, self.first_index());
+        let pins = &mut self.retention.pins.by_name;
+        let Some((index, ttl_ns)) = pin else {
+            pins.remove(&name);
+            return Ok(());
+        };
+        if index < first_index {
+            return Err(format!("the log of group {id} was trimmed: it begins at index {first_index}"));
+        }
+        if pins.get(&name).is_some_and(|pin| pin.until_ns.is_none()) {
+            return Err(format!("{name:?} is a reader with a permanent cursor: pin the log under another name"));
+        }
+        if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
+            return Err(too_many_pins());
+        }
+        let until_ns = Some(cx.now_ns.saturating_add(ttl_ns));
+        pins.insert(name, Pin { index, until_ns, is_durable: true, is_hold: false });
+        Ok(())
+    }
+
+    /// Performs one step of a cursor update.
+    pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), String> {
+        let (id, pins) = (self.ids.id, &mut self.retention.pins.by_name);
+        match (step, pins.get_mut(&name)) {
+            (_, Some(Pin { until_ns: Some(_), .. })) => {
+                return Err(format!(
+                    "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
+                ));
+            }
+            (CursorStep::Drop, _) => drop(pins.remove(&name)),
+            (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
+            // The cursor was deleted between the two steps.
+            (CursorStep::Advance(_), None) => {}
+            (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
+            (CursorStep::Hold(index), None) => {
+                check_reader_name(&name)?;
+                if pins.len() == PINS_MAX {
+                    return Err(too_many_pins());
+                }
+                pins.insert(name, Pin { index, until_ns: None, is_durable: false, is_hold: false });
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores a persisted cursor at startup.
+    pub(super) fn restore_cursor(&mut self, name: String, index: u64) {
+        self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
+    }
+
+    /// Why a pin or a pause forbids trimming the group's log before an index, if one does.
     pub(super) fn pinned_below(&self, before: u64) -> Option<String> {
         let (id, retention) = (self.ids.id, &self.retention);
         if retention.pins.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
         let (name, pin) = retention.pins.by_name.iter().find(|(_, pin)| pin.index < before)?;
+        let index = pin.index;
         if pin.is_hold {
-            let index = pin.index;
             return Some(format!(
                 "an export holds the log of group {id} from index {index} on: try again when it has ended"
             ));
         }
         let end = if pin.until_ns.is_some() { "unpin it" } else { "drop it (`synod reader drop`)" };
         Some(format!(
-            "a reader named {name:?} has pinned the log of group {id} from index {} on: {end}, or trim up to there",
-            pin.index
+            "a reader named {name:?} has pinned the log of group {id} from index {index} on: {end}, or trim up to there"
         ))
     }
 
@@ -138,26 +190,22 @@ impl Storage {
             && self.writer.out_of_space().is_none()
     }
 
+    /// Removes expired pins, and all holds if the WAL is nearly full.
     pub(crate) fn expire_pins(&self, group: &mut Group, cx: &Context) {
         if group.retention.pins.by_name.is_empty() {
             return;
         }
-        let (now_ns, has_room) = (cx.now_ns, self.has_room_for_holds());
-        let id = group.ids.id;
+        let (id, has_room) = (group.ids.id, self.has_room_for_holds());
         group.retention.pins.by_name.retain(|name, pin| {
-            let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
+            let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > cx.now_ns);
             if pin.is_hold {
                 debug_assert!(pin.until_ns.is_some(), "every hold expires");
                 return is_valid && has_room;
             }
             if !is_valid {
                 mark(Mark::PinExpired);
-                tracing::warn!(
-                    group = id,
-                    name,
-                    index = pin.index,
-                    "a reader's pin expired because it was not renewed"
-                );
+                let index = pin.index;
+                tracing::warn!(group = id, name, index, "a reader's pin expired because it was not renewed");
             }
             is_valid
         });
@@ -179,7 +227,7 @@ pub(crate) fn pin_stats(group: &Group, cx: &Context) -> (u64, u64, u64) {
     (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
 }
 
-pub(super) fn too_many_pins() -> String {
+fn too_many_pins() -> String {
     format!(
         "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
          that is no longer used"
@@ -193,89 +241,86 @@ mod tests {
     use crate::shard::tests::started_with;
     use crate::state::group_idx::GroupIdx;
 
-    fn place(shard: &mut Shard, name: &str, step: CursorStep) -> Result<u128, String> {
+    fn update(shard: &mut Shard, name: &str, step: CursorStep) -> Result<u128, String> {
         shard.update_cursor(1, name.into(), step)
     }
 
-    fn places(shard: &Shard) -> Vec<(&str, u64)> {
+    fn cursors(shard: &Shard) -> Vec<(&str, u64)> {
         shard.groups[GroupIdx::new(0)].cursors().collect()
     }
 
+    fn hold(shard: &mut Shard, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
+        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], id, index, lease_ns, &shard.cx)
+    }
+
+    fn stats(shard: &Shard) -> (u64, u64, u64) {
+        pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx)
+    }
+
     #[test]
-    fn the_log_is_held_up_to_the_place_that_is_durable() {
+    fn the_log_is_pinned_at_the_durable_cursor() {
         let mut shard = started_with(1);
-        assert!(place(&mut shard, "reader", CursorStep::Hold(5)).is_ok());
-        assert_eq!(places(&shard), [("reader", 5)]);
-        assert!(place(&mut shard, "reader", CursorStep::Hold(9)).is_ok());
-        assert_eq!(places(&shard), [("reader", 5)], "a start would find it there still");
-        assert!(place(&mut shard, "reader", CursorStep::Advance(9)).is_ok());
-        assert_eq!(places(&shard), [("reader", 9)]);
-        assert!(place(&mut shard, "reader", CursorStep::Hold(7)).is_ok());
-        assert_eq!(places(&shard), [("reader", 7)], "a reader that goes back needs it at once");
+        assert!(update(&mut shard, "reader", CursorStep::Hold(5)).is_ok());
+        assert_eq!(cursors(&shard), [("reader", 5)]);
+        assert!(update(&mut shard, "reader", CursorStep::Hold(9)).is_ok());
+        assert_eq!(cursors(&shard), [("reader", 5)], "a restart would still find the cursor there");
+        assert!(update(&mut shard, "reader", CursorStep::Advance(9)).is_ok());
+        assert_eq!(cursors(&shard), [("reader", 9)]);
+        assert!(update(&mut shard, "reader", CursorStep::Hold(7)).is_ok());
+        assert_eq!(cursors(&shard), [("reader", 7)], "moving back takes effect at once");
         shard.cx.now_ns = u64::MAX;
         shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
-        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), (7, 1, 0), "it never runs out");
-        assert!(place(&mut shard, "reader", CursorStep::Drop).is_ok());
-        assert!(place(&mut shard, "reader", CursorStep::Advance(11)).is_ok());
-        assert_eq!(places(&shard), [], "it was dropped while its place was written down");
+        assert_eq!(stats(&shard), (7, 1, 0), "a cursor never expires");
+        assert!(update(&mut shard, "reader", CursorStep::Drop).is_ok());
+        assert!(update(&mut shard, "reader", CursorStep::Advance(11)).is_ok());
+        assert_eq!(cursors(&shard), [], "the cursor was dropped while being persisted");
     }
 
     #[test]
     fn a_hold_ends_with_its_lease_and_leaves_room_for_readers() {
         let mut shard = started_with(1);
-        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 0, u64::MAX, &shard.cx).unwrap();
-        assert_eq!(
-            pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx),
-            (1, 1, 60),
-            "from the log's beginning, for a minute at most"
-        );
-        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 2_000_000_000, &shard.cx).unwrap();
-        assert_eq!((pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), places(&shard)), ((5, 1, 2), vec![]));
+        hold(&mut shard, 7, 0, u64::MAX).unwrap();
+        assert_eq!(stats(&shard), (1, 1, 60), "from the log's beginning, for a minute at most");
+        hold(&mut shard, 7, 5, 2_000_000_000).unwrap();
+        assert_eq!((stats(&shard), cursors(&shard)), ((5, 1, 2), vec![]));
         assert!(shard.groups[GroupIdx::new(0)].pinned_below(6).unwrap().contains("an export holds"));
-        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 0, &shard.cx).unwrap();
-        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx).1, 0);
-        (0..HOLDS_MAX as u64)
-            .for_each(|id| shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], id, 5, 1_000, &shard.cx).unwrap());
-        assert!(
-            shard
-                .storage
-                .hold(&mut shard.groups[GroupIdx::new(0)], 99, 5, 1_000, &shard.cx)
-                .unwrap_err()
-                .contains("too many")
-        );
-        place(&mut shard, "reader", CursorStep::Hold(9)).unwrap();
+        hold(&mut shard, 7, 5, 0).unwrap();
+        assert_eq!(stats(&shard).1, 0);
+        (0..HOLDS_MAX as u64).for_each(|id| hold(&mut shard, id, 5, 1_000).unwrap());
+        assert!(hold(&mut shard, 99, 5, 1_000).unwrap_err().contains("too many"));
+        update(&mut shard, "reader", CursorStep::Hold(9)).unwrap();
         shard.cx.now_ns += 1_000;
         shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
-        assert_eq!(pin_stats(&shard.groups[GroupIdx::new(0)], &shard.cx), (9, 1, 0));
+        assert_eq!(stats(&shard), (9, 1, 0));
     }
 
     #[test]
-    fn places_and_pins_do_not_take_each_others_names() {
+    fn cursors_and_pins_cannot_share_a_name() {
         let mut shard = started_with(1);
         shard.pin(1, "pinned".into(), Some((5, 1_000))).unwrap();
         for step in [CursorStep::Hold(5), CursorStep::Drop] {
-            assert!(place(&mut shard, "pinned", step).unwrap_err().contains("choose another"));
+            assert!(update(&mut shard, "pinned", step).unwrap_err().contains("choose another"));
         }
-        place(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
+        update(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
         assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().contains("another name"));
-        assert_eq!(places(&shard), [("reader", 5)]);
-        assert!(place(&mut shard, "two\nlines", CursorStep::Hold(5)).unwrap_err().contains("line breaks"));
+        assert_eq!(cursors(&shard), [("reader", 5)]);
+        assert!(update(&mut shard, "two\nlines", CursorStep::Hold(5)).unwrap_err().contains("line breaks"));
         assert!(shard.update_cursor(2, "reader".into(), CursorStep::Hold(5)).unwrap_err().contains("no group 2"));
         for number in 2..PINS_MAX {
-            place(&mut shard, &number.to_string(), CursorStep::Hold(5)).unwrap();
+            update(&mut shard, &number.to_string(), CursorStep::Hold(5)).unwrap();
         }
-        assert!(place(&mut shard, "one too many", CursorStep::Hold(5)).unwrap_err().contains("at most 64"));
+        assert!(update(&mut shard, "one too many", CursorStep::Hold(5)).unwrap_err().contains("at most 64"));
     }
 
     #[test]
-    fn a_start_finds_places_as_they_are_and_none_of_an_earlier_group() {
+    fn a_restart_restores_cursors_except_those_of_an_earlier_group() {
         let mut shard = started_with(1);
-        let uid = place(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
+        let uid = update(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let pins = crate::data_dir::pins::Pins::open(dir.path());
         pins.persist_cursors([(1, uid, "reader", Some(5)), (1, uid ^ 1 << 64, "of another", Some(6))]).unwrap();
         let mut shard = started_with(1);
         shard.restore_pins(pins.all());
-        assert_eq!(places(&shard), [("reader", 5)]);
+        assert_eq!(cursors(&shard), [("reader", 5)]);
     }
 }

@@ -293,7 +293,7 @@ impl Storage {
         self.frames.in_flight.push_back(frame);
     }
 
-    /// Sends a vote once the group's record `seq`  is durable. Every vote takes this path.
+    /// Sends a vote once the group's record `seq` is durable. Every vote takes this path.
     pub(crate) fn send_vote_after(
         &mut self,
         idx: GroupIdx,

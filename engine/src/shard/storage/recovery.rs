@@ -92,31 +92,31 @@ pub(crate) struct MissingSlot {
 
 impl Recoverer {
     /// Replays the next record.
-    pub(crate) fn record(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
-        self.record_in(0, place, header, body);
+    pub(crate) fn record(&mut self, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
+        self.record_in(0, location, header, body);
     }
 
     /// Like [`Recoverer::record`], with the sequence number of the record's WAL frame.
-    pub(crate) fn record_in(&mut self, sequence: u64, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+    pub(crate) fn record_in(&mut self, sequence: u64, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
         if sequence != self.padding.sequence {
             self.share_padding();
-            self.padding = FramePadding { sequence, start: place.offset, ..FramePadding::default() };
+            self.padding = FramePadding { sequence, start: location.offset, ..FramePadding::default() };
         }
-        self.padding.end = place.offset + u64::from(place.bytes);
-        let gone = self.reclaimed_to(header.uid);
-        self.replay_unindexed(place, header, body);
+        self.padding.end = location.offset + u64::from(location.bytes);
+        let reclaimed_to = self.reclaimed_to(header.uid);
+        self.replay_unindexed(location, header, body);
         if header.kind == kind::ARRIVAL {
             self.index.remove(header.uid);
         }
-        if self.reclaimed_to(header.uid) > gone {
+        if self.reclaimed_to(header.uid) > reclaimed_to {
             // Values stored for these slots may never have been chosen, so they must not be served.
             self.index.trim(header.uid, self.reclaimed_to(header.uid).0);
         }
         if header.kind == kind::ACCEPT || header.kind == kind::LEARNED {
-            let RecordPlace { generation, offset, bytes } = place;
-            let place = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
-            self.index.insert(header.uid, header.numbers[0], place);
-            let group = self.groups.get_mut(&header.uid).expect("it was noted");
+            let RecordPlace { generation, offset, bytes } = location;
+            let location = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
+            self.index.insert(header.uid, header.numbers[0], location);
+            let group = self.groups.get_mut(&header.uid).expect("replay has added the group");
             if header.numbers[0] > group.counted.0 && has_user_entries(header.flags, header.numbers[5]) {
                 group.counted = Slot(header.numbers[0]);
                 group.written += u64::from(bytes);
@@ -125,6 +125,7 @@ impl Recoverer {
         }
     }
 
+    /// Charges the last frame's padding to its values.
     fn share_padding(&mut self) {
         let FramePadding { start, end, uids, .. } = std::mem::take(&mut self.padding);
         let begin = start.saturating_sub(FRAME_HEADER_BYTES as u64);
@@ -138,10 +139,10 @@ impl Recoverer {
     }
 
     /// Like [`Recoverer::record`], without updating the WAL index.
-    pub(crate) fn replay_unindexed(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+    pub(crate) fn replay_unindexed(&mut self, location: RecordPlace, header: &RecordHeader, body: &[u8]) {
         let group = self.groups.entry(header.uid).or_default();
-        if group.replay((self.padding.sequence, place), header, body).is_none() && self.malformed.is_none() {
-            self.malformed = Some((place, header.uid));
+        if group.replay((self.padding.sequence, location), header, body).is_none() && self.malformed.is_none() {
+            self.malformed = Some((location, header.uid));
         }
     }
 
@@ -171,9 +172,10 @@ impl Recoverer {
         self.share_padding();
         let mut recovered = self.groups.remove(&uid).unwrap_or_default();
         recovered.advance();
-        let kept = std::mem::take(&mut recovered.copies);
-        let RecoveredGroup { reclaimed_to: gone, indexes, anchors, bases, .. } = &mut recovered;
-        recovered.copied_to = kept.restore(uid, LogStart { gone, indexes, anchors, bases }, &mut self.index);
+        let copies = std::mem::take(&mut recovered.copies);
+        let RecoveredGroup { reclaimed_to, indexes, anchors, bases, .. } = &mut recovered;
+        let start = LogStart { gone: reclaimed_to, indexes, anchors, bases };
+        recovered.copied_to = copies.restore(uid, start, &mut self.index);
         let floor = recovered.apply.slot;
         debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
         let mut entries = Vec::new();
@@ -201,9 +203,7 @@ impl Recoverer {
     pub(crate) fn reclaimed_to(&self, uid: u128) -> Slot {
         self.groups.get(&uid).map_or(Slot::ZERO, |group| group.reclaimed_to)
     }
-}
 
-impl Recoverer {
     /// The replica incarnation that a group's records belong to.
     pub(crate) fn incarnation(&self, uid: u128) -> u64 {
         self.groups.get(&uid).map_or(0, |group| group.incarnation)
@@ -214,11 +214,11 @@ impl Recoverer {
     pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
         let mut absent = HashSet::new();
         for number in 0..config.first_shards() as u64 {
-            let Some(directory) = self.group(config.catalog_uid(number)).map(|group| &group.apply.catalog) else {
+            let Some(catalog) = self.group(config.catalog_uid(number)).map(|group| &group.apply.catalog) else {
                 continue;
             };
-            for (id, assignment) in directory.placements().into_iter().flat_map(|all| &all.groups) {
-                let uid = config.uid_of_group(*id, directory.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
+            for (id, assignment) in catalog.placements().into_iter().flat_map(|all| &all.groups) {
+                let uid = config.uid_of_group(*id, catalog.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
                 if assignment.incarnation_of(config.node) != Some(self.incarnation(uid)) {
                     absent.insert(uid);
                 }
@@ -275,7 +275,7 @@ impl RecoveredGroup {
     /// The first missing slot that is followed by a present one.
     pub(crate) fn hole(&self) -> Option<Slot> {
         let slots = std::iter::successors(Some(self.apply.slot.next()), |slot| Some(slot.next()));
-        self.values.keys().zip(slots).find(|(held, slot)| *held != slot).map(|(_, slot)| slot)
+        self.values.keys().zip(slots).find(|(present, slot)| *present != slot).map(|(_, slot)| slot)
     }
 
     /// The group's summary: promise, commit index, apply state and unapplied slots.
@@ -296,9 +296,10 @@ impl RecoveredGroup {
         self.chosen
     }
 
+    /// Replays one record; `None` if it is malformed.
     pub(crate) fn replay(
         &mut self,
-        (sequence, place): (u64, RecordPlace),
+        (sequence, location): (u64, RecordPlace),
         header: &RecordHeader,
         body: &[u8],
     ) -> Option<()> {
@@ -307,6 +308,7 @@ impl RecoveredGroup {
         }
         let [slot, ballot, _, _, chosen, _, _] = header.numbers;
         let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+        let value = || value_with(header, body, PayloadLocation::Owned(body.into())).ok();
         match header.kind {
             kind::PROMISE => self.promised = self.promised.max(ballot),
             kind::CHOSEN => {}
@@ -316,14 +318,13 @@ impl RecoveredGroup {
                 }
                 self.promised = self.promised.max(ballot);
                 if slot > self.apply.slot {
-                    self.values
-                        .insert(slot, (ballot, value_with(header, body, PayloadLocation::Owned(body.into())).ok()?));
+                    self.values.insert(slot, (ballot, value()?));
                 }
             }
             kind::SUMMARY => {
                 let summary = Summary::decode(header, body)?;
                 let (slot, next_index) = (summary.apply.slot, summary.apply.next_index);
-                let anchor = Anchor { slot, next_index, written: self.written(), location: place, sequence };
+                let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
                 self.promised = self.promised.max(summary.promised);
                 self.advance_to(summary.apply.slot);
                 if summary.apply.slot > self.apply.slot
@@ -355,9 +356,8 @@ impl RecoveredGroup {
             kind::BASE => {
                 let (apply, _) = base_of(header, body)?;
                 let (slot, next_index) = (apply.slot, apply.next_index);
-                self.copies
-                    .bases
-                    .insert(slot, Anchor { slot, next_index, written: self.written(), location: place, sequence });
+                let anchor = Anchor { slot, next_index, written: self.written(), location, sequence };
+                self.copies.bases.insert(slot, anchor);
             }
             kind::KEPT => {
                 self.promised = self.promised.max(ballot);
@@ -365,13 +365,12 @@ impl RecoveredGroup {
                     PART => u64::from(PartOf::unpack(header.entries, header.body_len)?.count),
                     _ => 1,
                 };
-                let RecordPlace { generation, offset, bytes } = place;
-                let place = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
+                let RecordPlace { generation, offset, bytes } = location;
+                let location = SlotLocation { generation, offset, bytes, ballot: header.numbers[1] };
                 let first_index = header.numbers[3];
-                self.copies.values.insert(slot, CompactedValue { location: place, slots, first_index });
+                self.copies.values.insert(slot, CompactedValue { location, slots, first_index });
                 if slot > self.apply.slot {
-                    self.values
-                        .insert(slot, (ballot, value_with(header, body, PayloadLocation::Owned(body.into())).ok()?));
+                    self.values.insert(slot, (ballot, value()?));
                     self.chosen = self.chosen.max(slot);
                 }
             }
@@ -389,17 +388,22 @@ impl RecoveredGroup {
         Some(())
     }
 
-    /// Replays a migrated group's readable slots after `gone`. Its summary has already been replayed.
-    fn replay_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
+    /// Replays a migrated group's readable slots after `reclaimed_to`. Its summary has already been replayed.
+    fn replay_readable(&mut self, reclaimed_to: Slot, body: &[u8]) -> Option<()> {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
-            let behind = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
-            if slots == 0 || first <= gone || last > self.apply.slot.0 || index >= self.apply.next_index || !behind {
+            let is_ordered = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
+            if slots == 0
+                || first <= reclaimed_to
+                || last > self.apply.slot.0
+                || index >= self.apply.next_index
+                || !is_ordered
+            {
                 return None;
             }
             self.indexes.push(Slot(last), slots, index);
         }
-        self.reclaimed_to = gone;
+        self.reclaimed_to = reclaimed_to;
         Some(())
     }
 
@@ -434,7 +438,7 @@ mod tests {
 
     use super::*;
     use crate::api::batch::Entries;
-    use crate::state::large::PartOf;
+    use crate::codec::persist::{arrival_header, base_record, kept_header, readable_record};
     use crate::state::payload::BatchHeader;
     use crate::state::sessions::command::Command;
 
@@ -474,7 +478,7 @@ mod tests {
 
     /// Replays a migration into this WAL: the summary is newer than the values that follow it.
     fn arrive(recoverer: &mut Recoverer, number: u64) {
-        feed_raw(recoverer, (crate::codec::persist::arrival_header(7, number), Vec::new()));
+        feed_raw(recoverer, (arrival_header(7, number), Vec::new()));
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         for slot in 2..=4 {
@@ -486,13 +490,13 @@ mod tests {
         (3..=4).for_each(|slot| feed(recoverer, 0, &accept(slot, 1, batch(ballot(1), b"entry"))));
         feed(recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
         let runs = [(Slot(3), 1, 2), (Slot(4), 1, 3)];
-        feed_raw(recoverer, crate::codec::persist::readable_record(7, Slot(2), &runs));
+        feed_raw(recoverer, readable_record(7, Slot(2), &runs));
     }
 
     #[test]
     fn a_group_that_came_from_another_shard_is_what_it_was() {
         let mut recoverer = Recoverer::default();
-        // From an earlier stay: it must not count.
+        // Records of an earlier incarnation must be ignored.
         feed(&mut recoverer, 0, &Record::Promise { ballot: ballot(9) });
         feed(&mut recoverer, 1, &accept(1, 9, epoch_start(9)));
         arrive(&mut recoverer, 3);
@@ -507,17 +511,14 @@ mod tests {
 
     #[test]
     fn an_arrival_may_be_gone_behind_a_later_summary() {
-        let mut whole = Recoverer::default();
-        arrive(&mut whole, 3);
-        let summary = whole.group(7).unwrap().summary();
-        // The segment with its beginning is gone; the rest makes no sense before the next summary.
+        let mut complete = Recoverer::default();
+        arrive(&mut complete, 3);
+        let summary = complete.group(7).unwrap().summary();
+        // The segment with the `ARRIVAL` record was reclaimed; the rest is meaningless until the next summary.
         let mut recoverer = Recoverer::default();
         feed(&mut recoverer, 0, &accept(4, 1, batch(ballot(1), b"entry")));
         feed(&mut recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
-        feed_raw(
-            &mut recoverer,
-            crate::codec::persist::readable_record(7, Slot(2), &[(Slot(3), 1, 2), (Slot(4), 1, 3)]),
-        );
+        feed_raw(&mut recoverer, readable_record(7, Slot(2), &[(Slot(3), 1, 2), (Slot(4), 1, 3)]));
         feed_raw(&mut recoverer, summary.encode(7));
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
@@ -532,10 +533,10 @@ mod tests {
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &batch(ballot(1), b"entry"));
-        feed_raw(&mut recoverer, crate::codec::persist::base_record(7, &apply, true));
+        feed_raw(&mut recoverer, base_record(7, &apply, true));
         for slot in slots {
             let value = record_header(7, Slot(4), &accept(*slot, 1, batch(ballot(1), b"entry")));
-            feed_raw(&mut recoverer, (crate::codec::persist::kept_header(&value, slot - 1), Vec::new()));
+            feed_raw(&mut recoverer, (kept_header(&value, slot - 1), Vec::new()));
         }
         for slot in 3..=4 {
             apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
@@ -570,7 +571,7 @@ mod tests {
         for runs in [vec![(Slot(2), 1, 2)], vec![(Slot(5), 1, 3)], vec![(Slot(3), 0, 2)], vec![(Slot(3), 1, 9)]] {
             let mut recoverer = Recoverer::default();
             arrive(&mut recoverer, 1);
-            feed_raw(&mut recoverer, crate::codec::persist::readable_record(7, Slot(2), &runs));
+            feed_raw(&mut recoverer, readable_record(7, Slot(2), &runs));
             assert!(recoverer.malformed.is_some(), "{runs:?}");
         }
     }
@@ -596,7 +597,7 @@ mod tests {
         assert_eq!((recovered.floor, recovered.chosen), (Slot(2), Slot(2)));
         assert_eq!(recovered.entries.len(), 1);
         assert_eq!(group.apply.next_index, 1);
-        // A replica that lags asks for epoch starts too, though they have no entries.
+        // A lagging replica requests epoch starts too, though they have no entries.
         assert!((1..=3).all(|slot| recoverer.index.get(7, slot).is_some()));
     }
 
@@ -676,7 +677,7 @@ mod tests {
         Value { origin: ballot(1), body: Body::Batch(Payload::new(header, PayloadLocation::Owned((*b"xy").into()))) }
     }
 
-    /// The summary was written while an entry was unfinished: what is before it may be gone, but not the entry's parts.
+    /// A summary written in the middle of a large entry: earlier slots may be reclaimed, but not the entry's parts.
     #[test]
     fn the_parts_behind_a_summary_are_read_again() {
         let mut apply = ApplyState::default();
@@ -704,7 +705,7 @@ mod tests {
         assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
     }
 
-    /// A replica had accepted values that were never chosen, took over from others what was chosen, and restarted.
+    /// A replica had accepted values that were never chosen, installed a peer's state, and restarted.
     #[test]
     fn what_was_taken_over_beats_the_values_that_were_held_there() {
         let mut apply = ApplyState::default();
@@ -727,7 +728,7 @@ mod tests {
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!(group.apply, apply);
         assert_eq!((recovered.floor, recovered.promised), (Slot(2), ballot(4)));
-        // What is accepted above stays; what was held below must not be given to a replica that lags.
+        // Accepted values above the installed slot stay; those below must not be served to a lagging replica.
         assert_eq!(recovered.entries.len(), 1);
         assert_eq!(
             (1..=3).map(|slot| recoverer.index.get(7, slot).is_some()).collect::<Vec<_>>(),

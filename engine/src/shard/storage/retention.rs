@@ -7,6 +7,8 @@
 //! - Pinned entries are never reclaimed. Unless space is short, neither are those a peer needs after its checkpoint.
 //! - The start of a group's log only advances.
 
+use std::cell::Cell;
+
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 
@@ -19,12 +21,10 @@ use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
-use crate::shard::group::{Group, GroupKind};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::state::anchors::Anchor;
-use crate::state::anchors::Anchors;
+use crate::state::anchors::{Anchor, Anchors};
 use crate::state::group_idx::GroupIdx;
-use std::cell::Cell;
 
 /// The interval between reports of what blocks trimming a full WAL.
 const LOG_FULL_REPORT_NS: u64 = 60_000_000_000;
@@ -35,13 +35,13 @@ const SLOT_BYTES: u64 = 40;
 
 /// The minimum interval between retention scans, per group scanned. Without it, scanning thousands of groups would
 /// monopolize the shard.
-pub(super) const SCAN_NS_PER_GROUP: u64 = 10_000;
+const SCAN_NS_PER_GROUP: u64 = 10_000;
 /// Multiplies the scan interval if no relevant change is known, and again if nothing was written.
-pub(super) const SCAN_IDLE_FACTOR: u64 = 10;
+const SCAN_IDLE_FACTOR: u64 = 10;
 
 /// Why a group blocks reclaiming the oldest segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TrimBlocker {
+pub(super) enum TrimBlocker {
     /// A voter may still request the segment's values, and has no other way to catch up.
     Voter,
     /// The segment holds values that are accepted but not chosen.
@@ -78,9 +78,9 @@ impl TrimBlocker {
 
 /// How far a group's log was read, and which entries were deleted unread.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct UnreadEntries {
+struct UnreadEntries {
     /// All entries before this index were read on this node.
-    pub(super) next: u64,
+    next: u64,
     /// The half-open range of indexes deleted unread since the last report; zeros for none.
     lost: (u64, u64),
     reported_ns: u64,
@@ -96,7 +96,7 @@ pub(crate) struct GroupRetention {
     pub(super) bases: Anchors,
     /// Compaction has copied all values up to this slot.
     pub(super) copied_to: Slot,
-    /// Caches `Shard::last_old_copy`: (segment generation, last copied slot, result).
+    /// Caches [`Storage::last_old_copy`]: (segment generation, last copied slot, result).
     pub(super) old_copy: Cell<Option<(u64, Slot, Slot)>>,
     /// Segments before this generation hold no records of the group.
     first_generation: u64,
@@ -106,13 +106,13 @@ pub(crate) struct GroupRetention {
     unread: UnreadEntries,
     /// Readers' pins, by name. Each retains the log from an index on.
     pub(super) pins: Pins,
-    /// The oldest segment at the time when accepted but unchosen values were last rewritten.
+    /// The generation of the segment whose unchosen values were last re-appended.
     pub(super) rewritten_for: u64,
 }
 
 impl GroupRetention {
-    pub(crate) fn new(gone: Slot) -> Self {
-        Self { reclaimed_to: gone, ..Self::default() }
+    pub(crate) fn new(reclaimed_to: Slot) -> Self {
+        Self { reclaimed_to, ..Self::default() }
     }
 
     pub(crate) fn reclaimed_to(&self) -> Slot {
@@ -123,9 +123,9 @@ impl GroupRetention {
         &self.anchors
     }
 
-    /// Takes over what recovery has found.
-    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, kept_to: Slot) {
-        (self.anchors, self.bases, self.copied_to) = (anchors, bases, kept_to);
+    /// Restores the anchors and copies that recovery found.
+    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied_to: Slot) {
+        (self.anchors, self.bases, self.copied_to) = (anchors, bases, copied_to);
     }
 
     /// Declares that no segment before this generation holds a record of the group.
@@ -133,7 +133,7 @@ impl GroupRetention {
         self.first_generation = generation;
     }
 
-    /// Records that a reader has asked for this index.
+    /// Records that a reader has requested this index.
     pub(crate) fn record_read(&mut self, index: u64) {
         self.unread.next = self.unread.next.max(index);
     }
@@ -152,12 +152,8 @@ impl Group {
 
     /// The newest record of the group's state after a slot.
     pub(crate) fn anchor_at(&self, slot: Slot) -> Option<&Anchor> {
-        self.retention
-            .bases
-            .at(slot)
-            .into_iter()
-            .chain(self.retention.anchors.at(slot))
-            .max_by_key(|anchor| anchor.sequence)
+        let GroupRetention { bases, anchors, .. } = &self.retention;
+        bases.at(slot).into_iter().chain(anchors.at(slot)).max_by_key(|anchor| anchor.sequence)
     }
 
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
@@ -175,7 +171,7 @@ impl Group {
         served_from.map_or(unpinned, |slot| slot.min(unpinned))
     }
 
-    /// Continues where the tombstone ended that stood for this group while its records were copied to this shard's WAL.
+    /// Takes over the WAL accounting of the tombstone that held this group's index while it migrated here.
     pub(crate) fn continue_migrated(&mut self, tombstone: &mut Self, generation: u64, pins: Pins) {
         self.records.resume(tombstone.records.written, tombstone.records.counted);
         self.retention.bases = std::mem::take(&mut tombstone.retention.anchors);
@@ -185,7 +181,7 @@ impl Group {
 
 /// The minimum retention of a group with `Keep::Window`: its newest `bytes` or `slots`, whichever is less.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RetentionWindow {
+pub(super) struct RetentionWindow {
     pub(super) bytes: u64,
     /// The number of slots that fit in the group's share of index memory.
     slots: u64,
@@ -193,10 +189,10 @@ pub(crate) struct RetentionWindow {
 
 /// The last retention scan.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct LastScan {
-    pub(super) at_ns: u64,
+pub(super) struct LastScan {
+    at_ns: u64,
     /// The last durable WAL frame at the time of the scan.
-    pub(super) durable: u64,
+    durable: u64,
     /// The last WAL frame with a summary. Once it is durable, segments may become reclaimable, and their files
     /// reusable.
     pub(super) last_summary_frame: u64,
@@ -206,7 +202,7 @@ pub(crate) struct LastScan {
 #[derive(Debug)]
 pub(crate) struct Retention {
     /// The target WAL size, unless retention policies require more.
-    pub(super) bytes: u64,
+    bytes: u64,
     pub(super) index_bytes_max: usize,
     pub(super) last_scan: LastScan,
     /// Entries to retain in the log although a checkpoint covers them.
@@ -230,12 +226,12 @@ impl Retention {
     }
 
     /// How many checkpointed entries to retain, given the WAL's size.
-    pub(crate) fn hold(&self, log_bytes: u64) -> u64 {
+    fn hold_entries(&self, log_bytes: u64) -> u64 {
         if self.has_room(log_bytes) { self.hold_entries } else { 0 }
     }
 
     /// Whether the WAL is well below the size at which proposals are rejected.
-    pub(crate) fn has_room(&self, log_bytes: u64) -> bool {
+    fn has_room(&self, log_bytes: u64) -> bool {
         log_bytes <= self.hold_bytes_max
     }
 }
@@ -244,6 +240,25 @@ impl Storage {
     /// Schedules a retention scan for the next maintenance tick.
     pub(crate) fn schedule_retention_scan(&mut self) {
         self.retention.last_scan.at_ns = 0;
+    }
+
+    /// Whether a retention scan is due. If so, it counts as done.
+    pub(super) fn take_retention_scan(&mut self, cx: &Context, groups: &Groups) -> bool {
+        let LastScan { at_ns, durable: was_durable, last_summary_frame } = self.retention.last_scan;
+        let durable = self.writer.durable_through();
+        let has_new_summary = was_durable < last_summary_frame && last_summary_frame <= durable;
+        let factor = if has_new_summary || self.compaction.resumed_since(at_ns, cx.now_ns) {
+            1
+        } else if was_durable < durable {
+            SCAN_IDLE_FACTOR
+        } else {
+            SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR
+        };
+        let is_due = cx.now_ns >= at_ns + SCAN_NS_PER_GROUP * factor * groups.len() as u64;
+        if is_due {
+            self.retention.last_scan = LastScan { at_ns: cx.now_ns, durable, last_summary_frame };
+        }
+        is_due
     }
 
     /// Whether the WAL uses more disk space than it should.
@@ -267,12 +282,11 @@ impl Storage {
         {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
-            for idx in groups.indexes() {
-                if let Some(begin) = self
-                    .log_start_after_reclaim(&groups[idx], generation)
-                    .filter(|begin| *begin > groups[idx].retention.reclaimed_to)
+            for group in groups.iter_mut() {
+                if let Some(start) = self.log_start_after_reclaim(group, generation)
+                    && start > group.retention.reclaimed_to
                 {
-                    self.advance_log_start(&mut groups[idx], begin, cx);
+                    self.advance_log_start(group, start, cx);
                 }
             }
             let slots: Vec<(u128, u64)> = self.index.segment_slots(generation).collect();
@@ -288,15 +302,15 @@ impl Storage {
         }
     }
 
-    /// Advances the start of a group's log to the slot after `gone`.
-    fn advance_log_start(&mut self, group: &mut Group, gone: Slot, cx: &Context) {
-        assert!(gone > group.retention.reclaimed_to, "the start of a log only advances");
+    /// Advances the start of a group's log to the slot after `reclaimed_to`.
+    fn advance_log_start(&mut self, group: &mut Group, reclaimed_to: Slot, cx: &Context) {
+        assert!(reclaimed_to > group.retention.reclaimed_to, "the start of a log only advances");
         let first_before = group.first_index();
-        self.index.trim(group.ids.uid, gone.0);
-        group.retention.reclaimed_to = gone;
-        group.indexes.trim(gone);
-        group.retention.anchors.trim(gone);
-        group.retention.bases.trim(gone);
+        self.index.trim(group.ids.uid, reclaimed_to.0);
+        group.retention.reclaimed_to = reclaimed_to;
+        group.indexes.trim(reclaimed_to);
+        group.retention.anchors.trim(reclaimed_to);
+        group.retention.bases.trim(reclaimed_to);
         group.assert_pins_intact(first_before);
         report_unread(group, first_before, cx);
     }
@@ -304,7 +318,7 @@ impl Storage {
     /// Whether the oldest segment, `generation`, can be reclaimed.
     fn may_reclaim(&self, generation: u64, cx: &Context, groups: &Groups) -> bool {
         let window = self.retention_window(groups);
-        groups.indexes().all(|idx| self.segment_blocker(&groups[idx], generation, window, cx).is_none())
+        groups.iter().all(|group| self.segment_blocker(group, generation, window, cx).is_none())
     }
 
     /// The retention window of each group on this shard.
@@ -318,15 +332,20 @@ impl Storage {
         RetentionWindow { bytes: self.retention.bytes.min(fits) / count, slots: slots / count }
     }
 
+    /// Whether the index locates a slot's value in a segment newer than `generation`.
+    pub(super) fn is_stored_after(&self, group: &Group, slot: Slot, generation: u64) -> bool {
+        self.index.get(group.ids.uid, slot.0).is_some_and(|location| location.generation > generation)
+    }
+
     /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
     /// all durably re-appended to a later segment.
     pub(super) fn last_slot_in_segment(&self, group: &Group, generation: u64) -> Slot {
         let Some(highest) = self.index.highest_in(group.ids.uid, generation) else { return Slot::ZERO };
         let chosen = group.replica.log().chosen();
-        let moved = |slot| self.index.get(group.ids.uid, slot).is_some_and(|place| place.generation > generation);
-        let durable = group.records.durable == group.records.appended;
-        let settled = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
-        Slot(if settled || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
+        let moved = |slot| self.is_stored_after(group, Slot(slot), generation);
+        let durable = group.records.are_durable();
+        let is_resolved = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
+        Slot(if is_resolved || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
     }
 
     /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of
@@ -339,7 +358,7 @@ impl Storage {
     /// The slot after which a group's log begins without the oldest segment, counting copies. `None` until that is
     /// durable.
     pub(super) fn log_start_after_reclaim(&self, group: &Group, generation: u64) -> Option<Slot> {
-        if group.kind == GroupKind::Vacant || group.retention.first_generation > generation {
+        if group.is_vacant() || group.retention.first_generation > generation {
             return Some(group.retention.reclaimed_to);
         }
         let to = self.log_start_without_copies(group, generation)?;
@@ -355,17 +374,14 @@ impl Storage {
     /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
     /// removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
-        debug_assert!(group.retention.reclaimed_to < to && to <= group.retention.copied_to);
-        if let Some(found) =
-            group.retention.old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to))
-        {
-            return found.2;
+        let GroupRetention { reclaimed_to, copied_to, ref old_copy, .. } = group.retention;
+        debug_assert!(reclaimed_to < to && to <= copied_to);
+        if let Some((.., last)) = old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to)) {
+            return last;
         }
-        let is_old =
-            |slot: &u64| self.index.get(group.ids.uid, *slot).is_none_or(|place| place.generation <= generation);
-        let last =
-            (group.retention.reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(group.retention.reclaimed_to, Slot);
-        group.retention.old_copy.set(Some((generation, to, last)));
+        let is_old = |slot: &u64| !self.is_stored_after(group, Slot(*slot), generation);
+        let last = (reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(reclaimed_to, Slot);
+        old_copy.set(Some((generation, to, last)));
         last
     }
 
@@ -377,7 +393,7 @@ impl Storage {
         window: RetentionWindow,
         cx: &Context,
     ) -> Option<TrimBlocker> {
-        if group.kind == GroupKind::Vacant || group.retention.first_generation > generation {
+        if group.is_vacant() || group.retention.first_generation > generation {
             return None;
         }
         if self.last_slot_in_segment(group, generation) > group.replica.log().chosen() {
@@ -385,15 +401,15 @@ impl Storage {
         }
         match self.log_start_after_reclaim(group, generation) {
             None => Some(TrimBlocker::Summary),
-            Some(begin) if begin == group.retention.reclaimed_to => None,
-            Some(begin) => {
-                self.trim_blocker(group, group.anchor_at(begin).expect("the log begins at an anchor"), window, cx)
+            Some(start) if start == group.retention.reclaimed_to => None,
+            Some(start) => {
+                self.trim_blocker(group, group.anchor_at(start).expect("the log begins at an anchor"), window, cx)
             }
         }
     }
 
     /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
-    pub(crate) fn trim_blocker(
+    pub(super) fn trim_blocker(
         &self,
         group: &Group,
         up_to: &Anchor,
@@ -417,7 +433,7 @@ impl Storage {
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
         }
-        let hold_entries = self.retention.hold(self.writer.bytes_live());
+        let hold_entries = self.retention.hold_entries(self.writer.bytes_live());
         if slot > group.unpinned(hold_entries, self.served_from(group, cx)) {
             return Some(TrimBlocker::Reader);
         }
@@ -450,16 +466,16 @@ impl Storage {
     }
 
     /// Reports what blocks trimming a full WAL.
-    pub(super) fn report_log_full(&mut self, keeps: &[(GroupIdx, TrimBlocker)], cx: &Context, groups: &Groups) {
+    pub(super) fn report_log_full(&mut self, blockers: &[(GroupIdx, TrimBlocker)], cx: &Context, groups: &Groups) {
         // Ignore missing summaries: they will be written soon.
-        let lasting = keeps.iter().find(|(_, keeps)| *keeps != TrimBlocker::Summary);
-        let Some((idx, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
+        let lasting = blockers.iter().find(|(_, blocker)| *blocker != TrimBlocker::Summary);
+        let Some((idx, blocker)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
         if cx.now_ns < self.retention.log_full_again_ns {
             return;
         }
         self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_REPORT_NS;
         let group = &groups[*idx];
-        let (group, why) = (group.ids.id, keeps.text(group.checkpoints.is_periodic(), retention_policy(group, cx)));
+        let (group, why) = (group.ids.id, blocker.text(group.checkpoints.is_periodic(), retention_policy(group, cx)));
         tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
         cx.emit_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
     }
@@ -496,13 +512,13 @@ impl Storage {
         let held = groups.iter().filter_map(|group| {
             let why = self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
-            let (slot, begin) = (self.last_slot_in_segment(group, oldest.generation).0, self.log_start_after_reclaim(group, oldest.generation));
+            let (slot, start) = (self.last_slot_in_segment(group, oldest.generation).0, self.log_start_after_reclaim(group, oldest.generation));
             let (low, consumed, covered) = (group.replica.low().0, group.consumed().0, group.checkpoints.slot().0);
-            let (id, gone, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
+            let (id, reclaimed_to, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
             let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
             Some(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
-                 {low} gone {gone} begin {begin:?} consumed {consumed}",
+                 {low} gone {reclaimed_to} begin {start:?} consumed {consumed}",
                 group.announcer.idle_ticks()
             ))
         });
@@ -520,8 +536,8 @@ impl Storage {
 
 /// A group's retention policy; `None` if the replica need not retain entries.
 pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Keep> {
-    let is_kept = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
-    is_kept.then(|| group.apply.keep.unwrap_or(cx.config.keep))
+    let retains = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
+    retains.then(|| group.apply.keep.unwrap_or(cx.config.keep))
 }
 
 /// The group that uses the most WAL space, and its bytes.
@@ -531,20 +547,18 @@ pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
 fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
-    let now_ns = cx.now_ns;
-    let has_reader = group.has_machine();
     let is_window = retention_policy(group, cx) == Some(Keep::Window);
     let (first, end) =
         (first_before.max(group.retention.unread.next).max(group.retention.trim_index), group.first_index());
-    if first < end && is_window && !has_reader {
+    if first < end && is_window && !group.has_machine() {
         let lost = &mut group.retention.unread.lost;
         *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };
     }
-    let UnreadEntries { lost: (first, end), reported_ns: told_ns, .. } = group.retention.unread;
-    if end > 0 && (told_ns == 0 || now_ns >= told_ns + UNREAD_REPORT_NS) {
-        (group.retention.unread.lost, group.retention.unread.reported_ns) = ((0, 0), now_ns);
+    let UnreadEntries { lost: (first, end), reported_ns, .. } = group.retention.unread;
+    if end > 0 && (reported_ns == 0 || cx.now_ns >= reported_ns + UNREAD_REPORT_NS) {
+        (group.retention.unread.lost, group.retention.unread.reported_ns) = ((0, 0), cx.now_ns);
         assert!(first < end, "the range of unread entries is not empty");
-        let (id, last): (GroupId, u64) = (group.ids.id, end - 1);
+        let (id, last) = (group.ids.id, end - 1);
         tracing::warn!(
             group = id,
             first,
@@ -562,20 +576,20 @@ mod tests {
     use crate::shard::tests::started_with;
 
     #[test]
-    fn the_more_groups_there_are_the_less_often_they_are_asked_what_they_need() {
+    fn the_retention_scan_interval_grows_with_the_number_of_groups() {
         for groups in [1, 1000] {
             let mut shard = started_with(groups);
             let all = shard.groups.len() as u64;
-            let mut look_at = |ns: u64| {
+            let mut scan_at = |ns: u64| {
                 shard.cx.now_ns = ns;
                 shard.scan_retention();
                 shard.storage.retention.last_scan.at_ns
             };
-            let begin = 1 << 60;
-            let rest = SCAN_NS_PER_GROUP * SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR * all;
-            assert_eq!(look_at(begin), begin);
-            assert_eq!(look_at(begin + rest - 1), begin, "{groups} groups are asked too soon");
-            assert_eq!(look_at(begin + rest), begin + rest);
+            let start = 1 << 60;
+            let interval = SCAN_NS_PER_GROUP * SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR * all;
+            assert_eq!(scan_at(start), start);
+            assert_eq!(scan_at(start + interval - 1), start, "{groups} groups are scanned too soon");
+            assert_eq!(scan_at(start + interval), start + interval);
         }
     }
 }

@@ -18,7 +18,6 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::anchors::{Anchor, WRITTEN_AT_START};
-use crate::state::group_idx::GroupIdx;
 
 /// Segments reserved for votes and compaction copies.
 const RESERVED_SEGMENTS: u64 = 4;
@@ -33,7 +32,7 @@ const REPORT_NS: u64 = 60_000_000_000;
 
 /// The last measurement of WAL space usage.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SpaceUsage {
+pub(super) struct SpaceUsage {
     /// Bytes that groups with `until_trimmed` may still add.
     until_trimmed_left: u64,
     /// The WAL's size at the measurement.
@@ -64,15 +63,13 @@ impl Default for SpaceUsage {
 }
 
 /// A position in a group's log: a slot, and [`Anchor::written`] after it.
-pub(crate) type LogPosition = (Slot, u64);
+pub(super) type LogPosition = (Slot, u64);
 
 impl Group {
     /// The start of the group's log. It has no anchor if entries precede the group's first summary.
     pub(super) fn log_start(&self) -> LogPosition {
-        (
-            self.retention.reclaimed_to,
-            self.anchor_at(self.retention.reclaimed_to).map_or(WRITTEN_AT_START, |anchor| anchor.written),
-        )
+        let slot = self.retention.reclaimed_to;
+        (slot, self.anchor_at(slot).map_or(WRITTEN_AT_START, |anchor| anchor.written))
     }
 
     /// WAL bytes that the group's retained entries use.
@@ -133,13 +130,11 @@ impl Storage {
     /// Whether compacting the whole WAL would free enough space. Walks all anchors: too expensive for every retention
     /// scan.
     pub(super) fn compaction_frees(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> bool {
-        let live = |(idx, group): (GroupIdx, &Group)| {
-            group.live_bytes(|state| self.trim_blocker(&groups[idx], state, window, cx).is_none())
-        };
-        let live = groups.indexed().map(live).sum::<u64>() + summaries_bytes(groups);
+        let live = |group: &Group| group.live_bytes(|anchor| self.trim_blocker(group, anchor, window, cx).is_none());
+        let live = groups.iter().map(live).sum::<u64>() + summaries_bytes(groups);
         // Overhead and unused segment tails do not count: compaction does not reduce them.
-        let (sealed, overhead) =
-            (self.writer.segments().filter(|segment| segment.sealed), self.segment_overhead(groups));
+        let overhead = self.segment_overhead(groups);
+        let sealed = self.writer.segments().filter(|segment| segment.sealed);
         let used: u64 = sealed.map(|segment| segment.bytes_used.saturating_sub(overhead)).sum();
         live + self.writer.bytes_live() / COMPACTION_DIVISOR <= used
     }
@@ -155,7 +150,7 @@ impl Storage {
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
                 Some(Keep::UntilTrimmed) => {
-                    kept += group.live_bytes(|state| state.next_index <= group.retention.trim_index)
+                    kept += group.live_bytes(|anchor| anchor.next_index <= group.retention.trim_index)
                 }
                 Some(Keep::Window) | None => others += 1,
             }
@@ -174,7 +169,7 @@ impl Storage {
             return;
         }
         self.space.until_trimmed_left = self.room_until_trimmed(cx, groups);
-        let is_full = groups.indexes().any(|idx| self.overload_for(&groups[idx], queued_bytes, cx).is_some());
+        let is_full = groups.iter().any(|group| self.overload_for(group, queued_bytes, cx).is_some());
         self.space.full_since_ns = if is_full { self.space.full_since_ns.or(Some(cx.now_ns)) } else { None };
     }
 

@@ -29,7 +29,7 @@ pub(crate) const SPARE_EVERY_NS: u64 = 1_000_000_000;
 
 /// Spare segments and disk space state.
 #[derive(Default, Debug)]
-pub(crate) struct SpareSegments {
+pub(super) struct SpareSegments {
     /// The target number of spare segments, the number requested so far, and when to request the next.
     target: usize,
     requested: usize,
@@ -47,20 +47,20 @@ pub(crate) struct SpareSegments {
 }
 
 impl Storage {
-    /// Opens the WAL, with a target of `wanted` spare segments.
-    pub(crate) fn open_wal(&mut self, wanted: usize) {
-        let asked = if self.own_log.recovered_end == 0 { wanted } else { 0 };
-        (self.spares.target, self.spares.requested) = (wanted, asked);
+    /// Opens the WAL, with a `target` number of spare segments. Only a new WAL preallocates them all at once.
+    pub(crate) fn open_wal(&mut self, target: usize) {
+        let requested = if self.wal_end.recovered_end == 0 { target } else { 0 };
+        (self.spares.target, self.spares.requested) = (target, requested);
         self.writer.start(&mut self.disk_ops);
-        self.writer.prepare_ahead(asked, &mut self.disk_ops);
+        self.writer.prepare_ahead(requested, &mut self.disk_ops);
     }
 
-    /// Takes the free disk space, measured after a preallocation. A follower can fill its spare segments before the
-    /// next preallocation fails, so it must start enforcing the reserve earlier.
+    /// Handles a report of free disk space, measured after a preallocation. A follower can fill its spare segments
+    /// before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
-        let of_all_shards = segments * self.writer.segment_bytes() * cx.shards as u64;
-        self.spares.is_low_on_space = bytes < of_all_shards && !is(Bug::FreeSpaceIsIgnored);
+        let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
+        self.spares.is_low_on_space = bytes < needed && !is(Bug::FreeSpaceIsIgnored);
     }
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
@@ -86,8 +86,7 @@ impl Storage {
 
     /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not.
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        let config = &cx.config;
-        let may_lead = |peer: &Peer| !config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
+        let may_lead = |peer: &Peer| !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
         self.writer.out_of_space().is_some()
             && peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
@@ -98,8 +97,8 @@ impl Storage {
     /// startup.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
         // With ample space, queueing values for the next segment is cheaper than retransmission.
-        let is_wary = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
-        if !is_wary || is(Bug::FollowersTakeTheReserve) {
+        let enforces_reserve = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
+        if !enforces_reserve || is(Bug::FollowersTakeTheReserve) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
@@ -124,16 +123,16 @@ impl Storage {
         }
         let replica = &group.replica;
         let voters = &replica.configuration().voters;
-        let of_voter =
+        let is_voter =
             |peer: &&Peer| voters.iter().any(|voter| voter.node == peer.node) && peers.is_counterpart(group, peer);
-        let up = || peers.iter().filter(of_voter).filter(|peer| peer.is_up());
+        let up = || peers.iter().filter(is_voter).filter(|peer| peer.is_up());
         up().any(|peer| peer.disk_full) && 1 + up().filter(|peer| !peer.disk_full).count() < replica.quorums().phase_2
     }
 
-    /// Reports transitions into and out of the disk-full state. `before`: whether the disk was full.
-    pub(super) fn report_disk_full(&mut self, before: bool, cx: &Context, groups: &Groups) {
+    /// Reports transitions into and out of the disk-full state.
+    pub(super) fn report_disk_full(&mut self, was_full: bool, cx: &Context, groups: &Groups) {
         match self.writer.out_of_space() {
-            Some(cause) if !before => {
+            Some(cause) if !was_full => {
                 (self.spares.retry_ns, self.spares.reserve_until_ns) = (cx.now_ns + RETRY_PREALLOCATION_NS, u64::MAX);
                 let (largest, bytes) = largest_group(groups).unwrap_or_default();
                 tracing::error!(
@@ -145,7 +144,7 @@ impl Storage {
                 );
                 cx.emit_event(Event::DiskFull { shard: cx.shard });
             }
-            None if before => {
+            None if was_full => {
                 self.spares.reserve_until_ns = cx.now_ns + RESERVE_AFTER_FULL_NS;
                 tracing::info!("there is room for the log again");
                 cx.emit_event(Event::DiskHasRoom { shard: cx.shard });

@@ -1,15 +1,16 @@
-//! Steps that drive a replica or span many parts: reclaiming segments, and completed reads.
+//! Storage steps that involve other parts: deferred announcements, pins and cursors, completed disk reads, the
+//! retention scan, and trim requests.
 
 use synod_core::Slot;
 use synod_wal::ops::DiskError;
 
-use super::pins::{CursorStep, PINS_MAX, Pin, too_many_pins};
-use super::retention::{LastScan, SCAN_IDLE_FACTOR, SCAN_NS_PER_GROUP, TrimBlocker};
+use super::Storage;
+use super::pins::CursorStep;
+use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::data_dir::pins::StoredPin;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
@@ -22,10 +23,10 @@ use crate::state::group_idx::GroupIdx;
 impl Shard {
     /// Delivers the deferred announcements once votes may be sent.
     pub(crate) fn deliver_announcements(&mut self) {
-        if self.storage.own_log.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
+        if self.storage.wal_end.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
             return;
         }
-        for (uid, (connection, message)) in std::mem::take(&mut self.storage.own_log.deferred) {
+        for (uid, (connection, message)) in std::mem::take(&mut self.storage.wal_end.deferred) {
             let peer = self.peers.peer_by_connection(connection);
             if let Some((idx, peer)) = self.groups.find_uid(uid).zip(peer) {
                 let member = self.peers.member_id_of(&self.groups[idx], peer);
@@ -35,119 +36,61 @@ impl Shard {
     }
 
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
-    pub(crate) fn pin(&mut self, id: GroupId, name: String, index: Option<(u64, u64)>) -> Result<(), String> {
-        let now_ns = self.cx.now_ns;
+    pub(crate) fn pin(&mut self, id: GroupId, name: String, pin: Option<(u64, u64)>) -> Result<(), String> {
         let idx = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        let group = &mut self.groups[idx];
-        let first_index = group.first_index();
-        let pins = &mut group.retention.pins.by_name;
-        let Some((index, age_ns)) = index else {
-            pins.remove(&name);
-            return Ok(());
-        };
-        if index < first_index {
-            return Err(format!("the log of group {id} was trimmed: it begins at index {first_index}"));
-        }
-        if pins.get(&name).is_some_and(|pin| pin.until_ns.is_none()) {
-            return Err(format!("{name:?} is a reader with a permanent cursor: pin the log under another name"));
-        }
-        if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
-            return Err(too_many_pins());
-        }
-        pins.insert(
-            name,
-            Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_durable: true, is_hold: false },
-        );
-        Ok(())
+        self.groups[idx].set_pin(name, pin, &self.cx)
     }
 
     /// Performs one step of a cursor update, and returns the group's uid.
     pub(crate) fn update_cursor(&mut self, id: GroupId, name: String, step: CursorStep) -> Result<u128, String> {
+        let Self { cx, groups, peers, catalog, .. } = self;
         // The cursors of a group that has moved to other nodes must remain deletable.
-        if step == CursorStep::Drop
-            && self.groups.find(id).is_none()
-            && redirect(id, &self.cx, &self.groups, &self.peers).is_some()
-        {
+        if step == CursorStep::Drop && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
             return Ok(0);
         }
-        let idx = self
-            .groups
-            .find(id)
-            .ok_or_else(|| self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers).to_string())?;
-        if self.cx.is_witness() {
+        let idx = groups.find(id).ok_or_else(|| catalog.absent_read_error(id, cx, groups, peers).to_string())?;
+        if cx.is_witness() {
             return Err(ReadError::Witness.to_string());
         }
-        let group = &mut self.groups[idx];
-        let pins = &mut group.retention.pins.by_name;
-        match (step, pins.get_mut(&name)) {
-            (_, Some(Pin { until_ns: Some(_), .. })) => {
-                return Err(format!(
-                    "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
-                ));
-            }
-            (CursorStep::Drop, _) => drop(pins.remove(&name)),
-            (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
-            // The cursor was deleted between the two steps.
-            (CursorStep::Advance(_), None) => {}
-            (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
-            (CursorStep::Hold(index), None) => {
-                check_reader_name(&name)?;
-                if pins.len() == PINS_MAX {
-                    return Err(too_many_pins());
-                }
-                pins.insert(name, Pin { index, until_ns: None, is_durable: false, is_hold: false });
-            }
-        }
-        Ok(group.ids.uid)
+        groups[idx].step_cursor(name, step).map(|()| groups[idx].ids.uid)
     }
 
     /// Restores persisted pins and cursors, before the shard starts.
     pub(crate) fn restore_pins(&mut self, pins: Vec<StoredPin>) {
         for pin in pins {
             let Some(idx) = self.groups.find(pin.group) else { continue };
+            let group = &mut self.groups[idx];
             if pin.is_cursor() {
-                let group = &mut self.groups[idx];
                 // Skip cursors of an earlier group with the same id.
                 if pin.is_of(group.ids.uid) {
-                    group
-                        .retention
-                        .pins
-                        .by_name
-                        .insert(pin.name, Pin { index: pin.index, until_ns: None, is_durable: true, is_hold: false });
+                    group.restore_cursor(pin.name, pin.index);
                 }
                 continue;
             }
-            let StoredPin { group, name, index, age_ns } = pin;
             // The reader may have advanced the pin after it was persisted.
-            let index = index.max(self.groups[idx].first_index());
-            if let Err(reason) = self.pin(group, name, Some((index, age_ns))) {
-                tracing::error!(group, reason, "failed to restore a reader's pin after the restart");
+            let index = pin.index.max(group.first_index());
+            if let Err(reason) = group.set_pin(pin.name, Some((index, pin.age_ns)), &self.cx) {
+                tracing::error!(group = pin.group, reason, "failed to restore a reader's pin after the restart");
             }
         }
     }
 
+    /// Passes the result of a disk read to the part that requested it.
     pub(crate) fn on_read(&mut self, purpose: ReadPurpose, result: Vec<Result<Vec<u8>, DiskError>>) {
+        let Self { cx, groups, peers, clients, storage, catalog, .. } = self;
         match purpose {
-            ReadPurpose::Learn { group, peer } => {
-                on_learn_read(&self.groups[group], peer, result, &self.cx, &mut self.peers)
-            }
+            ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, cx, peers),
             ReadPurpose::Entries { group, request, firsts } => {
-                let next_index = self.groups[group].apply.next_index;
-                let answer = decode_entries(result, &firsts, &request, next_index);
-                self.clients.send_response(request.reply, answer, &mut self.cx);
+                let next_index = groups[group].apply.next_index;
+                let response = decode_entries(result, &firsts, &request, next_index);
+                clients.send_response(request.reply, response, cx);
             }
             ReadPurpose::StateMachine { group, slots } => self.on_replay_read(group, &slots, result),
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
-            ReadPurpose::Migration { group } => {
-                self.catalog.on_departure_read(group, result, &mut self.cx, &self.groups)
-            }
-            ReadPurpose::Compaction => self.storage.on_compaction_read(result, &self.cx, &self.groups),
-            ReadPurpose::BaseState { group, peer } => {
-                on_base_state_read(&self.groups[group], peer, result, &self.cx, &mut self.peers)
-            }
-            ReadPurpose::Part { slot, answer, reply, .. } => {
-                on_part_read(slot, answer, reply, result, &mut self.cx, &mut self.clients)
-            }
+            ReadPurpose::Migration { group } => catalog.on_departure_read(group, result, cx, groups),
+            ReadPurpose::Compaction => storage.on_compaction_read(result, cx, groups),
+            ReadPurpose::BaseState { group, peer } => on_base_state_read(&groups[group], peer, result, cx, peers),
+            ReadPurpose::Part { slot, response, reply, .. } => on_part_read(slot, response, reply, result, cx, clients),
         }
     }
 
@@ -162,21 +105,9 @@ impl Shard {
 
     /// Runs the retention scan if it is due: reclaims segments, and starts the work that unblocks more.
     pub(crate) fn scan_retention(&mut self) {
-        let LastScan { at_ns, durable: before, last_summary_frame: anchored } = self.storage.retention.last_scan;
-        let durable = self.storage.writer.durable_through();
-        let has_changed =
-            before < anchored && anchored <= durable || self.storage.compaction.resumed_since(at_ns, self.cx.now_ns);
-        let times = if has_changed {
-            1
-        } else if before < durable {
-            SCAN_IDLE_FACTOR
-        } else {
-            SCAN_IDLE_FACTOR * SCAN_IDLE_FACTOR
-        };
-        if self.cx.now_ns < at_ns + SCAN_NS_PER_GROUP * times * self.groups.len() as u64 {
+        if !self.storage.take_retention_scan(&self.cx, &self.groups) {
             return;
         }
-        self.storage.retention.last_scan = LastScan { at_ns: self.cx.now_ns, durable, last_summary_frame: anchored };
         self.reclaim_segments();
         self.storage.renew_summaries(&self.cx, &self.groups);
         self.storage.measure_space(self.writes.queued_bytes(), &self.cx, &self.groups);
@@ -186,22 +117,18 @@ impl Shard {
     /// Unblocks the oldest segment of a WAL over budget: requests checkpoints, re-appends unchosen values, and compacts
     /// the remaining live records.
     fn unblock_oldest_segment(&mut self) {
-        let Some(oldest) = self.storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !self.storage.is_over_disk_budget() && !self.storage.is_trim_requested(oldest.generation, &self.groups) {
+        let Self { cx, groups, storage, .. } = self;
+        let Some(oldest) = storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
+        if !storage.is_over_disk_budget() && !storage.is_trim_requested(oldest.generation, groups) {
             return;
         }
-        let window = self.storage.retention_window(&self.groups);
-        let keeps: Vec<(GroupIdx, TrimBlocker)> = self
-            .groups
-            .indexes()
-            .filter_map(|idx| {
-                Some((idx, self.storage.segment_blocker(&self.groups[idx], oldest.generation, window, &self.cx)?))
-            })
-            .collect();
-        self.storage.report_log_full(&keeps, &self.cx, &self.groups);
+        let window = storage.retention_window(groups);
+        let blocker = |(idx, group)| Some((idx, storage.segment_blocker(group, oldest.generation, window, cx)?));
+        let blockers: Vec<(GroupIdx, TrimBlocker)> = groups.indexed().filter_map(blocker).collect();
+        storage.report_log_full(&blockers, cx, groups);
         let mut retaining = Vec::new();
-        for (idx, keeps) in &keeps {
-            match keeps {
+        for (idx, blocker) in &blockers {
+            match blocker {
                 TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
                     self.catch_up.schedule_checkpoint(*idx, &self.cx, &mut self.groups)
                 }
@@ -212,24 +139,20 @@ impl Shard {
                 }
             }
         }
-        if !retaining.is_empty() && retaining.len() == keeps.len() && !self.catalog.is_migrating() {
+        if !retaining.is_empty() && retaining.len() == blockers.len() && !self.catalog.is_migrating() {
             self.storage.start_compaction(oldest, &retaining, window, &self.cx, &self.groups);
         }
     }
 
+    /// Re-appends a group's unchosen values that are in the oldest segment, once per segment.
     fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
-        let group = &mut self.groups[idx];
-        let moved = |slot: Slot| {
-            self.storage.index.get(group.ids.uid, slot.0).is_none_or(|place| place.generation > generation)
-        };
+        let (group, Storage { index, writer, .. }) = (&mut self.groups[idx], &self.storage);
+        let is_old = |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|at| at.generation <= generation);
         let log = group.replica.log();
-        let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(|slot| !moved(*slot)).collect();
+        let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The index does not yet reflect records in flight, which may be a value's newest location.
-        let in_flight = group.records.durable != group.records.appended;
-        if group.retention.rewritten_for == generation
-            || old.is_empty()
-            || in_flight
-            || self.storage.writer.out_of_space().is_some()
+        let in_flight = !group.records.are_durable();
+        if group.retention.rewritten_for == generation || old.is_empty() || in_flight || writer.out_of_space().is_some()
         {
             return;
         }
@@ -254,7 +177,7 @@ impl Shard {
                 mark(Mark::TrimOrdered);
                 let trimmed = &mut self.groups[idx].retention.trim_index;
                 *trimmed = before.max(*trimmed);
-                assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX);
+                assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX, "the limit was just checked");
                 self.storage.trim_requests.push(TrimRequest { idx, before, until_ns, reply });
                 self.storage.schedule_retention_scan();
                 self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);

@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
-pub(crate) struct SummaryQueue {
+pub(super) struct SummaryQueue {
     groups: VecDeque<GroupIdx>,
     /// The WAL frame that holds the end of the last chunk.
     frame: u64,
@@ -74,15 +74,15 @@ impl Storage {
             return;
         }
         let (window, durable) = (self.retention_window(groups), self.writer.durable_through());
-        let lacks = |idx: &GroupIdx| {
+        let is_due = |idx: &GroupIdx| {
             let group = &groups[*idx];
             let is_in_flight = group.retention.anchors.last().is_some_and(|last| last.sequence > durable);
             let helps = group.apply.entry_boundary() >= self.last_slot_in_segment(group, oldest.generation);
             !is_in_flight
                 && helps
-                && self.segment_blocker(&groups[*idx], oldest.generation, window, cx) == Some(TrimBlocker::Summary)
+                && self.segment_blocker(group, oldest.generation, window, cx) == Some(TrimBlocker::Summary)
         };
-        self.summaries.groups = groups.live_groups().filter(lacks).collect();
+        self.summaries.groups = groups.live_groups().filter(is_due).collect();
         if !self.summaries.groups.is_empty() {
             mark(Mark::SummariesRenewed);
             self.write_summaries(groups);
@@ -108,10 +108,9 @@ impl Storage {
     pub(crate) fn push_summary(&mut self, idx: GroupIdx, groups: &Groups) -> u64 {
         let group = &groups[idx];
         let (header, body) = group.summary_record();
-        let state = group.anchor();
-        let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((idx, state, span));
-        filling.id
+        let (open, span) = self.frames.push(&header, &[&body]);
+        open.tracked.push((idx, group.anchor(), span));
+        open.id
     }
 }
 

@@ -13,7 +13,7 @@ use crate::api::outcome::GroupId;
 use crate::client::protocol::ReplyV1;
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, GroupKind};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReplyTo;
 use crate::state::anchors::Anchor;
@@ -23,7 +23,7 @@ use crate::state::group_idx::GroupIdx;
 pub(super) const TRIM_REQUESTS_MAX: usize = 64;
 
 /// A pending request to trim a group's log.
-pub(crate) struct TrimRequest {
+pub(super) struct TrimRequest {
     pub(super) idx: GroupIdx,
     /// The first index to keep.
     pub(super) before: u64,
@@ -37,12 +37,13 @@ impl Group {
         if index >= self.apply.next_index {
             return self.apply.slot;
         }
-        let idx = self.indexes.partition_point(|(_, first)| *first <= index);
-        idx.checked_sub(1).map_or(Slot::ZERO, |idx| self.indexes[idx].0.prev())
+        let after = self.indexes.partition_point(|(_, first)| *first <= index);
+        after.checked_sub(1).map_or(Slot::ZERO, |position| self.indexes[position].0.prev())
     }
 }
 
 impl Storage {
+    /// Validates a trim request, and returns its group.
     pub(super) fn check_trim(&self, id: GroupId, before: u64, groups: &Groups) -> Result<GroupIdx, String> {
         let idx = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
         let group = &groups[idx];
@@ -52,7 +53,7 @@ impl Storage {
                 group.apply.next_index
             ));
         }
-        if let Some(reason) = groups[idx].pinned_below(before) {
+        if let Some(reason) = group.pinned_below(before) {
             return Err(reason);
         }
         if self.trim_requests.len() == TRIM_REQUESTS_MAX {
@@ -63,48 +64,47 @@ impl Storage {
 
     /// Whether a trim request wants this segment reclaimed: it holds nothing that the request's group must keep.
     pub(super) fn is_trim_requested(&self, generation: u64, groups: &Groups) -> bool {
-        self.trim_requests.iter().any(|order| self.trim_covers_segment(order, generation, groups))
+        self.trim_requests.iter().any(|request| self.trim_covers_segment(request, generation, groups))
     }
 
     pub(super) fn has_trim_request(&self, idx: GroupIdx) -> bool {
-        self.trim_requests.iter().any(|order| order.idx == idx)
+        self.trim_requests.iter().any(|request| request.idx == idx)
     }
 
-    fn trim_covers_segment(&self, order: &TrimRequest, generation: u64, groups: &Groups) -> bool {
-        let group = &groups[order.idx];
+    fn trim_covers_segment(&self, request: &TrimRequest, generation: u64, groups: &Groups) -> bool {
+        let group = &groups[request.idx];
         let last = self.last_slot_in_segment(group, generation);
-        let begin = self.log_start_after_reclaim(&groups[order.idx], generation).unwrap_or(last);
-        let to = group.last_slot_before(order.before);
+        let start = self.log_start_after_reclaim(group, generation).unwrap_or(last);
+        let to = group.last_slot_before(request.before);
         // After compaction, the log can begin at such an anchor.
-        let is_beginning = |anchor: &Anchor| group.retention.reclaimed_to < anchor.slot && anchor.slot <= to;
-        group.first_index() < order.before && (begin <= to || group.last_anchors(is_beginning).next().is_some())
+        let is_log_start = |anchor: &Anchor| group.retention.reclaimed_to < anchor.slot && anchor.slot <= to;
+        group.first_index() < request.before && (start <= to || group.last_anchors(is_log_start).next().is_some())
     }
 
     /// Completes finished and expired trim requests. Called on each maintenance tick, after segments are reclaimed.
     pub(crate) fn step_trims(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
-        for order in std::mem::take(&mut self.trim_requests) {
-            match self.step_trim(&order, cx, groups) {
-                None => self.trim_requests.push(order),
-                Some(answer) => clients.send_response(order.reply, answer, cx),
+        for request in std::mem::take(&mut self.trim_requests) {
+            match self.step_trim(&request, cx, groups) {
+                None => self.trim_requests.push(request),
+                Some(response) => clients.send_response(request.reply, response, cx),
             }
         }
     }
 
-    fn step_trim(&self, order: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
-        let group = &groups[order.idx];
-        assert!(group.kind != GroupKind::Vacant, "trim requests end with their group");
+    /// The response to a request; `None` while it must wait.
+    fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
+        let group = &groups[request.idx];
+        assert!(!group.is_vacant(), "trim requests end with their group");
         let first_index = group.first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
-        let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(order, oldest.generation, groups)) else {
+        let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(request, oldest.generation, groups)) else {
             return Some(Ok(first_index));
         };
-        (order.until_ns <= cx.now_ns).then(|| {
+        (request.until_ns <= cx.now_ns).then(|| {
             let window = self.retention_window(groups);
-            let keeps = groups.indexes().find_map(|idx| {
-                Some((groups[idx].ids.id, self.segment_blocker(&groups[idx], oldest.generation, window, cx)?))
-            });
-            let reason = match keeps {
-                Some((id, keeps)) => format!("group {id} keeps the oldest part of the log, since {}", keeps.reason()),
+            let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
+            let reason = match groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?))) {
+                Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
                 None => "trimming the rest timed out".into(),
             };
             Err(format!("the log now begins at index {first_index}; {reason}"))
@@ -113,24 +113,24 @@ impl Storage {
 
     /// Fails the trim requests of a group that has left this shard.
     pub(crate) fn fail_group_trims(&mut self, idx: GroupIdx, cx: &mut Context, clients: &mut Clients) {
-        let (gone, rest): (Vec<_>, Vec<_>) = self.trim_requests.drain(..).partition(|order| order.idx == idx);
+        let (failed, rest): (Vec<_>, Vec<_>) = self.trim_requests.drain(..).partition(|request| request.idx == idx);
         self.trim_requests = rest;
-        for order in gone {
-            clients.send_response(order.reply, Err("the group is no longer on this shard".into()), cx);
+        for request in failed {
+            clients.send_response(request.reply, Err("the group is no longer on this shard".into()), cx);
         }
     }
 
     /// Fails all trim requests at shutdown.
     pub(crate) fn fail_trims(&mut self, cx: &mut Context, clients: &mut Clients) {
-        for order in std::mem::take(&mut self.trim_requests) {
-            clients.send_response(order.reply, Err("the node is stopping".into()), cx);
+        for request in std::mem::take(&mut self.trim_requests) {
+            clients.send_response(request.reply, Err("the node is stopping".into()), cx);
         }
     }
 }
 
 impl From<Result<u64, String>> for ReplyV1 {
-    fn from(answer: Result<u64, String>) -> Self {
-        match answer {
+    fn from(response: Result<u64, String>) -> Self {
+        match response {
             Ok(first_index) => Self::Trimmed { first_index },
             Err(text) => Self::Failed { text },
         }
@@ -138,6 +138,7 @@ impl From<Result<u64, String>> for ReplyV1 {
 }
 
 impl TrimBlocker {
+    /// The reason, for the response to a trim request.
     fn reason(self) -> &'static str {
         match self {
             Self::Voter => "another replica may need that part and has no checkpoint to catch up from",

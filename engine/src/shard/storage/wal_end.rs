@@ -19,10 +19,11 @@ pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
 /// A marker frame is appended after the WAL has been idle this long.
 const IDLE_MARKER_NS: u64 = 100_000_000;
 
+/// The end of the WAL at startup, and the votes that wait for peers to confirm it.
 #[derive(Debug)]
-pub(crate) struct OwnLog {
+pub(super) struct WalEnd {
     /// The WAL has lost votes: its replicas must never vote again under their current ids.
-    pub(crate) lost_votes: bool,
+    pub(super) lost_votes: bool,
     /// The sequence number of the WAL's last frame at startup.
     pub(super) recovered_end: u64,
     /// Votes are withheld until this time, or until all peers have connected.
@@ -33,7 +34,7 @@ pub(crate) struct OwnLog {
     pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
 }
 
-impl OwnLog {
+impl WalEnd {
     pub(super) fn ending_at(recovered_end: u64) -> Self {
         Self { lost_votes: false, recovered_end, votes_from_ns: None, idle_since: (0, true), deferred: BTreeMap::new() }
     }
@@ -43,11 +44,11 @@ impl Storage {
     /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
     /// votes.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
-        let Some(from) = self.own_log.votes_from_ns else { return true };
+        let Some(from) = self.wal_end.votes_from_ns else { return true };
         if cx.now_ns >= from || peers.iter().all(|peer| peer.has_connected || peer.shard.is_none()) {
-            self.own_log.votes_from_ns = None;
+            self.wal_end.votes_from_ns = None;
         }
-        self.own_log.votes_from_ns.is_none()
+        self.wal_end.votes_from_ns.is_none()
     }
 
     /// Saves a commit announcement received while votes are withheld. An idle leader announces itself only once per
@@ -62,20 +63,21 @@ impl Storage {
     ) {
         let is_needed = cx.is_witness() && !is(Bug::WitnessesMissTheirLeader);
         if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, peers[peer].connection) {
-            self.own_log.deferred.insert(uid, (connection, message));
+            self.wal_end.deferred.insert(uid, (connection, message));
         }
     }
 
+    /// Starts withholding votes: see [`Self::may_vote`].
     pub(crate) fn wait_before_voting(&mut self, cx: &Context) {
-        self.own_log.votes_from_ns = Some(cx.now_ns + VOTE_WAIT_NS);
+        self.wal_end.votes_from_ns = Some(cx.now_ns + VOTE_WAIT_NS);
     }
 
     /// Stops the shard if a peer has seen votes that depend on WAL frame `seen` and the WAL ends earlier. On `first`
     /// contact the peer reports on earlier processes, so frames written since startup do not count.
     pub(crate) fn check_own_log(&mut self, node: u64, seen: u64, first: bool, cx: &mut Context) {
-        let end = if first { self.own_log.recovered_end } else { self.writer.durable_through() };
+        let end = if first { self.wal_end.recovered_end } else { self.writer.durable_through() };
         if seen > end && !is(Bug::LogEndIsNotChecked) {
-            self.own_log.lost_votes = true;
+            self.wal_end.lost_votes = true;
             cx.fail(format!(
                 "this WAL ends with frame {end}, but node {node} has seen votes that depend on frame {seen}: the tail \
                  of the WAL is damaged, or the data directory is an older copy. These replicas must not vote again. \
@@ -87,7 +89,7 @@ impl Storage {
     /// Stops the shard if a peer has seen votes from before a resharding that were not copied into this WAL.
     pub(crate) fn check_resharded_log(&mut self, node: u64, lost: Option<(u64, u64)>, cx: &mut Context) {
         if let Some((end, seen)) = lost {
-            self.own_log.lost_votes = true;
+            self.wal_end.lost_votes = true;
             cx.fail(format!(
                 "this log was copied from one that ended with frame {end}, but node {node} has seen votes that depend \
                  on frame {seen}: the tail of that WAL was damaged, or the data directory was an older copy. These \
@@ -108,12 +110,12 @@ impl Storage {
 
     /// When the marker frame is due, unless another frame is written first.
     pub(crate) fn idle_marker_due_ns(&self) -> Option<u64> {
-        let (since, marked) = self.own_log.idle_since;
-        (!marked).then_some(since + IDLE_MARKER_NS + 1)
+        let (since, is_marker) = self.wal_end.idle_since;
+        (!is_marker).then_some(since + IDLE_MARKER_NS + 1)
     }
 
     #[cfg(test)]
     pub(crate) fn set_recovered_end(&mut self, end: u64) {
-        self.own_log.recovered_end = end;
+        self.wal_end.recovered_end = end;
     }
 }
