@@ -81,7 +81,7 @@ impl Shard {
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {
                     catalog.record_creation(created.id, slot, batch.header().crc);
                 }
-                catalog.schedule_placed(idx, false, cx, groups, peers);
+                catalog.schedule_placed(idx, false, groups, peers);
             }
             Effect::Sessions => {
                 writes.expiry().on_session_command(idx, slot, cx.now_ns);

@@ -57,7 +57,7 @@ impl Reads {
         let Some(leader) = group.election.follows().filter(|_| is_awaited) else { return };
         if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
             self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
-            send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, cx, peers);
+            send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, peers);
         }
     }
 
@@ -71,7 +71,7 @@ impl Reads {
         let mut from = 0;
         while let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next() {
             if until_ns > cx.now_ns {
-                send_hint_now(&groups[idx], peer, cx, peers);
+                send_hint_now(&groups[idx], peer, peers);
             }
             from = peer + 1;
         }
@@ -79,11 +79,11 @@ impl Reads {
 }
 
 /// Sends a voter the commit index, if this replica leads.
-pub(crate) fn send_hint_now(group: &Group, peer: usize, cx: &Context, peers: &mut Peers) {
+pub(crate) fn send_hint_now(group: &Group, peer: usize, peers: &mut Peers) {
     let votes = peers.member_id_of(group, peer).learner_peer().is_none();
     if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.frozen) {
         mark(Mark::HintAwaited);
-        let (uid, now_us) = (group.ids.uid, cx.now_us());
-        peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
+        let uid = group.ids.uid;
+        peers[peer].push_control(|out| wire::append_hint(out, uid, hint));
     }
 }

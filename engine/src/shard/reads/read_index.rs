@@ -339,7 +339,7 @@ pub(super) fn on_round(
             confirmed.push(ListEntry { number: u64::from(promised), ..entry });
         }
     }
-    let header = ListHeader { epoch: peers.support_epoch(peer, cx), ..header };
+    let header = ListHeader { epoch: peers.issued_grant_epoch(peer, cx), ..header };
     push_list(peer, read_index::ROUND_RESPONSE, &header, &confirmed, peers);
 }
 

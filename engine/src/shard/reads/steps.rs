@@ -51,9 +51,8 @@ impl Shard {
         }
         match self.storage.index().get(group.ids.uid, slot.0) {
             Some(location) => {
-                let response = response(Vec::new());
-                self.storage
-                    .read_disk(vec![location.record()], ReadPurpose::Part { group: idx, slot, response, reply });
+                let purpose = ReadPurpose::Part { group: idx, slot, response: response(Vec::new()), reply };
+                self.storage.read_disk(vec![location.record()], purpose);
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
         }

@@ -208,7 +208,7 @@ fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
 }
 
 /// Asks the connected replicas to report the responses for a submitter's session.
-fn request_watches(group: GroupId, submitter: &mut Submitter, cx: &Context, groups: &Groups, peers: &mut Peers) {
+fn request_watches(group: GroupId, submitter: &mut Submitter, groups: &Groups, peers: &mut Peers) {
     let Some(session) = submitter.session() else { return };
     let connection = |peer: usize| {
         let state = &peers[peer];
@@ -216,7 +216,7 @@ fn request_watches(group: GroupId, submitter: &mut Submitter, cx: &Context, grou
     };
     let connected: Vec<(usize, u64)> = replica_peers(group, groups, peers).into_iter().filter_map(connection).collect();
     for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
-        send_forwarding(*peer, group, &ForwardMessage::Watch { session }, cx, peers);
+        send_forwarding(*peer, group, &ForwardMessage::Watch { session }, peers);
     }
     submitter.watching = connected.into_iter().map(|(_, connection)| connection).collect();
 }
@@ -265,32 +265,25 @@ fn locate(
     if cx.now_ns >= submitter.locate_ns {
         (submitter.located, submitter.locate_ns) = (None, cx.now_ns + LOCATE_NS);
         for peer in replicas {
-            peers.set_needed(peers[peer].node_idx, true, cx);
-            send_forwarding(peer, group, &ForwardMessage::Locate, cx, peers);
+            peers.set_needed(peers[peer].node_idx, true);
+            send_forwarding(peer, group, &ForwardMessage::Locate, peers);
         }
     }
     None
 }
 
 /// Sends a message without payload, if the peer supports forwarding.
-pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, cx: &Context, peers: &mut Peers) {
+pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
     if peers[peer].fitness.supports_forwarding() {
         let mut body = Vec::new();
         message.append(group, &Entries::new(), &mut body);
-        peers.push_wire_frame(peer, FORWARDING, &body, cx);
+        peers.push_wire_frame(peer, FORWARDING, &body);
     }
 }
 
 /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
-fn send_forwarding_with(
-    peer: usize,
-    group: GroupId,
-    message: &ForwardMessage,
-    tail: &Entries,
-    cx: &Context,
-    peers: &mut Peers,
-) {
-    let (mut frame, now_us) = (Vec::with_capacity(tail.body_bytes() + 128), cx.now_us());
+fn send_forwarding_with(peer: usize, group: GroupId, message: &ForwardMessage, tail: &Entries, peers: &mut Peers) {
+    let mut frame = Vec::with_capacity(tail.body_bytes() + 128);
     append_frame_with(&mut frame, FORWARDING, 0, |out| message.append(group, tail, out));
-    let _ = peers[peer].outbox.push_bulk([Chunk::Owned(frame)], now_us);
+    let _ = peers[peer].outbox.push_bulk([Chunk::Owned(frame)]);
 }

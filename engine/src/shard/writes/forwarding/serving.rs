@@ -65,7 +65,7 @@ impl Writes {
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
             let responses = groups.find(group).and_then(|idx| cached_responses(&groups[idx], committed, cx));
             let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_responses(group, &watched, committed, responses.unwrap_or_default(), cx, peers);
+            return self.send_responses(group, &watched, committed, responses.unwrap_or_default(), peers);
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -91,7 +91,7 @@ impl Writes {
         } else {
             verdict
         };
-        self.send_verdict(origin, group, attempt.number, verdict, cx, peers);
+        self.send_verdict(origin, group, attempt.number, verdict, peers);
     }
 
     /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
@@ -128,14 +128,13 @@ impl Writes {
         group: GroupId,
         attempt: u64,
         verdict: Verdict,
-        cx: &Context,
         peers: &mut Peers,
     ) {
         match origin {
             SubmitterOrigin::Here => self.forwarding.verdicts.push((group, attempt, verdict)),
             SubmitterOrigin::Peer(connection) => {
                 if let Some(peer) = peers.peer_by_connection(connection) {
-                    send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, cx, peers);
+                    send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
                 }
             }
         }
@@ -165,14 +164,13 @@ impl Writes {
         group: &Group,
         watched: &WatchedBatch,
         committed: Committed,
-        cx: &Context,
         peers: &mut Peers,
     ) {
         let mut responses = group.delivery.responses().take_all(committed);
         if group.has_skipped(committed) {
             responses.clear();
         }
-        self.send_responses(group.ids.id, watched, committed, responses, cx, peers);
+        self.send_responses(group.ids.id, watched, committed, responses, peers);
     }
 
     fn send_responses(
@@ -181,7 +179,6 @@ impl Writes {
         watched: &WatchedBatch,
         committed: Committed,
         responses: Vec<Option<Vec<u8>>>,
-        cx: &Context,
         peers: &mut Peers,
     ) {
         let (WatchedBatch { origin, session, sequence }, position) = (*watched, position(committed));
@@ -190,7 +187,7 @@ impl Writes {
             SubmitterOrigin::Peer(connection) => {
                 if let Some(peer) = peers.peer_by_connection(connection) {
                     let message = ForwardMessage::Applied { session, sequence, position };
-                    send_forwarding_with(peer, id, &message, &pack_answers(&responses), cx, peers);
+                    send_forwarding_with(peer, id, &message, &pack_answers(&responses), peers);
                 }
             }
         }

@@ -78,7 +78,7 @@ impl Shard {
         let is_moving =
             self.groups.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.cx.node)));
         if !has_replica || is_moving {
-            request_watches(group, submitter, &self.cx, &self.groups, &mut self.peers);
+            request_watches(group, submitter, &self.groups, &mut self.peers);
         }
         let route = match route(group, submitter, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
@@ -94,7 +94,7 @@ impl Shard {
             match route.peer {
                 Some((peer, _)) => {
                     let message = ForwardMessage::Propose(attempt);
-                    send_forwarding_with(peer, group, &message, &entries, &self.cx, &mut self.peers);
+                    send_forwarding_with(peer, group, &message, &entries, &mut self.peers);
                 }
                 None => self.on_attempt(SubmitterOrigin::Here, group, attempt, entries),
             }
@@ -110,11 +110,11 @@ impl Shard {
         match message {
             ForwardMessage::Interest => idx.into_iter().for_each(|idx| {
                 self.reads.add_hint_subscriber(idx, peer, &self.cx);
-                send_hint_now(&self.groups[idx], peer, &self.cx, &mut self.peers);
+                send_hint_now(&self.groups[idx], peer, &mut self.peers);
             }),
             ForwardMessage::Locate => {
                 if let Some(epoch) = self.groups.leader_epoch(group) {
-                    send_forwarding(peer, group, &ForwardMessage::Leads { epoch }, &self.cx, &mut self.peers);
+                    send_forwarding(peer, group, &ForwardMessage::Leads { epoch }, &mut self.peers);
                 }
             }
             ForwardMessage::Leads { epoch } => self.writes.forwarding.notify(group, |submitter| {
@@ -144,7 +144,7 @@ impl Shard {
     fn on_attempt(&mut self, origin: SubmitterOrigin, group: GroupId, attempt: Attempt, entries: Entries) {
         let Self { cx, groups, peers, storage, applier, writes, .. } = self;
         if groups.leader_epoch(group) != Some(attempt.epoch) {
-            return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, cx, peers);
+            return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         }
         let reply =
             ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, attempt, refused: Vec::new() }));
@@ -165,12 +165,12 @@ impl Shard {
                 }
             };
             if let Some(verdict) = verdict {
-                return writes.send_verdict(origin, group, attempt.number, verdict, cx, peers);
+                return writes.send_verdict(origin, group, attempt.number, verdict, peers);
             }
         }
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
-            0 => ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply },
+            0 => ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
             _ => ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit: None, reply },
         };
         self.on_request(group, request);
