@@ -81,8 +81,6 @@ pub struct Outbox<S> {
 struct ControlPiece {
     bytes: Vec<u8>,
     sent: usize,
-    /// When its first frame was pushed.
-    queued_us: u64,
 }
 
 /// The unsent part of a bulk frame.
@@ -90,7 +88,6 @@ struct ControlPiece {
 struct BulkFrame {
     chunks: usize,
     bytes: usize,
-    queued_us: u64,
 }
 
 impl<S: AsRef<[u8]> + Clone> Outbox<S> {
@@ -124,16 +121,16 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     ///
     /// # Panics
     /// If the length is not that of whole frames.
-    pub fn push_control(&mut self, frames: Vec<u8>, now_us: u64) -> Result<(), Full> {
+    pub fn push_control(&mut self, frames: Vec<u8>) -> Result<(), Full> {
         assert_whole_frames(frames.len());
         check_room(self.control_bytes, frames.len(), self.control_bytes_max)?;
         self.control_bytes += frames.len();
         match self.control.back_mut() {
-            // A partly sent piece is not extended, so that new frames do not inherit its age.
+            // A partly sent piece is not extended, so that its sent bytes are freed soon.
             Some(last) if last.sent == 0 && last.bytes.len() + frames.len() <= CONTROL_MERGE_BYTES_MAX => {
                 last.bytes.extend_from_slice(&frames);
             }
-            _ => self.control.push_back(ControlPiece { bytes: frames, sent: 0, queued_us: now_us }),
+            _ => self.control.push_back(ControlPiece { bytes: frames, sent: 0 }),
         }
         Ok(())
     }
@@ -145,7 +142,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     ///
     /// # Panics
     /// If a range is outside its buffer, or the total length is not that of a frame.
-    pub fn push_bulk(&mut self, parts: impl IntoIterator<Item = Chunk<S>>, now_us: u64) -> Result<(), Full> {
+    pub fn push_bulk(&mut self, parts: impl IntoIterator<Item = Chunk<S>>) -> Result<(), Full> {
         let chunks_before = self.bulk.len();
         self.bulk.extend(parts.into_iter().filter(|part| !part.as_slice().is_empty()));
         let bytes = self.bulk.range(chunks_before..).map(|part| part.as_slice().len()).sum();
@@ -156,7 +153,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         }
         self.bulk_bytes += bytes;
         let chunks = self.bulk.len() - chunks_before;
-        self.bulk_frames.push_back(BulkFrame { chunks, bytes, queued_us: now_us });
+        self.bulk_frames.push_back(BulkFrame { chunks, bytes });
         Ok(())
     }
 
@@ -176,14 +173,6 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.queued_bytes() == 0
-    }
-
-    /// When the oldest frame that is not completely sent was pushed; `None` if the outbox is empty.
-    #[must_use]
-    pub fn oldest_us(&self) -> Option<u64> {
-        let control = self.control.front().map(|piece| piece.queued_us);
-        let bulk = self.bulk_frames.front().map(|frame| frame.queued_us);
-        [control, bulk].into_iter().flatten().min()
     }
 
     /// Removes the next `n` bytes, which have been sent.

@@ -1,4 +1,4 @@
-//! A shard's client connections: decodes and routes requests, and queues responses.
+//! A shard's client connections: their outboxes, access rights and incomplete uploads.
 //!
 //! Invariants:
 //! - There are at most `CLIENTS_MAX` connections, each with at most one upload of a large entry.
@@ -30,14 +30,22 @@ pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 /// An upload is dropped if no part has arrived for this long.
 const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
 
+/// A shard's client connections, by connection id.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Each connection's outbox, liveness token (see [`ClientLiveness`]) and access rights.
-    connections: HashMap<u64, (PeerOutbox, Arc<()>, Option<Access>)>,
+    connections: HashMap<u64, Connection>,
     /// Connections with newly queued output.
     pub(crate) ready: Vec<u64>,
     /// Incomplete uploads, by connection.
     uploads: HashMap<u64, Upload>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    outbox: PeerOutbox,
+    /// Dropped with the connection: see [`ClientLiveness`].
+    open: Arc<()>,
+    access: Option<Access>,
 }
 
 /// Identifies an upload: group, session and total size in bytes.
@@ -45,8 +53,8 @@ pub(crate) type UploadKey = (GroupId, Option<(u64, u64)>, u32);
 
 /// A large entry that a client has partly sent.
 #[derive(Debug)]
-pub(crate) struct Upload {
-    entry: UploadKey,
+struct Upload {
+    key: UploadKey,
     bytes: Vec<u8>,
     permit: LargePermit,
     last_part_ns: u64,
@@ -58,42 +66,27 @@ impl Clients {
         if self.connections.len() >= CLIENTS_MAX {
             return false;
         }
-        self.connections.insert(
-            connection,
-            (PeerOutbox::with_limits(CLIENT_OUTBOX_BYTES_MAX, BULK_BYTES_MAX), Arc::default(), access),
-        );
+        let outbox = PeerOutbox::with_limits(CLIENT_OUTBOX_BYTES_MAX, BULK_BYTES_MAX);
+        self.connections.insert(connection, Connection { outbox, open: Arc::default(), access });
         true
     }
 
+    /// Forgets a connection. Returns false if it is not a client.
     pub(crate) fn remove(&mut self, connection: u64) -> bool {
         self.uploads.remove(&connection);
         self.connections.remove(&connection).is_some()
     }
 
     pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
-        self.connections.get_mut(&connection).map(|(outbox, ..)| outbox)
+        self.connections.get_mut(&connection).map(|client| &mut client.outbox)
     }
 
     /// A token that shows whether the connection is still open.
     pub(crate) fn liveness(&self, connection: u64) -> ClientLiveness {
-        ClientLiveness(Some(
-            self.connections.get(&connection).map_or_else(Weak::new, |(_, open, _)| Arc::downgrade(open)),
-        ))
+        let client = self.connections.get(&connection);
+        ClientLiveness(Some(client.map_or_else(Weak::new, |client| Arc::downgrade(&client.open))))
     }
-}
 
-/// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClientLiveness(pub(super) Option<Weak<()>>);
-
-impl ClientLiveness {
-    /// Whether the client has disconnected.
-    pub(crate) fn is_disconnected(&self) -> bool {
-        self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
-    }
-}
-
-impl Clients {
     /// If the client lacks the required role, sends an error and returns true.
     pub(crate) fn reject_unauthorized(
         &mut self,
@@ -102,7 +95,7 @@ impl Clients {
         needs: Access,
         cx: &mut Context,
     ) -> bool {
-        let has = self.connections.get(&connection).and_then(|(.., access)| *access);
+        let has = self.connections.get(&connection).and_then(|client| client.access);
         let Some(text) = denial(has, needs) else { return false };
         self.reply(connection, request, &ReplyV1::Failed { text }, cx);
         true
@@ -110,8 +103,7 @@ impl Clients {
 
     /// Drops uploads that have timed out.
     pub(crate) fn expire_uploads(&mut self, cx: &Context) {
-        let now_ns = cx.now_ns;
-        self.uploads.retain(|_, upload| upload.last_part_ns + UPLOAD_TIMEOUT_NS > now_ns);
+        self.uploads.retain(|_, upload| upload.last_part_ns + UPLOAD_TIMEOUT_NS > cx.now_ns);
     }
 
     pub(crate) fn reply_append(&mut self, connection: u64, request: u64, outcome: Outcome, cx: &mut Context) {
@@ -124,7 +116,7 @@ impl Clients {
             Response::V1(reply) => self.reply(connection, request, &reply, cx),
             Response::Log(reply) => self.send_reply(connection, request, &reply.encode(), cx),
             Response::Submit(response) => {
-                if let Some(short) = self.queue_responses(connection, request, response, cx.now_us()) {
+                if let Some(short) = self.queue_responses(connection, request, response) {
                     self.send_reply(connection, request, &short.encode(), cx);
                 }
             }
@@ -145,9 +137,8 @@ impl Clients {
 
     /// Queues an encoded reply, which must fit in a wire frame.
     pub(crate) fn send_reply(&mut self, connection: u64, request: u64, body: &[u8], cx: &mut Context) {
-        let now_us = cx.now_us();
         let Some(outbox) = self.outbox(connection) else { return };
-        match outbox.push_control(encode_frame(CLIENT_REPLY, request, body), now_us) {
+        match outbox.push_control(encode_frame(CLIENT_REPLY, request, body)) {
             Ok(()) => self.ready.push(connection),
             Err(full) => {
                 tracing::warn!(connection, %full, "closing a client that is not reading its replies");
@@ -157,13 +148,13 @@ impl Clients {
     }
 
     /// Sends a response to the caller.
-    pub(crate) fn send_response<T>(&mut self, to: ReplyTo<T>, answer: T, cx: &mut Context)
+    pub(crate) fn send_response<T>(&mut self, to: ReplyTo<T>, response: T, cx: &mut Context)
     where
         ReplyV1: From<T>,
     {
         match to {
-            ReplyTo::Client(connection, request) => self.reply(connection, request, &answer.into(), cx),
-            ReplyTo::Callback(reply) => reply(answer),
+            ReplyTo::Client(connection, request) => self.reply(connection, request, &response.into(), cx),
+            ReplyTo::Callback(reply) => reply(response),
         }
     }
 
@@ -171,33 +162,46 @@ impl Clients {
         self.uploads.remove(&connection);
     }
 
-    pub(crate) fn begin_upload(&mut self, connection: u64, entry: UploadKey, permit: LargePermit, now_ns: u64) {
-        self.uploads.insert(connection, Upload { entry, bytes: Vec::new(), permit, last_part_ns: now_ns });
+    /// Starts an upload. Any earlier one was cancelled before this one's permit was taken.
+    pub(crate) fn begin_upload(&mut self, connection: u64, key: UploadKey, permit: LargePermit, now_ns: u64) {
+        let earlier = self.uploads.insert(connection, Upload { key, bytes: Vec::new(), permit, last_part_ns: now_ns });
+        debug_assert!(earlier.is_none(), "a connection has at most one upload");
     }
 
     /// Appends a part to the connection's upload. Returns the entry after its last part, and responds to every other part.
     pub(crate) fn extend_upload(
         &mut self,
         (connection, request): (u64, u64),
-        entry: UploadKey,
+        key: UploadKey,
         offset: usize,
         bytes: &[u8],
         cx: &mut Context,
     ) -> Option<(Vec<u8>, LargePermit)> {
         let upload = self.uploads.get_mut(&connection);
-        let Some(upload) = upload.filter(|upload| upload.entry == entry && upload.bytes.len() == offset) else {
+        let Some(upload) = upload.filter(|upload| upload.key == key && upload.bytes.len() == offset) else {
             let text = "upload part is out of order or timed out: restart the upload".into();
             self.reply(connection, request, &ReplyV1::Failed { text }, cx);
             return None;
         };
         upload.bytes.extend_from_slice(bytes);
         upload.last_part_ns = cx.now_ns;
-        if upload.bytes.len() < entry.2 as usize {
+        if upload.bytes.len() < key.2 as usize {
             self.reply(connection, request, &ReplyV1::Done, cx);
             return None;
         }
         let Upload { bytes, permit, .. } = self.uploads.remove(&connection).expect("the upload was found above");
-        debug_assert_eq!(bytes.len(), entry.2 as usize, "the decoder rejects parts that end beyond the total");
+        debug_assert_eq!(bytes.len(), key.2 as usize, "the decoder rejects parts that end beyond the total");
         Some((bytes, permit))
+    }
+}
+
+/// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClientLiveness(pub(super) Option<Weak<()>>);
+
+impl ClientLiveness {
+    /// Whether the client has disconnected.
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
     }
 }

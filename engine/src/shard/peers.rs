@@ -1,4 +1,9 @@
-//! The failure detector: tracks peers connecting, timing out and disconnecting, and notifies their groups.
+//! A shard's peers: their connections and send queues, the failure detector, and lease grants.
+//!
+//! Invariants:
+//! - Peer and node indexes are stable. A peer index is reused only for the same node, after it was resharded.
+//! - Nothing is queued for a peer without a connection: the sender of a dropped message retries.
+//! - A group talks to at most one peer per node, and counts its votes only if the peer runs the configured replica.
 
 pub(crate) mod counterparts;
 pub(crate) mod grants;
@@ -31,21 +36,21 @@ use peer::{Peer, RecordChunk};
 use registry::NodeRegistry;
 use udp_heartbeats::UdpHeartbeats;
 
-/// The failure detector's timeouts, before [scaling](super::timeouts).
-///
-/// A peer is considered down after this long without a heartbeat.
+/// A peer is considered down after this long without a heartbeat. Like the two timeouts below, this is
+/// [scaled](super::context::timeouts) before use.
 pub(crate) const PEER_LOST_NS: u64 = 600_000_000;
 /// A connection that receives nothing for this long is presumed half-open, and is closed and redialed.
 pub(crate) const PEER_SILENT_NS: u64 = 3_000_000_000;
 /// A peer is considered down this long after its connection breaks.
 const PEER_BROKEN_NS: u64 = 100_000_000;
 
-/// The peers of a shard. Dereferences to the slice of all, in which a peer keeps its index.
+/// The peers of a shard. Dereferences to a slice, by peer index.
 pub(crate) struct Peers {
     all: Vec<Peer>,
     nodes: NodeTable,
     udp: UdpHeartbeats,
     registry: NodeRegistry,
+    /// The highest WAL frame of each peer that a received vote depends on.
     seen: Arc<PeerWatermarks>,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
@@ -70,23 +75,7 @@ impl Peers {
         nodes.iter().for_each(|node| peers.add_node(*node, IssuedGrant::starting_at(seed)));
         peers
     }
-}
 
-impl std::ops::Deref for Peers {
-    type Target = [Peer];
-
-    fn deref(&self) -> &[Peer] {
-        &self.all
-    }
-}
-
-impl std::ops::DerefMut for Peers {
-    fn deref_mut(&mut self) -> &mut [Peer] {
-        &mut self.all
-    }
-}
-
-impl Peers {
     /// Notifies all replicas that a peer is unreachable.
     pub(crate) fn pause_peer(&self, peer: usize, groups: &mut Groups) {
         for idx in groups.indexes() {
@@ -96,8 +85,8 @@ impl Peers {
     }
 
     /// Marks a peer as up.
-    pub(crate) fn mark_peer_up(&mut self, idx: usize, cx: &Context) {
-        let peer = &mut self.all[idx];
+    pub(crate) fn mark_peer_up(&mut self, peer: usize, cx: &Context) {
+        let peer = &mut self.all[peer];
         let node = peer.node;
         let was_down = std::mem::take(&mut peer.lost) || !peer.has_connected;
         if was_down && self.peers_on(node).all(|peer| !peer.lost) {
@@ -105,29 +94,30 @@ impl Peers {
         }
     }
 
-    pub(crate) fn push_wire_frame(&mut self, peer: usize, kind: u8, body: &[u8], cx: &Context) {
-        let now_us = cx.now_us();
+    /// Queues a wire frame ahead of bulk records. Dropped if there is no connection.
+    pub(crate) fn push_wire_frame(&mut self, peer: usize, kind: u8, body: &[u8]) {
         let peer = &mut self.all[peer];
         if peer.connection.is_some() {
-            peer.send_stalled |= peer.outbox.push_control(encode_frame(kind, 0, body), now_us).is_err();
+            peer.send_stalled |= peer.outbox.push_control(encode_frame(kind, 0, body)).is_err();
         }
     }
 
-    pub(crate) fn send_message(&mut self, group: &Group, to: MemberId, message: &Message<Payload>, cx: &Context) {
-        let (uid, now_us) = (group.ids.uid, cx.now_us());
+    /// Queues a Paxos message for the peer that runs replica `to`, if any.
+    pub(crate) fn send_message(&mut self, group: &Group, to: MemberId, message: &Message<Payload>) {
+        let uid = group.ids.uid;
         if let Some(peer) =
             self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.peer_has_replica(group, *peer))
         {
-            self.all[peer].push_control(|out| wire::append_message(out, uid, message), now_us);
+            self.all[peer].push_control(|out| wire::append_message(out, uid, message));
         }
     }
 
     /// Whether the peer supports forwarding (releases after 3b0b169). `None` until its first heartbeat on the
     /// connection.
     pub(crate) fn supports_forwarding(&self, peer: usize) -> Option<bool> {
-        let of = &self.all[peer];
-        let is_upgraded = of.fitness.supports_forwarding();
-        (is_upgraded || of.is_up() && of.heartbeat_sent_ns > 0).then_some(is_upgraded)
+        let peer = &self.all[peer];
+        let is_upgraded = peer.fitness.supports_forwarding();
+        (is_upgraded || peer.is_up() && peer.heartbeat_sent_ns > 0).then_some(is_upgraded)
     }
 
     pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {
@@ -143,20 +133,20 @@ impl Peers {
         }
     }
 
-    pub(crate) fn send_placement(&mut self, peer: usize, message: &PlacementMessage, cx: &Context) {
-        self.push_wire_frame(peer, PLACEMENT, &compact::encode(message), cx);
+    pub(crate) fn send_placement(&mut self, peer: usize, message: &PlacementMessage) {
+        self.push_wire_frame(peer, PLACEMENT, &compact::encode(message));
     }
 
-    pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage, cx: &Context) {
-        (0..self.all.len()).for_each(|peer| self.send_placement(peer, message, cx));
+    pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage) {
+        (0..self.all.len()).for_each(|peer| self.send_placement(peer, message));
     }
 
     /// Records whether this shard needs a node, and notifies that node and the driver of a change.
-    pub(crate) fn set_needed(&mut self, place: usize, needed: bool, cx: &Context) {
-        for peer in self.nodes.peers(place).to_vec() {
+    pub(crate) fn set_needed(&mut self, node_idx: usize, needed: bool) {
+        for peer in self.nodes.peers(node_idx).to_vec() {
             if std::mem::replace(&mut self.all[peer].needed, needed) != needed {
                 self.needed_changes.push((self.all[peer].node, needed));
-                self.send_placement(peer, &PlacementMessage::Needs(needed), cx);
+                self.send_placement(peer, &PlacementMessage::Needs(needed));
             }
         }
     }
@@ -166,10 +156,9 @@ impl Peers {
         node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
     }
 
-    pub(crate) fn send_records(&mut self, peer: u16, records: Vec<u8>, cx: &Context) {
-        let now_us = cx.now_us();
+    pub(crate) fn send_records(&mut self, peer: u16, records: Vec<u8>) {
         // Safe to drop if the outbox is full: the replica retries.
-        self.all[peer as usize].push_bulk(RecordChunk::Owned(records), now_us);
+        self.all[peer as usize].push_bulk(RecordChunk::Owned(records));
     }
 
     /// The boot id of a peer's process; 0 if unknown.
@@ -188,5 +177,19 @@ impl Peers {
     /// The nodes that the driver must start or stop dialing.
     pub(crate) fn take_needed_changes(&mut self) -> Vec<(NodeId, bool)> {
         std::mem::take(&mut self.needed_changes)
+    }
+}
+
+impl std::ops::Deref for Peers {
+    type Target = [Peer];
+
+    fn deref(&self) -> &[Peer] {
+        &self.all
+    }
+}
+
+impl std::ops::DerefMut for Peers {
+    fn deref_mut(&mut self) -> &mut [Peer] {
+        &mut self.all
     }
 }

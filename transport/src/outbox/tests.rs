@@ -64,12 +64,12 @@ fn control_overtakes_at_frame_boundaries_only_wherever_the_socket_stopped() {
     for pinned in [false, true] {
         for sent in 0..=a.len() + b.len() {
             let mut outbox = Outbox::new(1000);
-            outbox.push_bulk(in_parts(&a, 32, 40), 1).unwrap();
-            outbox.push_bulk(in_parts(&b, 32, 33), 2).unwrap();
+            outbox.push_bulk(in_parts(&a, 32, 40)).unwrap();
+            outbox.push_bulk(in_parts(&b, 32, 33)).unwrap();
             let mut wire = Vec::new();
             take(&mut outbox, sent, &mut wire);
             let begins_next = pinned && outbox.copy_pinned(5).len() == 5;
-            outbox.push_control(c.clone(), 3).unwrap();
+            outbox.push_control(c.clone()).unwrap();
             take_all(&mut outbox, &mut wire);
             assert!(outbox.is_empty());
             let begun = sent + usize::from(begins_next);
@@ -89,22 +89,22 @@ fn control_overtakes_at_frame_boundaries_only_wherever_the_socket_stopped() {
 fn small_control_frames_are_one_slice_but_not_without_bound() {
     let mut outbox: Outbox<Rc<[u8]>> = Outbox::new(1 << 20);
     for number in 0..100 {
-        outbox.push_control(frame(CONTROL, number, 2), 0).unwrap();
+        outbox.push_control(frame(CONTROL, number, 2)).unwrap();
     }
     assert_eq!(outbox.slices().count(), 1);
-    outbox.push_control(frame(CONTROL, 100, CONTROL_MERGE_BYTES_MAX / FRAME_ALIGN), 0).unwrap();
+    outbox.push_control(frame(CONTROL, 100, CONTROL_MERGE_BYTES_MAX / FRAME_ALIGN)).unwrap();
     assert_eq!(outbox.slices().count(), 2);
 }
 
 #[test]
 fn each_lane_has_its_bound_and_refuses_whole() {
     let mut outbox = Outbox::new(64);
-    outbox.push_bulk(in_parts(&frame(BULK, 1, 3), 32, 48), 1).unwrap();
+    outbox.push_bulk(in_parts(&frame(BULK, 1, 3), 32, 48)).unwrap();
     let full = Full { queued_bytes: 48, frame_bytes: 32, bytes_max: 64 };
     assert!(!outbox.has_room(32));
-    assert_eq!(outbox.push_bulk(in_parts(&frame(BULK, 2, 2), 32, 32), 2), Err(full));
-    outbox.push_control(frame(CONTROL, 1, 4), 3).unwrap();
-    assert_eq!(outbox.push_control(frame(CONTROL, 2, 2), 4), Err(Full { queued_bytes: 64, ..full }));
+    assert_eq!(outbox.push_bulk(in_parts(&frame(BULK, 2, 2), 32, 32)), Err(full));
+    outbox.push_control(frame(CONTROL, 1, 4)).unwrap();
+    assert_eq!(outbox.push_control(frame(CONTROL, 2, 2)), Err(Full { queued_bytes: 64, ..full }));
     let mut wire = Vec::new();
     take(&mut outbox, 48 + 64, &mut wire);
     assert_eq!(read_frames(&wire), [(CONTROL, 1), (BULK, 1)]);
@@ -112,33 +112,11 @@ fn each_lane_has_its_bound_and_refuses_whole() {
 }
 
 #[test]
-fn the_age_is_that_of_the_oldest_frame_which_is_not_wholly_sent() {
-    let mut outbox = Outbox::new(1000);
-    assert_eq!(outbox.oldest_us(), None);
-    outbox.push_bulk(in_parts(&frame(BULK, 1, 2), 32, 32), 10).unwrap();
-    outbox.push_control(frame(CONTROL, 1, 2), 20).unwrap();
-    assert_eq!(outbox.oldest_us(), Some(10));
-    let mut wire = Vec::new();
-    take(&mut outbox, 32 + 1, &mut wire);
-    outbox.push_control(frame(CONTROL, 2, 2), 30).unwrap();
-    assert_eq!(outbox.oldest_us(), Some(10));
-    take(&mut outbox, 31, &mut wire);
-    assert_eq!(outbox.oldest_us(), Some(30));
-    // A piece that is partly sent is not extended: what comes after it would take on its age.
-    take(&mut outbox, 1, &mut wire);
-    outbox.push_control(frame(CONTROL, 3, 2), 40).unwrap();
-    take(&mut outbox, 31, &mut wire);
-    assert_eq!(outbox.oldest_us(), Some(40));
-    outbox.clear();
-    assert_eq!((outbox.oldest_us(), outbox.queued_bytes()), (None, 0));
-}
-
-#[test]
 fn shared_buffers_are_let_go_when_sent_or_cleared() {
     let bytes: Rc<[u8]> = Rc::from(frame(BULK, 1, 4));
     let mut outbox = Outbox::new(1000);
     for _ in 0..2 {
-        outbox.push_bulk([Chunk::Shared { bytes: Rc::clone(&bytes), start: 0, end: 64 }], 0).unwrap();
+        outbox.push_bulk([Chunk::Shared { bytes: Rc::clone(&bytes), start: 0, end: 64 }]).unwrap();
     }
     assert_eq!(Rc::strong_count(&bytes), 3);
     outbox.advance(64);
@@ -152,7 +130,7 @@ fn flush_stops_where_the_socket_is_full_and_goes_on_there() {
     let mut outbox = Outbox::new(1 << 20);
     let mut expected = Vec::new();
     for number in 0..100 {
-        outbox.push_bulk(in_parts(&frame(BULK, number, 4), 32, 40), 0).unwrap();
+        outbox.push_bulk(in_parts(&frame(BULK, number, 4), 32, 40)).unwrap();
         expected.extend(frame(BULK, number, 4));
     }
     let mut wire = Vec::new();
@@ -172,7 +150,7 @@ fn flush_stops_where_the_socket_is_full_and_goes_on_there() {
         .unwrap()
     {}
     assert_eq!(wire, expected);
-    outbox.push_control(frame(CONTROL, 1, 2), 0).unwrap();
+    outbox.push_control(frame(CONTROL, 1, 2)).unwrap();
     assert_eq!(outbox.flush_with(|_| Err("broken")), Err("broken"));
     assert_eq!(outbox.queued_bytes(), 32);
 }
@@ -223,11 +201,11 @@ proptest! {
         for step in steps {
             match step {
                 Step::Control { units } => {
-                    controls += u32::from(outbox.push_control(frame(CONTROL, controls, units), 0).is_ok());
+                    controls += u32::from(outbox.push_control(frame(CONTROL, controls, units)).is_ok());
                 }
                 Step::Bulk { units, cut_a, cut_b } => {
                     let room = outbox.has_room(units * FRAME_ALIGN);
-                    let pushed = outbox.push_bulk(in_parts(&frame(BULK, bulks, units), cut_a, cut_b), 0).is_ok();
+                    let pushed = outbox.push_bulk(in_parts(&frame(BULK, bulks, units), cut_a, cut_b)).is_ok();
                     prop_assert_eq!(room, pushed);
                     bulks += u32::from(pushed);
                 }
@@ -238,7 +216,7 @@ proptest! {
                 Step::Pinned { copied, written, control_units } => {
                     let copy = outbox.copy_pinned(copied);
                     prop_assert_eq!(copy.is_empty(), outbox.is_empty());
-                    controls += u32::from(outbox.push_control(frame(CONTROL, controls, control_units), 0).is_ok());
+                    controls += u32::from(outbox.push_control(frame(CONTROL, controls, control_units)).is_ok());
                     let written = written.min(copy.len());
                     wire.extend_from_slice(&copy[..written]);
                     outbox.advance(written);

@@ -75,7 +75,7 @@ fn eight_mebibytes_come_back_through_decoder_and_outbox() {
                     let body: Rc<[u8]> = Rc::from(frame.body);
                     let end = body.len() as u32;
                     let parts = [Chunk::Owned(header), Chunk::Shared { bytes: body, start: 0, end }];
-                    outbox.borrow_mut().push_bulk(parts, 0).unwrap();
+                    outbox.borrow_mut().push_bulk(parts).unwrap();
                 }
                 send_all(&connection, &outbox, &Cell::new(0)).await;
                 if n == 0 {
@@ -102,7 +102,7 @@ fn a_full_socket_takes_nothing_and_the_writer_waits_for_it() {
                 let header = FrameHeader::of_self_checked(9, tag, buffer.len()).encode().to_vec();
                 let end = buffer.len() as u32;
                 let parts = [Chunk::Owned(header), Chunk::Shared { bytes: Rc::clone(&buffer), start: 0, end }];
-                outbox.borrow_mut().push_bulk(parts, 0).unwrap();
+                outbox.borrow_mut().push_bulk(parts).unwrap();
             }
             // Until not a single byte more is taken: in between, the kernel moves some on to the receiver.
             let mut left = usize::MAX;

@@ -58,7 +58,7 @@ fn echo(reactor: Rc<Reactor>) {
     // Nobody reads until this end had to wait.
     let waits = Rc::new(Cell::new(0));
     let outbox = RefCell::new(Outbox::<Rc<[u8]>>::new(usize::MAX / 2));
-    outbox.borrow_mut().push_control(came, 0).unwrap();
+    outbox.borrow_mut().push_control(came).unwrap();
     let mut reader = None;
     run(&reactor, async {
         while !outbox.borrow_mut().flush_with(|slices| connection.try_send(slices)).unwrap() {

@@ -101,47 +101,39 @@ const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
-        let now_us = cx.now_us();
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
         peers[peer].incarnations.clear();
-        peers[peer].push_control(append_greeting, now_us);
+        peers[peer].push_control(append_greeting);
         let moved = groups.iter().filter(|group| group.incarnation > 0);
         let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();
         // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
         for chunk in incarnations.chunks(INCARNATIONS_PER_FRAME).chain(self.placing.in_use.then_some(&[][..])) {
-            peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()), cx);
+            peers.send_placement(peer, &PlacementMessage::Stays(chunk.to_vec()));
         }
         (peers[peer].needed_by_peer, peers[peer].needed_ns) = (true, cx.now_ns);
         if !peers[peer].needed {
-            peers.send_placement(peer, &PlacementMessage::Needs(false), cx);
+            peers.send_placement(peer, &PlacementMessage::Needs(false));
         }
     }
 
     /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
-    pub(crate) fn schedule_all_placed(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn schedule_all_placed(&mut self, groups: &Groups, peers: &mut Peers) {
         for idx in groups.indexes() {
             if groups[idx].kind == GroupKind::Catalog {
-                self.schedule_placed(idx, true, cx, groups, peers);
+                self.schedule_placed(idx, true, groups, peers);
             }
         }
     }
 
     /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
-    pub(crate) fn schedule_placed(
-        &mut self,
-        catalog_idx: GroupIdx,
-        all: bool,
-        cx: &Context,
-        groups: &Groups,
-        peers: &mut Peers,
-    ) {
+    pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, all: bool, groups: &Groups, peers: &mut Peers) {
         let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
         if all {
             self.placing.changed.extend(placements.groups.keys());
         }
         if !std::mem::replace(&mut self.placing.in_use, true) {
-            peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()), cx);
+            peers.broadcast_placement(&PlacementMessage::Stays(Vec::new()));
         }
     }
 }
@@ -161,5 +153,5 @@ fn profile(cx: &Context) -> Profile {
 
 /// Responds to a peer's greeting with this node's profile.
 pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
-    peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)), cx);
+    peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

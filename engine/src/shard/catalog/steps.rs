@@ -79,7 +79,7 @@ impl Shard {
 
     fn reconcile_catalog(&mut self, number: u64, catalog_idx: GroupIdx) {
         let Self { cx, groups, peers, .. } = self;
-        self.catalog.schedule_placed(catalog_idx, true, cx, groups, peers);
+        self.catalog.schedule_placed(catalog_idx, true, groups, peers);
         let Catalog { dynamic, migrations, .. } = &mut self.catalog;
         let ApplyState { slot: applied, catalog, .. } = &groups[catalog_idx].apply;
         let keys = (number, Slot::ZERO)..(number + 1, Slot::ZERO);
@@ -202,7 +202,7 @@ impl Shard {
         let GroupIds { id, uid, home } = groups[idx].ids;
         storage.account_departure(&groups[idx]);
         self.leadership.cancel_election(idx, groups);
-        self.catalog.forget_placement(idx, cx, groups, peers);
+        self.catalog.forget_placement(idx, groups, peers);
         self.writes.fail_in_flight(idx, groups);
         self.applier.cancel_reassemblies(idx, read, cx, clients);
         self.writes.forget_proposals(idx, groups);

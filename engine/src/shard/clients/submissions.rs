@@ -45,11 +45,10 @@ impl Clients {
         connection: u64,
         request: u64,
         mut response: SubmitResponse,
-        now_us: u64,
     ) -> Option<SubmitResponse> {
         let own_room = CLIENT_OUTBOX_BYTES_MAX.saturating_sub(self.outbox(connection)?.queued_bytes());
         if response.answers_bytes() > own_room {
-            let queued_bytes = self.connections.values().map(|(outbox, ..)| outbox.queued_bytes()).sum();
+            let queued_bytes = self.connections.values().map(|client| client.outbox.queued_bytes()).sum();
             response.limit_answers(OUTBOXES_BYTES_MAX.saturating_sub(queued_bytes).max(own_room));
         }
         if response.answers_bytes() == 0 {
@@ -58,7 +57,7 @@ impl Clients {
         let outbox = self.outbox(connection)?;
         for body in response.encode_in_parts() {
             let frame = Chunk::Owned(encode_frame(CLIENT_REPLY, request, &body));
-            outbox.push_bulk([frame], now_us).expect("the bulk queue has room for this response");
+            outbox.push_bulk([frame]).expect("the bulk queue has room for this response");
         }
         self.ready.push(connection);
         None

@@ -407,7 +407,7 @@ impl Shard {
         }
         if !self.storage.wal_stuck(&self.cx) {
             let mut ack = self.heartbeat_for(peer, heartbeat.sent_ns);
-            ack.support = self.peers.grant_support(peer, &self.cx);
+            ack.support = self.peers.renew_lease_grant(peer, &self.cx);
             self.peers.push_heartbeat_ack(peer, &ack.encode(), path);
         }
         // Piggyback a heartbeat that is due soon on the acknowledgement.

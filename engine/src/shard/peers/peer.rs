@@ -55,7 +55,7 @@ pub(crate) type PeerOutbox = Outbox<FrameRef>;
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) node: u64,
-    /// The node's index in `Shard::nodes`.
+    /// The node's index in the [`NodeTable`](super::counterparts::NodeTable).
     pub(crate) node_idx: usize,
     /// The peer's shard number and count; `None` if retired because its node was resharded or removed.
     pub(crate) shard: Option<ShardOf>,
@@ -138,10 +138,10 @@ pub(crate) struct PeerHello {
 }
 
 impl Peer {
-    pub(crate) fn new((node, place): (u64, usize), shard: ShardOf, granted: IssuedGrant) -> Self {
+    pub(crate) fn new(node: u64, node_idx: usize, shard: ShardOf, granted: IssuedGrant) -> Self {
         Self {
             node,
-            node_idx: place,
+            node_idx,
             shard: Some(shard),
             log: 0,
             replica_ids: ReplicaIds::all(0),
@@ -203,43 +203,43 @@ impl Peer {
     }
 
     /// Queues a control record, which may overtake bulk records. Dropped if there is no connection.
-    pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>), now_us: u64) {
+    pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>)) {
         if self.connection.is_some() {
             append(&mut self.control);
             if self.control.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
-                self.flush_control(now_us);
+                self.flush_control();
             }
         }
     }
 
     /// Queues an acknowledgement that depends on this shard's WAL up to frame `log_end`.
-    pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64, now_us: u64) {
+    pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64) {
         if self.connection.is_some() {
             ack.append(&mut self.acks);
             if self.acks.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
-                self.flush_acks(log_end, now_us);
+                self.flush_acks(log_end);
             }
         }
     }
 
     /// Queues records that must arrive in order. Returns false if the outbox is full or there is no connection.
-    pub(crate) fn push_bulk(&mut self, part: RecordChunk, now_us: u64) -> bool {
+    pub(crate) fn push_bulk(&mut self, chunk: RecordChunk) -> bool {
         if self.connection.is_none() || self.outbox_full {
             return false;
         }
-        if self.bulk_bytes + part.len() > FRAME_BODY_BYTES_MAX as usize && !self.flush_bulk(now_us) {
+        if self.bulk_bytes + chunk.len() > FRAME_BODY_BYTES_MAX as usize && !self.flush_bulk() {
             return false;
         }
-        self.bulk_bytes += part.len();
+        self.bulk_bytes += chunk.len();
         // Merge records that are adjacent in the WAL frame.
         if let (Some(RecordChunk::Shared(frame, _, end)), RecordChunk::Shared(next, start, next_end)) =
-            (self.bulk.last_mut(), &part)
+            (self.bulk.last_mut(), &chunk)
             && Rc::ptr_eq(frame, next)
             && end == start
         {
             *end = *next_end;
         } else {
-            self.bulk.push(part);
+            self.bulk.push(chunk);
         }
         true
     }
@@ -250,38 +250,38 @@ impl Peer {
         self.control.len() + self.acks.len() + self.bulk_bytes
     }
 
-    fn flush_acks(&mut self, log_end: u64, now_us: u64) {
+    fn flush_acks(&mut self, log_end: u64) {
         if !self.acks.is_empty() {
             self.acks.splice(0..0, log_end.to_le_bytes());
             let frame = encode_frame(ACKS, 0, &self.acks);
             self.acks.clear();
-            self.send_stalled |= self.outbox.push_control(frame, now_us).is_err();
+            self.send_stalled |= self.outbox.push_control(frame).is_err();
         }
     }
 
-    fn flush_control(&mut self, now_us: u64) {
+    fn flush_control(&mut self) {
         if !self.control.is_empty() {
             let header = records_frame_header(self.control.len());
             let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + self.control.len());
             frame.extend_from_slice(&header);
             frame.append(&mut self.control);
-            self.send_stalled |= self.outbox.push_control(frame, now_us).is_err();
+            self.send_stalled |= self.outbox.push_control(frame).is_err();
         }
     }
 
-    fn flush_bulk(&mut self, now_us: u64) -> bool {
+    fn flush_bulk(&mut self) -> bool {
         debug_assert_eq!(self.bulk_bytes, self.bulk.iter().map(RecordChunk::len).sum::<usize>());
         if self.bulk.is_empty() {
             return true;
         }
         let mut chunks = Vec::with_capacity(self.bulk.len() + 1);
         chunks.push(Chunk::Owned(records_frame_header(self.bulk_bytes).to_vec()));
-        chunks.extend(self.bulk.drain(..).map(|part| match part {
+        chunks.extend(self.bulk.drain(..).map(|chunk| match chunk {
             RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
             RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
         }));
         self.bulk_bytes = 0;
-        let fits = self.outbox.push_bulk(chunks, now_us).is_ok();
+        let fits = self.outbox.push_bulk(chunks).is_ok();
         self.outbox_full |= !fits;
         fits
     }
@@ -289,7 +289,7 @@ impl Peer {
     /// Packs everything that was queued in this turn into wire frames. Returns false if the outbox has just become full.
     ///
     /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
-    pub(crate) fn flush(&mut self, now_us: u64, log_end: u64) -> bool {
+    pub(crate) fn flush(&mut self, log_end: u64) -> bool {
         if self.connection.is_none() {
             assert!(
                 self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty(),
@@ -297,10 +297,10 @@ impl Peer {
             );
             return true;
         }
-        self.flush_acks(log_end, now_us);
-        self.flush_control(now_us);
+        self.flush_acks(log_end);
+        self.flush_control();
         let was_full = self.outbox_full;
-        self.flush_bulk(now_us) || was_full
+        self.flush_bulk() || was_full
     }
 }
 
@@ -319,13 +319,13 @@ mod tests {
     #[test]
     fn acknowledgements_of_very_many_groups_take_several_frames() {
         const GROUPS: u128 = 50_000;
-        let mut peer = Peer::new((2, 0), ShardOf { shard: 0, shards: 1 }, IssuedGrant::starting_at(7));
+        let mut peer = Peer::new(2, 0, ShardOf { shard: 0, shards: 1 }, IssuedGrant::starting_at(7));
         peer.connection = Some(1);
         let ballot = Ballot { round: 1, member: MemberId(1) };
         for uid in 0..GROUPS {
-            peer.push_ack(&Ack { uid, ballot, up_to: Slot(1), stable: Slot(0), wal_us: 3 }, 9, 1);
+            peer.push_ack(&Ack { uid, ballot, up_to: Slot(1), stable: Slot(0), wal_us: 3 }, 9);
         }
-        assert!(peer.flush(1, 9));
+        assert!(peer.flush(9));
         let (mut sent, mut next) = (Vec::new(), 0);
         let taken: Result<bool, ()> = peer.outbox.flush_with(|slices| {
             slices.iter().for_each(|slice| sent.extend_from_slice(slice));

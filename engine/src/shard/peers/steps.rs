@@ -1,5 +1,5 @@
-//! Steps that drive a replica or span many parts: a peer connects, disconnects, falls silent, or is registered or
-//! forgotten.
+//! The steps that notify the groups when a peer connects, disconnects or times out, or when a node is registered,
+//! resharded or forgotten. Also receives UDP heartbeats.
 
 use synod_core::Replica;
 use synod_transport::datagram::Datagram;
@@ -17,55 +17,43 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::leadership::elections::early_tries;
-use crate::shard::request::Notice;
-use crate::shard::request::retry;
+use crate::shard::request::{Notice, retry};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// The peer index for a shard that has just connected.
     fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<usize> {
-        let place = self.peers.nodes.index_of(node)?;
+        let node_idx = self.peers.nodes.index_of(node)?;
         if self.peers.peers_on(node).any(|peer| peer.shard.is_some_and(|known| known.shards != shard.shards)) {
             if self.peers.len() + shard.shards > PEERS_MAX {
                 tracing::error!(node, "too many connections: use shard counts that divide each other");
                 return None;
             }
-            self.resize_node(node, place, shard.shards);
+            // The node was resharded, so its peers' state belongs to an earlier process.
+            let needed = self.peers.peers_on(node).any(|peer| peer.needed);
+            self.retire_peers(node_idx);
+            self.peers.add_counterparts(node, node_idx, shard.shards, needed, &mut self.cx);
         }
         debug_assert!(
             self.peers.peers_on(node).all(|peer| peer.shard.is_some_and(|other| other.shards == shard.shards))
         );
-        self.peers.nodes.peers(place).iter().copied().find(|peer| self.peers[*peer].shard == Some(shard))
+        self.peers.nodes.peers(node_idx).iter().copied().find(|peer| self.peers[*peer].shard == Some(shard))
     }
 
-    /// Replaces a node's peers when its shard count turns out to differ. Their state belongs to an earlier process.
-    fn resize_node(&mut self, node: NodeId, place: usize, shards: usize) {
-        let needed = self.peers.peers_on(node).any(|peer| peer.needed);
-        self.retire_peers(place);
-        self.peers.add_counterparts((node, place), shards, needed, &mut self.cx);
-    }
-
-    /// Removes a node. Its index is not reused.
-    fn remove_node(&mut self, node: NodeId) {
-        if let Some(place) = self.peers.nodes.index_of(node) {
-            self.retire_peers(place);
-            self.peers.nodes.by_id.remove(&node);
-        }
-    }
-
-    fn retire_peers(&mut self, place: usize) {
-        for idx in self.peers.nodes.peers[place].clone() {
-            if let Some(connection) = self.peers[idx].connection {
+    /// Disconnects a node's peers and marks them as down. Their indexes stay reserved for that node.
+    fn retire_peers(&mut self, node_idx: usize) {
+        for peer in self.peers.nodes.peers[node_idx].clone() {
+            if let Some(connection) = self.peers[peer].connection {
                 self.disconnected(connection);
                 self.cx.notices.push(Notice::Close(connection));
             }
-            if !self.peers[idx].lost {
-                self.mark_peer_down(idx);
+            if !self.peers[peer].lost {
+                self.mark_peer_down(peer);
             }
-            self.peers.revoke_support(idx);
-            (self.peers[idx].shard, self.peers[idx].needed) = (None, false);
+            self.peers.revoke_lease_grants(peer);
+            (self.peers[peer].shard, self.peers[peer].needed) = (None, false);
         }
-        self.peers.nodes.retired[place].append(&mut self.peers.nodes.peers[place]);
+        self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
     }
 
     /// Applies the node's complete, persisted list of registrations.
@@ -82,15 +70,15 @@ impl Shard {
         }
         if has_changed {
             self.on_nodes_changed();
-            self.catalog.schedule_all_placed(&self.cx, &self.groups, &mut self.peers);
+            self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
         }
-        (0..self.peers.len()).for_each(|peer| self.peers.send_registrations(peer, &self.cx));
+        (0..self.peers.len()).for_each(|peer| self.peers.send_registrations(peer));
     }
 
     /// Updates all groups after the set of nodes changed: learners may query new nodes, and preferred leaders may
     /// change.
     fn on_nodes_changed(&mut self) {
-        self.catalog.set_nodes(self.peers.nodes.len());
+        self.catalog.set_node_count(self.peers.nodes.len());
         for idx in self.groups.indexes() {
             if self.groups[idx].is_vacant() {
                 continue;
@@ -123,12 +111,14 @@ impl Shard {
         AdminReply::Done
     }
 
-    /// Removes a node from the members. Returns whether it was one.
-    pub(crate) fn forget_node(&mut self, node: NodeId) -> bool {
-        if node == self.cx.node || self.peers.peers_on(node).next().is_none() {
+    /// Removes a node from the members. Returns whether it was one. Its node index is not reused.
+    fn forget_node(&mut self, node: NodeId) -> bool {
+        let Some(node_idx) = self.peers.nodes.index_of(node) else { return false };
+        if node == self.cx.node || self.peers.nodes.peers(node_idx).is_empty() {
             return false;
         }
-        self.remove_node(node);
+        self.retire_peers(node_idx);
+        self.peers.nodes.by_id.remove(&node);
         let config = &mut self.cx.config;
         // Each group needs a preferred leader, even on a witness whose config names only forgotten nodes.
         if config.members.iter().any(|other| other.node != node && !config.is_witness(other.node)) {
@@ -139,12 +129,12 @@ impl Shard {
 
     /// Handles a datagram from an untrusted source. Returns whether it was accepted.
     pub(crate) fn on_datagram(&mut self, bytes: &[u8]) -> bool {
-        let taken = Datagram::decode(bytes).ok().and_then(|datagram| self.accept_datagram(&datagram));
-        if taken.is_none() {
+        let accepted = Datagram::decode(bytes).ok().and_then(|datagram| self.accept_datagram(&datagram));
+        if accepted.is_none() {
             mark(Mark::DatagramRefused);
             self.peers.udp.counts.refused += 1;
         }
-        taken == Some(true)
+        accepted == Some(true)
     }
 
     /// Returns `None` if the token is unknown or the datagram is malformed, and `Some(false)` if it is stale.
@@ -172,42 +162,41 @@ impl Shard {
     }
 
     /// Handles a completed handshake with a peer.
-    pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, peer: PeerHello) {
-        let PeerHello { shard, boot, log, replica_ids: names, seen, lost } = peer;
-        let Some(idx) = self.peer_for(node, shard) else { return self.cx.notices.push(Notice::Close(connection)) };
+    pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, hello: PeerHello) {
+        let PeerHello { shard, boot, log, replica_ids, seen, lost } = hello;
+        let Some(peer) = self.peer_for(node, shard) else { return self.cx.notices.push(Notice::Close(connection)) };
         // Compare the WAL id too: a replacement data directory restarts the boot count, which may then coincide.
-        let is_known = self.peers[idx].boot != 0;
-        if is_known && (self.peers[idx].boot, self.peers[idx].log) != (boot, log) {
+        let is_known = self.peers[peer].boot != 0;
+        if is_known && (self.peers[peer].boot, self.peers[peer].log) != (boot, log) {
             mark(Mark::PeerRestarted);
             // A restarted peer has lost its leaderships.
-            self.on_leader_peer_lost(idx);
-            self.peers.revoke_support(idx);
+            self.on_leader_peer_lost(peer);
+            self.peers.revoke_lease_grants(peer);
         }
-        self.peers.mark_peer_up(idx, &self.cx);
-        self.storage.check_own_log(node, seen, !self.peers[idx].has_connected, &mut self.cx);
+        self.peers.mark_peer_up(peer, &self.cx);
+        self.storage.check_own_log(node, seen, !self.peers[peer].has_connected, &mut self.cx);
         self.storage.check_resharded_log(node, lost, &mut self.cx);
-        let peer = &mut self.peers[idx];
-        peer.connection.into_iter().for_each(|replaced| self.writes.forwarding().forget_connection(replaced));
-        peer.disconnect();
-        peer.connection = Some(connection);
-        peer.boot = boot;
-        if peer.log != log {
+        let state = &mut self.peers[peer];
+        state.connection.into_iter().for_each(|replaced| self.writes.forwarding().forget_connection(replaced));
+        state.disconnect();
+        state.connection = Some(connection);
+        state.boot = boot;
+        if state.log != log {
             // A different WAL has its own sequence numbers.
-            (peer.log, peer.log_end) = (log, 0);
+            (state.log, state.log_end) = (log, 0);
         }
-        peer.replica_ids = names;
-        peer.has_connected = true;
-        peer.received_ns = self.cx.now_ns;
-        peer.heartbeat_ns = self.cx.now_ns;
-        peer.acked_ns = self.cx.now_ns;
-        peer.healthy_since_ns = self.cx.now_ns;
-        peer.fitness.update(None, self.cx.now_ns);
+        state.replica_ids = replica_ids;
+        state.has_connected = true;
+        let now_ns = self.cx.now_ns;
+        (state.received_ns, state.heartbeat_ns, state.acked_ns, state.healthy_since_ns) =
+            (now_ns, now_ns, now_ns, now_ns);
+        state.fitness.update(None, now_ns);
         // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
-        peer.heartbeat_due_ns = self.cx.now_ns;
-        self.catalog.greet(idx, &self.cx, &self.groups, &mut self.peers);
-        self.catalog.send_replica_ids(idx, &self.cx, &mut self.peers);
-        self.peers.send_registrations(idx, &self.cx);
-        self.groups.indexes().for_each(|group| self.notify_connected(group, idx));
+        state.heartbeat_due_ns = now_ns;
+        self.catalog.greet(peer, &self.cx, &self.groups, &mut self.peers);
+        self.catalog.send_replica_ids(peer, &mut self.peers);
+        self.peers.send_registrations(peer);
+        self.groups.indexes().for_each(|idx| self.notify_connected(idx, peer));
     }
 
     /// Notifies a group's replica that a peer is reachable.
@@ -232,28 +221,30 @@ impl Shard {
         if self.clients.remove(connection) {
             return;
         }
-        let Some(idx) = self.peers.peer_by_connection(connection) else { return };
-        self.peers[idx].disconnect();
+        let Some(peer) = self.peers.peer_by_connection(connection) else { return };
+        self.peers[peer].disconnect();
         self.writes.forwarding().forget_connection(connection);
-        let (beat_ns, [broken_ns, lost_ns]) =
-            (&mut self.peers[idx].heartbeat_ns, [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.cx.timeouts.scaled(ns)));
-        *beat_ns = (*beat_ns).min((self.cx.now_ns + broken_ns).saturating_sub(lost_ns));
-        self.peers.pause_peer(idx, &mut self.groups);
+        // Backdate the last heartbeat, so that the peer times out within `PEER_BROKEN_NS` unless it reconnects.
+        let [broken_ns, lost_ns] = [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.cx.timeouts.scaled(ns));
+        let heartbeat_ns = &mut self.peers[peer].heartbeat_ns;
+        *heartbeat_ns = (*heartbeat_ns).min((self.cx.now_ns + broken_ns).saturating_sub(lost_ns));
+        self.peers.pause_peer(peer, &mut self.groups);
     }
 
     /// Marks a peer as down.
-    fn mark_peer_down(&mut self, idx: usize) {
-        assert!(!self.peers[idx].lost, "a peer is marked down once per outage");
+    fn mark_peer_down(&mut self, peer: usize) {
+        assert!(!self.peers[peer].lost, "a peer is marked down once per outage");
         mark(Mark::PeerLost);
-        let node_was_up = self.peers.peers_on(self.peers[idx].node).all(|peer| !peer.lost);
-        self.peers[idx].lost = true;
-        self.peers[idx].healthy_since_ns = self.cx.now_ns;
-        if node_was_up && self.peers[idx].has_connected && self.peers[idx].needed {
-            self.cx.emit_event(Event::PeerLost { shard: self.cx.shard, node: self.peers[idx].node });
+        let node_was_up = self.peers.peers_on(self.peers[peer].node).all(|peer| !peer.lost);
+        self.peers[peer].lost = true;
+        self.peers[peer].healthy_since_ns = self.cx.now_ns;
+        if node_was_up && self.peers[peer].has_connected && self.peers[peer].needed {
+            self.cx.emit_event(Event::PeerLost { shard: self.cx.shard, node: self.peers[peer].node });
         }
-        self.on_leader_peer_lost(idx);
+        self.on_leader_peer_lost(peer);
     }
 
+    /// Notifies the groups that follow a leader on this peer that the leader is gone.
     fn on_leader_peer_lost(&mut self, peer: usize) {
         for idx in self.groups.indexes() {
             if self.groups[idx].election.follows() == Some(peer) {
@@ -265,22 +256,22 @@ impl Shard {
 
     /// Applies the heartbeat and connection timeouts.
     pub(crate) fn check_peer_timeouts(&mut self) {
-        for idx in 0..self.peers.len() {
-            if !self.peers[idx].lost
-                && self.cx.now_ns > self.peers[idx].heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS)
+        for peer in 0..self.peers.len() {
+            if !self.peers[peer].lost
+                && self.cx.now_ns > self.peers[peer].heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS)
             {
-                self.mark_peer_down(idx);
+                self.mark_peer_down(peer);
             }
-            if let Some(connection) = self.peers[idx].connection
-                && self.cx.now_ns > self.peers[idx].received_ns + self.cx.timeouts.scaled(PEER_SILENT_NS)
+            if let Some(connection) = self.peers[peer].connection
+                && self.cx.now_ns > self.peers[peer].received_ns + self.cx.timeouts.scaled(PEER_SILENT_NS)
             {
                 mark(Mark::PeerSilent);
-                self.peers[idx].close_reason = Some("receive timeout: the peer is connected but is not sending");
-                self.peers[idx].received_ns = self.cx.now_ns;
+                self.peers[peer].close_reason = Some("receive timeout: the peer is connected but is not sending");
+                self.peers[peer].received_ns = self.cx.now_ns;
                 self.cx.notices.push(Notice::Close(connection));
                 // UDP heartbeats may still arrive, but a peer without a working connection must not remain leader.
-                if !self.peers[idx].lost {
-                    self.mark_peer_down(idx);
+                if !self.peers[peer].lost {
+                    self.mark_peer_down(peer);
                 }
             }
         }

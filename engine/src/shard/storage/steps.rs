@@ -79,7 +79,7 @@ impl Shard {
     pub(crate) fn on_read(&mut self, purpose: ReadPurpose, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Self { cx, groups, peers, clients, storage, catalog, .. } = self;
         match purpose {
-            ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, cx, peers),
+            ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, peers),
             ReadPurpose::Entries { group, request, firsts } => {
                 let next_index = groups[group].apply.next_index;
                 let response = decode_entries(result, &firsts, &request, next_index);
@@ -89,7 +89,7 @@ impl Shard {
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
             ReadPurpose::Migration { group } => catalog.on_departure_read(group, result, cx, groups),
             ReadPurpose::Compaction => storage.on_compaction_read(result, cx, groups),
-            ReadPurpose::BaseState { group, peer } => on_base_state_read(&groups[group], peer, result, cx, peers),
+            ReadPurpose::BaseState { group, peer } => on_base_state_read(&groups[group], peer, result, peers),
             ReadPurpose::Part { slot, response, reply, .. } => on_part_read(slot, response, reply, result, cx, clients),
         }
     }

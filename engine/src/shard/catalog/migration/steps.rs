@@ -251,7 +251,7 @@ impl Shard {
         }
         tracing::info!(group = id, number, shard = self.cx.shard, "group migrated to this shard");
         for peer in 0..self.peers.len() {
-            self.peers.send_replica_id(peer, uid, replica_id, &self.cx);
+            self.peers.send_replica_id(peer, uid, replica_id);
         }
         self.connect_group(idx);
         self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);

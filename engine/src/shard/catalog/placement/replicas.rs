@@ -5,7 +5,6 @@
 
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::catalog::Catalog;
-use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -28,11 +27,11 @@ impl Catalog {
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.
-    pub(crate) fn forget_placement(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    pub(crate) fn forget_placement(&mut self, idx: GroupIdx, groups: &Groups, peers: &mut Peers) {
         self.placing.evicting.remove(&idx);
         let group = &groups[idx];
         if group.incarnation > 0 {
-            peers.broadcast_placement(&PlacementMessage::Stays(vec![(group.ids.uid, 0)]), cx);
+            peers.broadcast_placement(&PlacementMessage::Stays(vec![(group.ids.uid, 0)]));
         }
     }
 }

@@ -47,7 +47,7 @@ impl Shard {
         let knows_voters = !self.groups[idx].replica.members().is_empty();
         for peer in self.peers.replica_peers(&self.groups[idx]) {
             if !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none() {
-                self.peers.send_placement(peer, &message, &self.cx);
+                self.peers.send_placement(peer, &message);
             }
         }
         self.on_catalog_message(message);
@@ -90,7 +90,7 @@ impl Shard {
         }
         let holders = self.writes.forwarding().groups().flat_map(|group| self.groups.assigned_nodes(group));
         holders.filter_map(|node| self.peers.nodes().index_of(node)).for_each(|node_idx| needed[node_idx] = true);
-        needed.into_iter().enumerate().for_each(|(node_idx, needed)| self.peers.set_needed(node_idx, needed, &self.cx));
+        needed.into_iter().enumerate().for_each(|(node_idx, needed)| self.peers.set_needed(node_idx, needed));
         for peer in self.peers.iter_mut() {
             if peer.needed || peer.needed_by_peer {
                 peer.needed_ns = self.cx.now_ns;
@@ -382,7 +382,7 @@ impl Shard {
         if incarnation > 0 {
             let uid = self.cx.config.uid_of_group(id, slot);
             self.storage.persist_incarnation(uid, incarnation);
-            self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]), &self.cx);
+            self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
         let Some(idx) = self.catalog.add_group(id, slot, incarnation, &mut self.cx, &mut self.groups, &self.storage)
         else {
@@ -423,7 +423,7 @@ impl Shard {
         }
         let sources: Vec<usize> =
             self.peers.replica_peers(&self.groups[idx]).into_iter().map(|peer| self.peers[peer].node_idx).collect();
-        sources.iter().for_each(|node_idx| self.peers.set_needed(*node_idx, true, &self.cx));
+        sources.iter().for_each(|node_idx| self.peers.set_needed(*node_idx, true));
         self.groups[idx].replica.learn_only_from(sources);
         if self.groups[idx].replica.leads() {
             self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
@@ -566,7 +566,7 @@ impl Shard {
         }
         self.groups[idx].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
         if has_cursors {
-            self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 }, &self.cx);
+            self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }
         self.catalog.placing.cursor_updates.extend(cursors.into_iter().map(|(name, index)| (id, name, Some(index))));
     }

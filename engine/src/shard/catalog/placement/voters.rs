@@ -32,7 +32,7 @@ pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &m
     group.placed().goal.get_or_insert(chosen);
     group.placed().due_ns = cx.now_ns + RETRY_NS;
     let readers = group.cursors().map(|(name, index)| (name.to_owned(), index)).collect();
-    peers.send_placement(peer, &PlacementMessage::Awaited { uid, readers }, cx);
+    peers.send_placement(peer, &PlacementMessage::Awaited { uid, readers });
 }
 
 /// Handles the response to [`await_peer`].
