@@ -2,7 +2,7 @@
 //!
 //! Requests from other threads (through a [`Handle`](crate::Handle)) and from clients both become a [`ShardRequest`],
 //! which `Shard::on_request` handles. A new request needs a variant, a match arm in `Shard::dispatch` and, if clients
-//! may send it, a `LogRequest` and an arm in `Shard::translate_log`.
+//! may send it, a `LogRequest` and an arm in `translate_log`.
 
 use synod_core::Slot;
 
@@ -36,6 +36,7 @@ pub(crate) type Callback<T> = Box<dyn FnOnce(T) + Send>;
 /// The response to an admin command, or an error message.
 pub(crate) type AdminResult = Result<AdminReply, String>;
 
+/// The response that asks the client to repeat an admin command.
 pub(crate) fn retry(reason: impl ToString) -> AdminReply {
     AdminReply::Retry { reason: reason.to_string() }
 }
@@ -69,7 +70,7 @@ pub(crate) enum ShardRequest {
     /// Forward entries to the group's leader.
     Submit(Submission),
     /// Open or close a session, or set the log's retention.
-    Session { ask: SessionRequest, submitted_ns: u64, reply: ProposalReply },
+    Session { request: SessionRequest, submitted_ns: u64, reply: ProposalReply },
     /// Read committed entries.
     Read {
         from_index: u64,
@@ -77,13 +78,13 @@ pub(crate) enum ShardRequest {
         wait_ns: u64,
         /// Whether to reassemble a large entry, or only report its number of parts.
         whole: bool,
-        asker: ClientLiveness,
+        client: ClientLiveness,
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
     },
     /// Read one part of the large entry at an index.
     ReadPart { index: u64, part: u32, reply: ReplyTo<ReplyV1> },
     /// Get a read index, and optionally query the state machine at that index.
-    ReadPoint { consistency: Consistency, wait_ns: u64, asker: ClientLiveness, reply: IndexReadReply },
+    ReadPoint { consistency: Consistency, wait_ns: u64, client: ClientLiveness, reply: IndexReadReply },
     /// Transfer leadership to a node.
     Transfer { to: NodeId, timeout_ns: u64, reply: ReplyTo<Result<(), TransferError>> },
     /// Step down as leader.
@@ -117,7 +118,7 @@ pub(crate) enum ShardRequest {
     /// Perform one step of setting a reader's cursor. Responds with the group's uid.
     PlaceReader { name: String, step: CursorStep, reply: Callback<Result<u128, String>> },
     /// Inspect the shard's logs and their readers, or run an admin command.
-    Log { asked: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
+    Log { request: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
     Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, String>> },
     /// Respond with true after `wait_ns`, or with false at once if the shard has too many timers.
@@ -180,8 +181,8 @@ pub(crate) enum ReadPurpose {
     Compaction,
     /// The apply state at the start of a group's log, for a lagging replica.
     BaseState { group: GroupIdx, peer: u16 },
-    /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
-    Part { group: GroupIdx, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
+    /// One part of a large entry for a client. `response` still lacks the part's bytes.
+    Part { group: GroupIdx, slot: Slot, response: ReplyV1, reply: ReplyTo<ReplyV1> },
 }
 
 impl ReadPurpose {

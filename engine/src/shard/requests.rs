@@ -1,4 +1,7 @@
-//! Dispatches each [`ShardRequest`] to its handler.
+//! Dispatches each [`ShardRequest`] to its handler, and reports on the shard.
+//!
+//! Invariant: a client request is handled on the shard that its target names. If it needs a callback, it passes through
+//! the mailbox even on that shard.
 
 pub(crate) mod admin;
 #[cfg(feature = "simulation")]
@@ -10,16 +13,11 @@ pub(crate) mod status;
 pub(crate) mod translation;
 
 use super::Shard;
-use super::clients::Clients;
-use super::context::Context;
 use super::group::{ProposalReply, ProposalRun};
-use super::groups::Groups;
 use super::leadership::membership::membership;
-use super::peers::Peers;
 use super::reads::read_index::IndexRead;
 use super::request::{ReadRequest, ShardRequest};
 use super::storage::pins::pause_trimming;
-use super::writes::Writes;
 use crate::api::groups::page_after;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::client::log_requests::LogRequest;
@@ -38,55 +36,42 @@ impl Shard {
         request.into_iter().for_each(|request| self.dispatch(group, request));
     }
 
+    /// Like [`Self::on_request`], for a request that is not, or no longer, deferred.
     pub(crate) fn dispatch(&mut self, group: GroupId, request: ShardRequest) {
-        let until = |wait_ns| self.cx.now_ns.saturating_add(wait_ns);
+        let deadline = |wait_ns| self.cx.now_ns.saturating_add(wait_ns);
         match request {
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
-                let (count, number) = (entries.len() as u32, handle.map(|(number, _)| number));
-                let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: number };
-                let refused = match self.groups.find(group) {
+                let (count, proposer) = (entries.len() as u32, handle.map(|(id, _)| id));
+                let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
+                let proposed = match self.groups.find(group) {
                     None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
                     Some(idx) => match handle {
-                        Some((handle, epoch)) if !self.writes.proposer_is_open(handle, idx, epoch, &self.groups) => {
+                        Some((id, epoch)) if !self.writes.proposer_is_open(id, idx, epoch, &self.groups) => {
                             Err((run, Rejection::HandleClosed))
                         }
                         _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
-                            number.into_iter().for_each(|handle| self.writes.close_proposer(handle));
+                            proposer.into_iter().for_each(|id| self.writes.close_proposer(id));
                         }),
                     },
                 };
-                report_rejection(
-                    refused,
-                    &mut self.cx,
-                    &self.groups,
-                    &mut self.clients,
-                    &mut self.peers,
-                    &mut self.writes,
-                );
+                self.report_rejection(proposed);
             }
             ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx),
-            ShardRequest::Session { ask, submitted_ns, reply } => {
+            ShardRequest::Session { request, submitted_ns, reply } => {
                 let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
-                let refused = match self.groups.find(group) {
+                let proposed = match self.groups.find(group) {
                     None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
-                    Some(idx) => self.propose_session_request(idx, ask, run),
+                    Some(idx) => self.propose_session_request(idx, request, run),
                 };
-                report_rejection(
-                    refused,
-                    &mut self.cx,
-                    &self.groups,
-                    &mut self.clients,
-                    &mut self.peers,
-                    &mut self.writes,
-                );
+                self.report_rejection(proposed);
             }
-            ShardRequest::Read { from_index, bytes_max, wait_ns, whole, asker, reply } => {
-                let wait_until_ns = until(wait_ns);
-                self.read(group, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client: asker, reply });
+            ShardRequest::Read { from_index, bytes_max, wait_ns, whole, client, reply } => {
+                let wait_until_ns = deadline(wait_ns);
+                self.read(group, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client, reply });
             }
             ShardRequest::ReadPart { index, part, reply } => self.read_part(group, index, part, reply),
-            ShardRequest::ReadPoint { consistency, wait_ns, asker, reply } => {
-                self.start_index_read(group, IndexRead::new(consistency, until(wait_ns), asker, reply));
+            ShardRequest::ReadPoint { consistency, wait_ns, client, reply } => {
+                self.start_index_read(group, IndexRead::new(consistency, deadline(wait_ns), client, reply));
             }
             ShardRequest::Transfer { to, timeout_ns, reply } => self.transfer(group, to, timeout_ns, reply),
             ShardRequest::Resign { reply } => reply(self.resign(group)),
@@ -104,23 +89,22 @@ impl Shard {
                 self.clients.send_response(reply, membership, &mut self.cx);
             }
             ShardRequest::ChangeMembership { version, change, wait_ns, reply } => {
-                self.change_membership(group, version, change, until(wait_ns), reply);
+                self.change_membership(group, version, change, deadline(wait_ns), reply);
             }
             ShardRequest::Introduce { .. } => unreachable!("handled by the driver"),
             ShardRequest::Introductions { reply } => {
                 let list = self.peers.registrations();
                 self.clients.send_response(reply, list, &mut self.cx);
             }
-            ShardRequest::ChangeGroups { change, wait_ns, reply } => self.change_groups(change, until(wait_ns), reply),
-            ShardRequest::Groups { after, reply } => {
-                let made = self.dynamic_groups();
-                self.clients.send_response(
-                    reply,
-                    if let Some(after) = after { page_after(made, after) } else { made },
-                    &mut self.cx,
-                );
+            ShardRequest::ChangeGroups { change, wait_ns, reply } => {
+                self.change_groups(change, deadline(wait_ns), reply)
             }
-            ShardRequest::Place { order, wait_ns, reply } => self.execute_placement(&order, until(wait_ns), reply),
+            ShardRequest::Groups { after, reply } => {
+                let all = self.dynamic_groups();
+                let page = if let Some(after) = after { page_after(all, after) } else { all };
+                self.clients.send_response(reply, page, &mut self.cx);
+            }
+            ShardRequest::Place { order, wait_ns, reply } => self.execute_placement(&order, deadline(wait_ns), reply),
             ShardRequest::Layout { from, count, reply } => reply(self.layout(group, from, count)),
             ShardRequest::Metrics { each_group, reply } => reply(self.metrics(each_group)),
             ShardRequest::Checkpoint { reply } => {
@@ -128,38 +112,30 @@ impl Shard {
             }
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),
             ShardRequest::PlaceReader { name, step, reply } => reply(self.update_cursor(group, name, step)),
-            ShardRequest::Log { asked: LogRequest::Admin { request, .. }, reply } => {
+            ShardRequest::Log { request: LogRequest::Admin { request, .. }, reply } => {
                 self.on_admin(group, request, Box::new(|response| reply(Ok(response))));
             }
-            ShardRequest::Log { asked, reply } => reply(self.handle_log_query(&asked)),
-            ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, until(wait_ns), reply),
-            ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(until(wait_ns), reply),
+            ShardRequest::Log { request, reply } => reply(self.handle_log_query(&request)),
+            ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, deadline(wait_ns), reply),
+            ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(deadline(wait_ns), reply),
             ShardRequest::PauseTrimming { paused, reply } => reply(pause_trimming(group, paused, &mut self.groups)),
         }
     }
-}
 
-/// Reports a rejection, if any, to the proposer.
-fn report_rejection(
-    proposed: Result<(), (ProposalRun, Rejection)>,
-    cx: &mut Context,
-    groups: &Groups,
-    clients: &mut Clients,
-    peers: &mut Peers,
-    writes: &mut Writes,
-) {
-    if let Err((run, rejection)) = &proposed {
-        cx.counters.count(run.count, Some((*rejection).into()));
-    }
-    match proposed {
-        Ok(()) => {}
-        Err((ProposalRun { reply: ProposalReply::Client(connection, request), .. }, rejection)) => {
-            clients.reply_append(connection, request, Err(rejection.into()), cx);
+    /// Reports a rejection, if any, to the proposer.
+    fn report_rejection(&mut self, proposed: Result<(), (ProposalRun, Rejection)>) {
+        let Err((run, rejection)) = proposed else { return };
+        let Self { cx, groups, peers, clients, writes, .. } = self;
+        cx.counters.count(run.count, Some(rejection.into()));
+        match run.reply {
+            ProposalReply::Client(connection, request) => {
+                clients.reply_append(connection, request, Err(rejection.into()), cx)
+            }
+            ProposalReply::Forwarded(forwarded) => {
+                writes.finish_attempt(*forwarded, Err(rejection.into()), cx, groups, peers)
+            }
+            reply => reply.reject(rejection),
         }
-        Err((ProposalRun { reply: ProposalReply::Forwarded(forwarded), .. }, rejection)) => {
-            writes.finish_attempt(*forwarded, Err(rejection.into()), cx, groups, peers);
-        }
-        Err((run, rejection)) => run.reply.reject(rejection),
     }
 }
 

@@ -17,6 +17,6 @@ impl SimShard {
             Ok(LogReply::Admin(response)) => reply(Ok(response)),
             other => reply(Err(format!("{other:?}"))),
         });
-        self.shard.on_request(group, ShardRequest::Log { asked: LogRequest::Admin { group, request }, reply });
+        self.shard.on_request(group, ShardRequest::Log { request: LogRequest::Admin { group, request }, reply });
     }
 }

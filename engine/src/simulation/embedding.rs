@@ -64,7 +64,7 @@ impl SimShard {
         let reply = IndexReadReply::Query(Box::new(look));
         self.shard.on_request(
             group,
-            ShardRequest::ReadPoint { consistency, wait_ns, asker: ClientLiveness::default(), reply },
+            ShardRequest::ReadPoint { consistency, wait_ns, client: ClientLiveness::default(), reply },
         );
     }
 }

@@ -27,7 +27,7 @@ impl Handle {
             bytes_max: READ_BYTES_MAX,
             wait_ns: nanoseconds(wait),
             whole: true,
-            asker: ClientLiveness::default(),
+            client: ClientLiveness::default(),
             reply: reply.into(),
         });
         asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
@@ -70,11 +70,11 @@ impl Handle {
         timeout: Duration,
         reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> IndexReadReply,
     ) -> Pending<Result<T, ReadError>> {
-        let (wait_ns, asker) = (nanoseconds(timeout), ClientLiveness::default());
+        let (wait_ns, client) = (nanoseconds(timeout), ClientLiveness::default());
         let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
             consistency,
             wait_ns,
-            asker,
+            client,
             reply: reply_by(reply),
         });
         asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))

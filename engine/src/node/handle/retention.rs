@@ -81,9 +81,9 @@ impl Handle {
         }
     }
 
-    fn log_request(&self, asked: LogRequest) -> Result<LogReply, ReadError> {
-        let target = Target::Group(asked.group());
-        let pending = self.request(target, Err(ReadError::Stopping), |reply| ShardRequest::Log { asked, reply });
+    fn log_request(&self, request: LogRequest) -> Result<LogReply, ReadError> {
+        let target = Target::Group(request.group());
+        let pending = self.request(target, Err(ReadError::Stopping), |reply| ShardRequest::Log { request, reply });
         pending.map_err(read_error)?.wait()
     }
 

@@ -226,12 +226,12 @@ impl Handle {
     pub(super) fn session_request<T: Send + 'static>(
         &self,
         group: GroupId,
-        ask: SessionRequest,
+        request: SessionRequest,
         done: impl FnOnce(Committed) -> T + Send + 'static,
     ) -> Pending<Result<T, ProposeError>> {
         self.request_or_reject(Target::Group(group), ProposeError::Unknown, |reply| {
             let reply = ProposalReply::Callback(Box::new(|outcome| reply(outcome.map(done))));
-            ShardRequest::Session { ask, submitted_ns: now_ns(), reply }
+            ShardRequest::Session { request, submitted_ns: now_ns(), reply }
         })
     }
 }

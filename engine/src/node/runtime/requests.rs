@@ -42,15 +42,15 @@ impl Driver {
             ShardRequest::Introduce { member, witness, reply } => {
                 self.registrar.send(RegistrarMessage::Register { member, witness, reply });
             }
-            ShardRequest::Log { asked: LogRequest::Peers, reply } => self.query_node(StatusQuery::Peers, reply),
-            ShardRequest::Log { asked: LogRequest::Health, reply } => {
+            ShardRequest::Log { request: LogRequest::Peers, reply } => self.query_node(StatusQuery::Peers, reply),
+            ShardRequest::Log { request: LogRequest::Health, reply } => {
                 let lone_write = self.disk().lone_write();
                 self.query_node(StatusQuery::Health { lone_write }, reply);
             }
-            ShardRequest::Log { asked: LogRequest::PlaceReader { group, index, name }, reply } => {
+            ShardRequest::Log { request: LogRequest::PlaceReader { group, index, name }, reply } => {
                 self.store_reader(group, name, Some(index), reply);
             }
-            ShardRequest::Log { asked: LogRequest::DropReader { group, name }, reply } => {
+            ShardRequest::Log { request: LogRequest::DropReader { group, name }, reply } => {
                 self.store_reader(group, name, None, reply);
             }
             request => {

@@ -135,7 +135,7 @@ impl Leadership {
             return u64::MAX;
         }
         quorum_value(group, needed, peers, |peer, confirmed| {
-            let grant = &peers[peer].support;
+            let grant = &peers[peer].received_grant;
             // A lease promise counts only within the epoch of the peer's latest grant.
             if confirmed.epoch == 0 || confirmed.epoch != grant.epoch {
                 return 0;
@@ -305,7 +305,7 @@ pub(crate) fn confirm_leader(
         return None;
     }
     // A restarted voter waits out its lease promises only if its WAL is not empty.
-    let granted = peers[peer].granted;
+    let granted = peers[peer].issued_grant;
     let promises = wants_promise && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
     if promises {
         let until_ns = cx.now_ns + LEASE_PROMISE_NS;
@@ -342,6 +342,6 @@ fn lease_promised_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usiz
     let promise = group.lease.promise.as_ref()?;
     let lasts = promise.ballot == group.replica.promised()
         && cx.now_ns < promise.until_ns
-        && peers[promise.peer].granted.holds(promise.epoch, cx.now_ns);
+        && peers[promise.peer].issued_grant.holds(promise.epoch, cx.now_ns);
     lasts.then_some((promise.peer, promise.ballot))
 }

@@ -42,8 +42,8 @@ impl NodeTable {
     }
 
     /// The active peers of the node with this index.
-    pub(crate) fn peers(&self, place: usize) -> &[usize] {
-        self.peers.get(place).map_or(&[], Vec::as_slice)
+    pub(crate) fn peers(&self, node_idx: usize) -> &[usize] {
+        self.peers.get(node_idx).map_or(&[], Vec::as_slice)
     }
 }
 
@@ -53,18 +53,22 @@ impl Peers {
     }
 
     /// Adds a node. Until it connects, it is assumed to have this node's shard count.
-    pub(super) fn add_node(&mut self, node: NodeId, granted: IssuedGrant) {
-        let place = self.nodes.len();
-        assert_eq!(place, self.nodes.retired.len());
-        self.nodes.by_id.insert(node, place);
+    pub(super) fn add_node(&mut self, node: NodeId, issued_grant: IssuedGrant) {
+        let node_idx = self.nodes.len();
+        assert_eq!(node_idx, self.nodes.retired.len());
+        self.nodes.by_id.insert(node, node_idx);
         self.nodes.peers.push(vec![self.all.len()]);
         self.nodes.retired.push(Vec::new());
-        self.all.push(Peer::new((node, place), self.own_shard(), granted));
+        self.all.push(Peer::new(node, node_idx, self.own_shard(), issued_grant));
     }
 
     /// The peers on a node; none if it is unknown.
     pub(crate) fn peers_on(&self, node: NodeId) -> impl Iterator<Item = &Peer> {
-        self.nodes.index_of(node).into_iter().flat_map(|place| self.nodes.peers(place)).map(|peer| &self.all[*peer])
+        self.nodes
+            .index_of(node)
+            .into_iter()
+            .flat_map(|node_idx| self.nodes.peers(node_idx))
+            .map(|peer| &self.all[*peer])
     }
 
     /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
@@ -79,8 +83,8 @@ impl Peers {
     }
 
     /// A group's counterpart on the node with this index.
-    pub(crate) fn counterpart(&self, group: &Group, place: usize) -> Option<usize> {
-        self.nodes.peers(place).iter().copied().find(|peer| self.is_counterpart(group, &self.all[*peer]))
+    pub(crate) fn counterpart(&self, group: &Group, node_idx: usize) -> Option<usize> {
+        self.nodes.peers(node_idx).iter().copied().find(|peer| self.is_counterpart(group, &self.all[*peer]))
     }
 
     /// A group's counterpart on a node.
@@ -102,22 +106,23 @@ impl Peers {
     /// Adds a peer for each counterpart on a node with this many shards, reusing the indexes of retired peers.
     pub(super) fn add_counterparts(
         &mut self,
-        (node, place): (NodeId, usize),
+        node: NodeId,
+        node_idx: usize,
         shards: usize,
         needed: bool,
         cx: &mut Context,
     ) {
         for shard in self.own_shard().counterparts(shards) {
-            let granted = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
-            let mut peer = Peer::new((node, place), shard, granted);
+            let issued_grant = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
+            let mut peer = Peer::new(node, node_idx, shard, issued_grant);
             peer.needed = needed;
-            let idx = self.nodes.retired[place].pop().unwrap_or(self.all.len());
-            assert!(self.all.get(idx).is_none_or(|spare| spare.shard.is_none()), "only retired peers are reused");
+            let idx = self.nodes.retired[node_idx].pop().unwrap_or(self.all.len());
+            assert!(self.all.get(idx).is_none_or(|retired| retired.shard.is_none()), "only retired peers are reused");
             match self.all.get_mut(idx) {
-                Some(spare) => *spare = peer,
+                Some(retired) => *retired = peer,
                 None => self.all.push(peer),
             }
-            self.nodes.peers[place].push(idx);
+            self.nodes.peers[node_idx].push(idx);
         }
     }
 }

@@ -68,33 +68,31 @@ impl Peers {
     /// have expired unnoticed.
     pub(crate) fn discard_lease_grants(&mut self, cx: &Context) {
         for peer in &mut self.all {
-            peer.support = ReceivedGrant { epoch: 0, sent_ns: cx.now_ns };
+            peer.received_grant = ReceivedGrant { epoch: 0, sent_ns: cx.now_ns };
         }
     }
 
     /// Renews a peer's grant on its heartbeat. Returns the grant epoch.
-    pub(crate) fn grant_support(&mut self, peer: usize, cx: &Context) -> u64 {
-        let now_ns = cx.now_ns;
-        self.all[peer].granted.renew(now_ns)
+    pub(crate) fn renew_lease_grant(&mut self, peer: usize, cx: &Context) -> u64 {
+        self.all[peer].issued_grant.renew(cx.now_ns)
     }
 
     /// Handles a heartbeat response.
     pub(crate) fn on_heartbeat_response(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
-        let now_ns = cx.now_ns;
-        self.all[peer].acked_ns = now_ns;
-        self.all[peer].round_trip_ns = now_ns.checked_sub(sent_ns);
-        self.all[peer].support.on_response(epoch, sent_ns, now_ns);
+        let peer = &mut self.all[peer];
+        (peer.acked_ns, peer.round_trip_ns) = (cx.now_ns, cx.now_ns.checked_sub(sent_ns));
+        peer.received_grant.on_response(epoch, sent_ns, cx.now_ns);
     }
 
     /// Revokes the grants to and from a restarted peer, which no longer leads any group.
-    pub(super) fn revoke_support(&mut self, peer: usize) {
-        self.all[peer].granted.revoke();
-        self.all[peer].support = ReceivedGrant::default();
+    pub(super) fn revoke_lease_grants(&mut self, peer: usize) {
+        self.all[peer].issued_grant.revoke();
+        self.all[peer].received_grant = ReceivedGrant::default();
     }
 
     /// The epoch of this shard's grant to a peer; 0 if there is no valid grant.
-    pub(crate) fn support_epoch(&self, peer: usize, cx: &Context) -> u64 {
-        let granted = &self.all[peer].granted;
-        if granted.holds(granted.epoch, cx.now_ns) { granted.epoch } else { 0 }
+    pub(crate) fn issued_grant_epoch(&self, peer: usize, cx: &Context) -> u64 {
+        let grant = &self.all[peer].issued_grant;
+        if grant.holds(grant.epoch, cx.now_ns) { grant.epoch } else { 0 }
     }
 }

@@ -108,9 +108,9 @@ pub(crate) struct Peer {
     /// Why the connection is being closed, for the operator.
     pub(crate) close_reason: Option<&'static str>,
     /// This shard's lease grant to the peer's leaders.
-    pub(crate) granted: IssuedGrant,
+    pub(crate) issued_grant: IssuedGrant,
     /// The peer's lease grant to this shard's leaders.
-    pub(crate) support: ReceivedGrant,
+    pub(crate) received_grant: ReceivedGrant,
     /// Since when the peer has appeared healthy; may be in the future.
     pub(crate) healthy_since_ns: u64,
     pub(crate) fitness: Fitness,
@@ -138,7 +138,7 @@ pub(crate) struct PeerHello {
 }
 
 impl Peer {
-    pub(crate) fn new(node: u64, node_idx: usize, shard: ShardOf, granted: IssuedGrant) -> Self {
+    pub(crate) fn new(node: u64, node_idx: usize, shard: ShardOf, issued_grant: IssuedGrant) -> Self {
         Self {
             node,
             node_idx,
@@ -168,8 +168,8 @@ impl Peer {
             outbox_full: false,
             send_stalled: false,
             close_reason: None,
-            granted,
-            support: ReceivedGrant::default(),
+            issued_grant,
+            received_grant: ReceivedGrant::default(),
             healthy_since_ns: 0,
             fitness: Fitness::default(),
             control: Vec::new(),

@@ -54,8 +54,8 @@ impl Peers {
         }
         config.members.push(Member { node, address });
         // Lease epochs must differ between processes.
-        let granted = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
-        self.add_node(node, granted);
+        let issued_grant = IssuedGrant::starting_at(cx.random_in(0..u64::MAX));
+        self.add_node(node, issued_grant);
     }
 
     /// Sends a peer all registrations. Shard 0 does this for the whole node.

@@ -2,7 +2,6 @@
 
 use synod_core::Slot;
 
-use super::report_rejection;
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
@@ -11,7 +10,7 @@ use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
-use crate::shard::group::{ProposalReply, ProposalRun};
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::shard::request::{AdminResult, Callback, ReplyTo, retry};
 use crate::shard::writes::sessions::SessionRequest;
@@ -22,7 +21,7 @@ impl Shard {
         let respond: Callback<AdminResult> =
             Box::new(|response| reply(response.map_or_else(|text| LogReply::Failed { text }, LogReply::Admin)));
         let now_ns = self.cx.now_ns;
-        let after = |ms: u32| now_ns.saturating_add(u64::from(ms) * 1_000_000);
+        let deadline = |ms: u32| now_ns.saturating_add(u64::from(ms) * 1_000_000);
         match request {
             AdminRequest::Create { group, .. } if catalog_number(target) != Some(self.cx.shard_map.catalog(group)) => {
                 respond(Err(format!("group {group} belongs to directory {}", self.cx.shard_map.catalog(group))));
@@ -30,21 +29,22 @@ impl Shard {
             AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
                 match earlier_creation(group, token, &self.cx, &self.groups, &self.catalog) {
                     Some(earlier) => respond(Ok(earlier)),
-                    None => self.create((group, phase_2, replicas), token, after(wait_ms), respond),
+                    None => self.create((group, phase_2, replicas), token, deadline(wait_ms), respond),
                 }
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
-            AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, after(hold_ms)))),
+            AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, deadline(hold_ms)))),
             AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),
             AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten_nodes().collect()))),
         }
     }
 
-    pub(crate) fn create(
+    /// Creates a group: on the given nodes, or on all.
+    fn create(
         &mut self,
         (group, phase_2, replicas): (GroupId, u16, Option<Replicas>),
         token: u64,
-        until_ns: u64,
+        deadline_ns: u64,
         respond: Callback<AdminResult>,
     ) {
         if let Some(replicas) = replicas {
@@ -57,16 +57,12 @@ impl Shard {
                     Err(PlacementError::Refused(text)) => Err(text),
                 });
             });
-            return self.execute_placement_with(
-                &Order::Create { group, replicas, phase_2 },
-                Some(token),
-                until_ns,
-                reply,
-            );
+            let request = Order::Create { group, replicas, phase_2 };
+            return self.execute_placement_with(&request, Some(token), deadline_ns, reply);
         }
         let reply = Box::new(move |outcome: GroupOutcome| {
             respond(match outcome {
-                Ok(made) => Ok(AdminReply::Created { uid: made.uid, version: 0 }),
+                Ok(created) => Ok(AdminReply::Created { uid: created.uid, version: 0 }),
                 Err(GroupError::Unknown) => Ok(AdminReply::Unknown),
                 // If the group exists, the retry finds out which request created it.
                 Err(error @ (GroupError::Rejected(_) | GroupError::Superseded | GroupError::Exists(_))) => {
@@ -75,9 +71,15 @@ impl Shard {
                 Err(error) => Err(error.to_string()),
             });
         });
-        self.change_groups_with(GroupChange::Create(group, phase_2), Some(token), until_ns, ReplyTo::Callback(reply));
+        self.change_groups_with(
+            GroupChange::Create(group, phase_2),
+            Some(token),
+            deadline_ns,
+            ReplyTo::Callback(reply),
+        );
     }
 
+    /// Sets a group's retention, unless another group has taken its id.
     fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<AdminResult>) {
         let Some(idx) = self.groups.find(id) else {
             return respond(Ok(retry(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers))));
@@ -95,7 +97,7 @@ impl Shard {
         }));
         let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
         let proposed = self.propose_session_request(idx, SessionRequest::Keep(keep), run);
-        report_rejection(proposed, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
+        self.report_rejection(proposed);
     }
 }
 
@@ -111,14 +113,14 @@ fn earlier_creation(
     if let Some(slot) = receipts.find(group, token) {
         return Some(AdminReply::Created { uid: cx.config.uid_of_group(group, slot), version: slot.0 });
     }
-    let Some((idx, directory)) = groups.catalog_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
-    let replica = &groups[idx];
+    let Some((idx, state)) = groups.catalog_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
+    let Group { replica, apply, .. } = &groups[idx];
     // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
     // that can take effect, and its own are pending or applied.
-    if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
+    if replica.epoch().is_none() || apply.slot < replica.log().chosen() {
         return Some(retry(Rejection::NotLeader { leader: groups[idx].leader_node() }));
     }
-    match directory.find(group) {
+    match state.find(group) {
         Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
         None => catalog.has_command_for(group).then(|| retry(GroupError::Busy)),
     }

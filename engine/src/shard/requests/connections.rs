@@ -1,9 +1,9 @@
-//! Decodes the requests of TCP clients, and collects the parts of large uploads.
+//! Decodes and routes the requests of TCP clients, and collects the parts of large uploads.
 
 use super::translation::{ClientCaller, needs_callback};
 use crate::api::batch::Entries;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
-use crate::api::outcome::{GroupId, ProposeError, Rejection};
+use crate::api::outcome::{GroupId, Rejection};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
 use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
@@ -49,33 +49,27 @@ impl Shard {
     }
 
     /// Handles one part of a large entry. Proposes the entry after its last part.
-    fn on_append_part(&mut self, connection: u64, request: u64, entry: UploadKey, offset: usize, bytes: &[u8]) {
-        let (group, session, total) = entry;
+    fn on_append_part(&mut self, connection: u64, request: u64, key: UploadKey, offset: usize, bytes: &[u8]) {
+        let (group, session, total) = key;
         let now_ns = self.cx.now_ns;
         if offset == 0 {
             self.clients.cancel_upload(connection);
             match self.admit_upload(group, total as usize) {
-                Ok(permit) => self.clients.begin_upload(connection, entry, permit, now_ns),
+                Ok(permit) => self.clients.begin_upload(connection, key, permit, now_ns),
                 Err(rejection) => {
-                    return self.clients.reply_append(
-                        connection,
-                        request,
-                        Err(ProposeError::Rejected(rejection)),
-                        &mut self.cx,
-                    );
+                    return self.clients.reply_append(connection, request, Err(rejection.into()), &mut self.cx);
                 }
             }
         }
-        let Some((bytes, permit)) =
-            self.clients.extend_upload((connection, request), entry, offset, bytes, &mut self.cx)
+        let Some((bytes, permit)) = self.clients.extend_upload((connection, request), key, offset, bytes, &mut self.cx)
         else {
             return;
         };
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.cx.placement.shard(group) == self.cx.shard {
             let (permit, reply, submitted_ns) = (Some(permit), ProposalReply::Client(connection, request), now_ns);
-            let entry = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
-            self.on_request(group, entry);
+            let propose = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
+            self.on_request(group, propose);
         } else {
             // The entry takes a new permit when it is forwarded.
             drop(permit);
@@ -100,14 +94,14 @@ impl Shard {
     }
 
     /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's
-    /// groups with ids above `behind`.
-    pub(super) fn group_infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
-        let places = if group >= SHARDS {
-            self.groups.page_after(behind)
+    /// groups with ids above `after`.
+    pub(super) fn group_infos(&self, group: GroupId, after: GroupId) -> ReplyV1 {
+        let indexes = if group >= SHARDS {
+            self.groups.page_after(after)
         } else {
             self.groups.find_group_or_catalog(group).into_iter().collect()
         };
-        let groups = places.into_iter().map(|idx| self.group_info(idx)).collect();
+        let groups = indexes.into_iter().map(|idx| self.group_info(idx)).collect();
         ReplyV1::Info { node: self.cx.node, process: std::process::id(), shards: self.cx.shards as u32, groups }
     }
 }

@@ -88,8 +88,10 @@ impl LocalShard<'_> {
     }
 }
 
+/// A shard's producers and their wake-up requests.
 #[derive(Default)]
 pub(crate) struct Producers {
+    /// An entry is `None` while its producer runs.
     all: Vec<Option<Box<dyn Producer>>>,
     /// Whether to wake the producers in this turn.
     pub(crate) due: bool,
@@ -98,8 +100,8 @@ pub(crate) struct Producers {
 }
 
 impl Producers {
-    pub(crate) fn are_any(&self) -> bool {
-        !self.all.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
     }
 
     /// The earliest requested wake-up, or `u64::MAX`.

@@ -15,13 +15,10 @@ use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::shard::Shard;
 use crate::shard::apply::Applier;
-use crate::shard::catalog::Catalog;
-use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
-use crate::shard::group::{Group, GroupKind};
+use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
-use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::shard::storage::pins::{PINS_MAX, pin_stats};
 use crate::state::group_idx::GroupIdx;
@@ -36,48 +33,31 @@ const _: () = assert!(
 /// Limit on the unhealthy groups that a snapshot lists.
 const UNHEALTHY_GROUPS_MAX: usize = 20;
 
-impl Group {
-    fn describe_risk(&self, risk: &Risk) -> String {
-        let name = name_of(self.ids.id);
-        match risk {
-            Risk::NoLeader => format!("{name} has no leader"),
-            Risk::Unavailable(ReplicaHealth { voters, voters_available, .. }) => {
-                format!("{name} has {voters_available} of its {voters} voters available")
-            }
-            Risk::Configuration(voters) => format!("{name} needs each of its voters, of which it has {voters}"),
-        }
-    }
-}
-
 impl Shard {
     /// Handles a request that needs neither the disk nor another node.
     pub(super) fn handle_log_query(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *request {
             LogRequest::Logs { group, after } => {
-                let places = if group >= SHARDS {
-                    self.groups.page_after(after)
-                } else {
-                    queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
-                };
-                self.logs_reply(places)
+                let indexes = if group >= SHARDS { self.groups.page_after(after) } else { self.queried_group(group)? };
+                self.logs_reply(indexes)
             }
             LogRequest::Hold { group, id, index, lease_ms } => {
-                let places = queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?;
-                match places.iter().try_for_each(|idx| {
+                let indexes = self.queried_group(group)?;
+                match indexes.iter().try_for_each(|idx| {
                     self.storage.hold(&mut self.groups[*idx], id, index, u64::from(lease_ms) * 1_000_000, &self.cx)
                 }) {
-                    Ok(()) => self.logs_reply(places),
+                    Ok(()) => self.logs_reply(indexes),
                     Err(text) => LogReply::Failed { text },
                 }
             }
             LogRequest::Readers { group, after } => {
-                let places = if group >= SHARDS {
+                let indexes = if group >= SHARDS {
                     groups_with_cursors_after(after, &self.groups)
                 } else {
-                    queried_group(group, &self.cx, &self.groups, &self.peers, &self.catalog)?
+                    self.queried_group(group)?
                 };
                 let mut readers = Vec::new();
-                for idx in places {
+                for idx in indexes {
                     // A page never splits a group's readers, because the next request resumes after a group id.
                     if readers.len() >= GROUPS_TOLD_MAX {
                         break;
@@ -99,9 +79,18 @@ impl Shard {
         })
     }
 
-    fn logs_reply(&self, places: Vec<GroupIdx>) -> LogReply {
+    /// The index of a group or catalog; empty if there is no such group.
+    fn queried_group(&self, group: GroupId) -> Result<Vec<GroupIdx>, ReadError> {
+        let absent = self.catalog.absent_read_error(group, &self.cx, &self.groups, &self.peers);
+        match (self.groups.find_group_or_catalog(group), absent) {
+            (None, ReadError::Moving) => Err(ReadError::Moving),
+            (idx, _) => Ok(idx.into_iter().collect()),
+        }
+    }
+
+    fn logs_reply(&self, indexes: Vec<GroupIdx>) -> LogReply {
         let room_bytes = self.storage.room_until_trimmed(&self.cx, &self.groups);
-        LogReply::Logs { logs: places.into_iter().map(|idx| self.log_info(idx, room_bytes)).collect() }
+        LogReply::Logs { logs: indexes.into_iter().map(|idx| self.log_info(idx, room_bytes)).collect() }
     }
 
     fn log_info(&self, idx: GroupIdx, room_bytes: u64) -> LogInfo {
@@ -115,7 +104,7 @@ impl Shard {
             bytes: group.retained_bytes(),
             refuses: self
                 .storage
-                .overload_for(&self.groups[idx], self.writes.queued_bytes(), &self.cx)
+                .overload_for(group, self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: Some(group.has_machine()),
             room_bytes: (!group.checkpoints.supported).then_some(room_bytes),
@@ -124,19 +113,20 @@ impl Shard {
     }
 
     fn replica_health(&self, idx: GroupIdx) -> ReplicaHealth {
+        let group = &self.groups[idx];
         let is_available = |voter: &&Voter| {
             if voter.node == self.cx.node {
-                return self.groups[idx].replica.votes() && self.storage.writer().out_of_space().is_none();
+                return group.replica.votes() && self.storage.writer().out_of_space().is_none();
             }
             // A peer with a stalled WAL does not acknowledge heartbeats.
-            let answers =
+            let responds =
                 |peer: &Peer| peer.is_up() && self.cx.now_ns < peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
             let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
-            self.peers.peers_on(voter.node).any(|peer| {
-                answers(peer) && is_fit(peer) && self.peers.replica_on(&self.groups[idx], peer) == voter.replica
-            })
+            self.peers
+                .peers_on(voter.node)
+                .any(|peer| responds(peer) && is_fit(peer) && self.peers.replica_on(group, peer) == voter.replica)
         };
-        let voters = &self.groups[idx].replica.configuration().voters;
+        let voters = &group.replica.configuration().voters;
         ReplicaHealth {
             catching_up: is_catching_up(idx, &self.groups, &self.applier),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
@@ -151,7 +141,7 @@ impl Shard {
         if !group.replica.votes() {
             return None;
         }
-        if self.groups[idx].leader_node().is_none() {
+        if group.leader_node().is_none() {
             return Some(Risk::NoLeader);
         }
         let (configuration, health) = (group.replica.configuration(), self.replica_health(idx));
@@ -160,9 +150,8 @@ impl Shard {
             return Some(Risk::Unavailable(health));
         }
         let learns = |peer: &&Peer| !group.is_placed() && peer.is_up() && configuration.voter_on(peer.node).is_none();
-        let is_introduced = |node| self.peers.registrations().iter().any(|introduction| introduction.node == node);
-        let learners =
-            self.peers.counterparts(&self.groups[idx]).filter(learns).map(|peer| (peer.node, is_introduced(peer.node)));
+        let is_registered = |node| self.peers.registrations().iter().any(|entry| entry.node == node);
+        let learners = self.peers.counterparts(group).filter(learns).map(|peer| (peer.node, is_registered(peer.node)));
         match FaultTolerance::of(configuration.version, health.voters, quorum, learners) {
             FaultTolerance::Survives | FaultTolerance::FewCopies => None,
             FaultTolerance::UnusedReplica(_) | FaultTolerance::QuorumOfAll => Some(Risk::Configuration(health.voters)),
@@ -203,13 +192,13 @@ impl Shard {
         {
             if let Some(risk) = self.risk(idx) {
                 metrics.groups_at_risk += 1;
-                metrics.first_risk.get_or_insert_with(|| self.groups[idx].describe_risk(&risk));
+                metrics.first_risk.get_or_insert_with(|| risk.describe(group.ids.id));
             }
             if !group.kind.is_user_group() {
                 metrics.directory_catching_up |= is_catching_up(idx, &self.groups, &self.applier);
                 continue;
             }
-            let (leader, lag, checkpoints) = (self.groups[idx].leader_node(), group.replica.lag(), &group.checkpoints);
+            let (leader, lag, checkpoints) = (group.leader_node(), group.replica.lag(), &group.checkpoints);
             let state = match leader {
                 None => GroupState::NoLeader,
                 _ if is_catching_up(idx, &self.groups, &self.applier) => GroupState::CatchingUp,
@@ -221,10 +210,10 @@ impl Shard {
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;
             }
-            let lacks_room = self.storage.overload_for(&self.groups[idx], self.writes.queued_bytes(), &self.cx);
+            let lacks_room = self.storage.overload_for(group, self.writes.queued_bytes(), &self.cx);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
             metrics.groups_refusing_writes +=
-                u64::from(lacks_room.is_some() || leader_refuses(&self.groups[idx], &self.cx, &self.peers));
+                u64::from(lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers));
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.counters.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
@@ -247,14 +236,14 @@ impl Shard {
     /// This node's view of one group.
     pub(crate) fn group_info(&self, idx: GroupIdx) -> GroupInfoV1 {
         let group = &self.groups[idx];
-        let (pinned_index, pins, pin_seconds) = pin_stats(&self.groups[idx], &self.cx);
+        let (pinned_index, pins, pin_seconds) = pin_stats(group, &self.cx);
         let quorums = group.replica.quorums();
         GroupInfoV1 {
             phase_1: quorums.phase_1 as u32,
             phase_2: quorums.phase_2 as u32,
             group: group.ids.id,
-            leader: self.groups[idx].leader_node().unwrap_or(0),
-            epoch: self.groups[idx].epoch().map_or(0, |e| e.number()),
+            leader: group.leader_node().unwrap_or(0),
+            epoch: group.epoch().map_or(0, |e| e.number()),
             chosen_slot: group.replica.log().chosen().0,
             applied_slot: group.apply.slot.0,
             next_index: group.apply.next_index,
@@ -264,7 +253,7 @@ impl Shard {
             configuration: group.replica.configuration().version,
             votes: group.replica.votes(),
             witness: group.replica.is_witness(),
-            lease: self.leadership.holds_lease(&self.groups[idx], &self.cx, &self.peers),
+            lease: self.leadership.holds_lease(group, &self.cx, &self.peers),
             checkpoint_index: group.checkpoints.index(),
             pinned_index,
             pins,
@@ -276,34 +265,20 @@ impl Shard {
     }
 }
 
-/// The index of a group or catalog; empty if there is no such group.
-fn queried_group(
-    group: GroupId,
-    cx: &Context,
-    groups: &Groups,
-    peers: &Peers,
-    catalog: &Catalog,
-) -> Result<Vec<GroupIdx>, ReadError> {
-    match (groups.find_group_or_catalog(group), catalog.absent_read_error(group, cx, groups, peers)) {
-        (None, ReadError::Moving) => Err(ReadError::Moving),
-        (idx, _) => Ok(idx.into_iter().collect()),
-    }
-}
-
 /// The indexes of the groups with cursors and ids above `after`, sorted by id.
 fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
-    let number = |idx: GroupIdx| groups[idx].ids.id;
-    let is_read = |idx: &GroupIdx| number(*idx) > after && groups[*idx].cursors().next().is_some();
-    let mut places: Vec<GroupIdx> = groups.indexes().filter(is_read).collect();
-    places.sort_unstable_by_key(|idx| number(*idx));
-    places
+    let id = |idx: GroupIdx| groups[idx].ids.id;
+    let has_cursors = |idx: &GroupIdx| id(*idx) > after && groups[*idx].cursors().next().is_some();
+    let mut indexes: Vec<GroupIdx> = groups.indexes().filter(has_cursors).collect();
+    indexes.sort_unstable_by_key(|idx| id(*idx));
+    indexes
 }
 
 fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
     let group = &groups[idx];
     let checkpoints = &group.checkpoints;
-    let is_fed = group.delivery.is_replaying() || applier.is_applying(idx, groups);
-    let replays = is_fed && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
+    let is_applying = group.delivery.is_replaying() || applier.is_applying(idx, groups);
+    let replays = is_applying && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
     group.replica.lag() > LAG_MAX
         || replays
         || checkpoints.restoring
@@ -317,8 +292,21 @@ const LAG_MAX: u64 = 64;
 const REPLAY_MAX: u64 = 1024;
 
 /// Why a group or catalog would not survive the loss of another voter.
-pub(crate) enum Risk {
+enum Risk {
     NoLeader,
     Unavailable(ReplicaHealth),
     Configuration(usize),
+}
+
+impl Risk {
+    fn describe(&self, group: GroupId) -> String {
+        let name = name_of(group);
+        match self {
+            Self::NoLeader => format!("{name} has no leader"),
+            Self::Unavailable(ReplicaHealth { voters, voters_available, .. }) => {
+                format!("{name} has {voters_available} of its {voters} voters available")
+            }
+            Self::Configuration(voters) => format!("{name} needs each of its voters, of which it has {voters}"),
+        }
+    }
 }

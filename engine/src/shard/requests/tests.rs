@@ -105,15 +105,15 @@ fn one_group_is_told_of_alone() {
 fn wait_for_ever(shard: &mut Shard, id: u64) {
     ask(shard, id, &Request::Read { group: 1, from_index: 1, bytes_max: 1, wait_ms: u32::MAX });
     ask(shard, id, &Request::ReadPoint { group: 1, consistency: Consistency::AtLeast(1), wait_ms: u32::MAX });
-    let asker = shard.clients.liveness(CLIENT);
+    let client = shard.clients.liveness(CLIENT);
     let (bytes_max, wait_ns) = (1, u64::MAX);
     let reply = ReplyTo::Callback(Box::new(drop));
     shard.on_request(
         1,
-        ShardRequest::Read { from_index: 1, bytes_max, wait_ns, whole: false, asker: asker.clone(), reply },
+        ShardRequest::Read { from_index: 1, bytes_max, wait_ns, whole: false, client: client.clone(), reply },
     );
     let (consistency, reply) = (Consistency::AtLeast(1), IndexReadReply::Callback(Box::new(|_| ())));
-    shard.on_request(1, ShardRequest::ReadPoint { consistency, wait_ns, asker, reply });
+    shard.on_request(1, ShardRequest::ReadPoint { consistency, wait_ns, client, reply });
 }
 
 #[test]

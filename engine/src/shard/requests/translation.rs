@@ -59,12 +59,12 @@ impl ClientCaller {
     where
         ReplyV1: From<T>,
     {
-        self.callback_with(|answer: T| Response::V1(answer.into()))
+        self.callback_with(|outcome: T| Response::V1(outcome.into()))
     }
 
     fn callback_with<T: 'static>(self, response: fn(T) -> Response) -> Callback<T> {
-        let back = self.mailbox_reply.expect("a request that needs a callback comes by mail");
-        Box::new(move |answer| back(response(answer)))
+        let send = self.mailbox_reply.expect("a request that needs a callback comes through the mailbox");
+        Box::new(move |outcome| send(response(outcome)))
     }
 }
 
@@ -75,23 +75,23 @@ pub(super) fn needs_callback(request: &ClientRequest) -> bool {
 
 impl Shard {
     /// The group, catalog or shard that handles a client request.
-    pub(crate) fn target_of(&self, asked: &ClientRequest) -> Target {
+    pub(crate) fn target_of(&self, request: &ClientRequest) -> Target {
         let named = |number| Target::named(number, self.cx.shards);
-        match asked {
-            ClientRequest::V1(asked) => match asked {
+        match request {
+            ClientRequest::V1(request) => match request {
                 Request::CreateGroup { .. } | Request::DropGroup { .. } | Request::PlaceGroup { .. } => {
-                    Target::Catalog(asked.group())
+                    Target::Catalog(request.group())
                 }
-                Request::Groups { .. } | Request::Info { .. } => named(asked.group()),
-                _ => Target::Group(asked.group()),
+                Request::Groups { .. } | Request::Info { .. } => named(request.group()),
+                _ => Target::Group(request.group()),
             },
-            ClientRequest::Log(asked) => match asked {
+            ClientRequest::Log(request) => match request {
                 LogRequest::Place { .. } | LogRequest::Layout { .. } | LogRequest::DropGroup { .. } => {
-                    Target::Catalog(asked.group())
+                    Target::Catalog(request.group())
                 }
-                _ => named(asked.group()),
+                _ => named(request.group()),
             },
-            ClientRequest::Submit(asked) => Target::Group(asked.group()),
+            ClientRequest::Submit(request) => Target::Group(request.group()),
         }
     }
 
@@ -104,12 +104,12 @@ impl Shard {
     /// On `AppendPart` and `Terms`, which the connection's own shard handles.
     pub(crate) fn translate_request(
         &self,
-        asked: ClientRequest,
+        request: ClientRequest,
         caller: ClientCaller,
     ) -> Result<ShardRequest, Rejection> {
-        match asked {
-            ClientRequest::V1(asked) => translate_v1(asked, caller, &self.cx, &self.clients, &self.writes),
-            ClientRequest::Log(asked) => Ok(translate_log(asked, caller, &self.cx)),
+        match request {
+            ClientRequest::V1(request) => translate_v1(request, caller, &self.cx, &self.clients, &self.writes),
+            ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
             ClientRequest::Submit(SubmitRequest::Submit { id, deadline_ns, entries, .. }) => {
                 let reply = SubmitReply::Batch(caller.callback_with(submit_response));
                 Ok(ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(Some(id))))
@@ -120,19 +120,19 @@ impl Shard {
 }
 
 fn translate_v1(
-    asked: Request,
+    request: Request,
     caller: ClientCaller,
     cx: &Context,
     clients: &Clients,
     writes: &Writes,
 ) -> Result<ShardRequest, Rejection> {
     let submitted_ns = cx.now_ns;
-    let groups = |change, wait_ms, caller: ClientCaller| ShardRequest::ChangeGroups {
+    let change_groups = |change, wait_ms, caller: ClientCaller| ShardRequest::ChangeGroups {
         change,
         wait_ns: nanoseconds(wait_ms),
         reply: caller.reply(),
     };
-    Ok(match asked {
+    Ok(match request {
         Request::Append { session, entries, .. } => {
             let permit = writes.large_budget().admit(&entries)?;
             let reply = caller.proposal_reply();
@@ -140,24 +140,26 @@ fn translate_v1(
         }
         Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
         Request::OpenSession { .. } => {
-            ShardRequest::Session { ask: SessionRequest::Open, submitted_ns, reply: caller.proposal_reply() }
+            ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply: caller.proposal_reply() }
         }
-        Request::CloseSession { session, .. } => {
-            ShardRequest::Session { ask: SessionRequest::Close(session), submitted_ns, reply: caller.proposal_reply() }
-        }
+        Request::CloseSession { session, .. } => ShardRequest::Session {
+            request: SessionRequest::Close(session),
+            submitted_ns,
+            reply: caller.proposal_reply(),
+        },
         Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
             from_index,
             bytes_max: bytes_max as usize,
             wait_ns: nanoseconds(wait_ms),
             whole: false,
-            asker: clients.liveness(caller.connection),
+            client: clients.liveness(caller.connection),
             reply: caller.reply(),
         },
         Request::ReadPart { index, part, .. } => ShardRequest::ReadPart { index, part, reply: caller.reply() },
         Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
             consistency,
             wait_ns: nanoseconds(wait_ms),
-            asker: clients.liveness(caller.connection),
+            client: clients.liveness(caller.connection),
             reply: caller.read_index_reply(),
         },
         Request::Transfer { to, timeout_ms, .. } => {
@@ -167,12 +169,12 @@ fn translate_v1(
             ShardRequest::Trim { before, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
         }
         Request::CreateGroup { group, phase_2, wait_ms } => {
-            groups(GroupChange::Create(group, phase_2), wait_ms, caller)
+            change_groups(GroupChange::Create(group, phase_2), wait_ms, caller)
         }
         Request::PlaceGroup { group, shard, wait_ms } => {
-            groups(GroupChange::Migrate(group, shard as usize), wait_ms, caller)
+            change_groups(GroupChange::Migrate(group, shard as usize), wait_ms, caller)
         }
-        Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group, None), wait_ms, caller),
+        Request::DropGroup { group, wait_ms } => change_groups(GroupChange::Drop(group, None), wait_ms, caller),
         Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
         Request::Introduce { member, witness, .. } => {
             ShardRequest::Introduce { member, witness, reply: caller.callback() }
@@ -186,10 +188,10 @@ fn translate_v1(
     })
 }
 
-fn translate_log(asked: LogRequest, caller: ClientCaller, cx: &Context) -> ShardRequest {
-    match asked {
+fn translate_log(request: LogRequest, caller: ClientCaller, cx: &Context) -> ShardRequest {
+    match request {
         LogRequest::Keep { keep, .. } => ShardRequest::Session {
-            ask: SessionRequest::Keep(keep),
+            request: SessionRequest::Keep(keep),
             submitted_ns: cx.now_ns,
             reply: caller.proposal_reply(),
         },
@@ -209,7 +211,7 @@ fn translate_log(asked: LogRequest, caller: ClientCaller, cx: &Context) -> Shard
             let reply = caller.callback_with(|reply: Result<LogReply, ReadError>| {
                 Response::Log(reply.unwrap_or_else(|error| LogReply::Failed { text: error.to_string() }))
             });
-            ShardRequest::Log { asked, reply }
+            ShardRequest::Log { request, reply }
         }
     }
 }
