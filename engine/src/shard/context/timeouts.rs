@@ -1,6 +1,6 @@
 //! Scales the failure detector's and the elections' timeouts with `leader_timeout_ms`.
 //!
-//! Nodes may use different values: [lease grants](crate::shard::peers::grants) have a fixed duration and do not depend on them.
+//! Nodes may use different values: the duration of a [lease grant](crate::shard::peers::grants) is fixed.
 
 use crate::config::LEADER_TIMEOUT_MS_MIN;
 

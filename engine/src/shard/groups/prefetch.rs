@@ -164,7 +164,7 @@ pub(crate) fn fetch(start: *const u8, bytes: usize) {
     while offset < skew + bytes {
         let line = start.wrapping_sub(skew).wrapping_add(offset);
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores an address that is not valid.
+        // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores invalid addresses.
         unsafe {
             std::arch::x86_64::_mm_prefetch(line.cast(), std::arch::x86_64::_MM_HINT_T1);
         }

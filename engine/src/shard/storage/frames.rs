@@ -79,7 +79,7 @@ impl FrameWaiters {
         self.votes.push((peer, group, vote));
     }
 
-    /// Keeps, for each group and peer, the last promise with its reports, the last acknowledgement and the last Prepare.
+    /// Keeps, per group and peer, the last promise with its reports, the last acknowledgement and the last Prepare.
     fn drop_superseded(&mut self) {
         let before = self.votes.len();
         let mut seen = FxHashSet::default();
