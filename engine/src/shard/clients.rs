@@ -168,7 +168,7 @@ impl Clients {
         debug_assert!(earlier.is_none(), "a connection has at most one upload");
     }
 
-    /// Appends a part to the connection's upload. Returns the entry after its last part, and responds to every other part.
+    /// Appends a part to the connection's upload. Returns the entry after its last part; responds to the other parts.
     pub(crate) fn extend_upload(
         &mut self,
         (connection, request): (u64, u64),

@@ -1,7 +1,7 @@
 //! Dispatches each [`ShardRequest`] to its handler, and reports on the shard.
 //!
-//! Invariant: a client request is handled on the shard that its target names. If it needs a callback, it passes through
-//! the mailbox even on that shard.
+//! Invariant: a [`ShardRequest`] from a client is handled on the shard that its target names. If it needs a callback, it
+//! passes through the mailbox even if the connection is on that shard.
 
 pub(crate) mod admin;
 #[cfg(feature = "simulation")]
