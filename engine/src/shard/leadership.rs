@@ -4,7 +4,7 @@
 //! - A replica neither campaigns nor promises another candidate's ballot while its [lease promise](leases) holds,
 //!   unless the leader transfers leadership, for which it first gives up its lease.
 //! - A group has at most one timer, one leadership transfer and one membership change.
-//! - A quiescent group is not checked on maintenance ticks, and its leader sends nothing for it.
+//! - A quiescent group is not checked on maintenance ticks, and its leader sends no announcements.
 
 pub(crate) mod announcements;
 pub(crate) mod elections;

@@ -161,8 +161,8 @@ fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: 
     let largest = from_voters.iter().map(|remote| voters_with(remote.sum.chain)).max().unwrap_or(0);
     if largest * 2 > configuration.voters.len() {
         cx.fail(format!(
-            "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or disk has \
-             corrupted it: restart the node, and if the error recurs, replace its data directory with `synod init \
+            "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or disk \
+             has corrupted it: restart the node, and if the error recurs, replace its data directory with `synod init \
              --replace`",
             own.slot.0
         ));

@@ -81,7 +81,7 @@ impl Group {
 }
 
 impl CatchUp {
-    /// Starts to fetch an offered checkpoint. A fetch in progress changes its peer or checkpoint only if it has stalled.
+    /// Starts to fetch an offered checkpoint. A fetch in progress switches peer or checkpoint only if stalled.
     pub(super) fn fetch_offer(
         &mut self,
         idx: GroupIdx,

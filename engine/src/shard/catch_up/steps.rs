@@ -262,12 +262,8 @@ impl Shard {
             let now_ns = self.cx.now_ns;
             let (has_machine, missing) = (group.has_machine(), &mut group.missing);
             if missing.from != first_missing {
-                *missing = MissingEntries {
-                    from: first_missing,
-                    since_ns: now_ns,
-                    trimmed_by: Default::default(),
-                    lowest_first_index: u64::MAX,
-                };
+                let (from, trimmed_by) = (first_missing, Default::default());
+                *missing = MissingEntries { from, since_ns: now_ns, trimmed_by, lowest_first_index: u64::MAX };
             }
             let is_new_report = missing.trimmed_by.insert(peer);
             missing.lowest_first_index = missing.lowest_first_index.min(state.next_index);
@@ -283,7 +279,8 @@ impl Shard {
                     if is_new_report {
                         tracing::error!(
                             group = group.ids.id,
-                            "cannot move a replica to this node: its log is trimmed, and its state machine takes no checkpoints"
+                            "cannot move a replica to this node: its log is trimmed, and its state machine takes no \
+                             checkpoints"
                         );
                     }
                     return;
@@ -291,7 +288,8 @@ impl Shard {
                 let (id, trimmed) = (group.ids.id, state.next_index - 1);
                 self.cx.fail(format!(
                     "the state machine of group {id} needs index {first_missing}, and the other replicas have trimmed \
-                     their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or later"
+                     their logs up to index {trimmed}: restore its data from a backup that holds index {trimmed} or \
+                     later"
                 ));
                 return;
             }
@@ -317,7 +315,7 @@ impl Shard {
         self.install_state(idx, state);
     }
 
-    /// Like [`Shard::on_peer_state`], but unconditional: the state machine needs no skipped entry, or gets a checkpoint.
+    /// Like [`Shard::on_peer_state`], but unconditional: the state machine needs no skipped entry, or is restored.
     fn install_state(&mut self, idx: GroupIdx, mut state: ApplyState) {
         self.catch_up.cancel_queued_checkpoint(idx, &mut self.groups);
         let group = &mut self.groups[idx];

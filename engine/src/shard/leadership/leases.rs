@@ -289,8 +289,8 @@ pub(crate) fn may_lease(group: &mut Group, peers: &Peers) -> bool {
     lease_state(group, peers).is_some_and(|state| !state.given_up)
 }
 
-/// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one, or `None` if
-/// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
+/// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one,
+/// or `None` if this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
 pub(crate) fn confirm_leader(
     group: &mut Group,
     peer: usize,
