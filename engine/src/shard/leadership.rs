@@ -137,3 +137,6 @@ fn report_configuration(group: &Group, cx: &Context) {
         votes: group.replica.votes(),
     });
 }
+
+#[cfg(test)]
+mod tests;

@@ -162,9 +162,12 @@ impl Shard {
         while let Some(idx) = self.leadership.elections.due.front().copied() {
             let group = &mut self.groups[idx];
             if group.election.timer != (Timer::Election, None) {
-                // Stale entry: the replica has since heard from a leader or a candidate.
+                // Stale entry: the replica has since heard from a leader or a candidate. A leadership transfer can leave
+                // a group with two entries, and the first may have started an election.
                 self.leadership.elections.due.pop_front();
-                group.election.state = ElectionState::None;
+                if group.election.state == ElectionState::Due {
+                    group.election.state = ElectionState::None;
+                }
                 continue;
             }
             if self.leadership.elections.running >= self.leadership.elections.max {

@@ -1,0 +1,32 @@
+//! Tests of the election queue.
+
+use synod_core::{Ballot, MemberId, Vote};
+
+use crate::shard::Shard;
+use crate::shard::tests::started_with;
+use crate::state::group_idx::GroupIdx;
+
+/// Arms the group's election timer, and lets it fire.
+fn time_out(shard: &mut Shard, idx: GroupIdx) {
+    shard.leadership.arm_timer(idx, true, &mut shard.cx, &mut shard.groups, &shard.peers);
+    shard.cx.now_ns += 60_000_000_000;
+    shard.fire_timers();
+}
+
+#[test]
+fn a_transfer_that_interrupts_a_queued_election_leaks_no_place_in_the_limit() {
+    let (mut shard, idx) = (started_with(1), GroupIdx::new(0));
+    shard.leadership.elections.max = 0;
+    time_out(&mut shard, idx);
+    let ballot = |round| Ballot { round, member: MemberId(2) };
+    let prepare = Vote::Prepare { ballot: ballot(2), attempt: 0, version: 0, order: ballot(1) };
+    shard.leadership.defer_to_transfer_target(&mut shard.groups[idx], &prepare);
+    time_out(&mut shard, idx);
+    assert_eq!(shard.leadership.elections.due, [idx, idx]);
+
+    shard.leadership.elections.max = 2;
+    shard.fire_timers();
+    assert_eq!(shard.leadership.elections.running, 1);
+    shard.leadership.cancel_election(idx, &mut shard.groups);
+    assert_eq!(shard.leadership.elections.running, 0);
+}
