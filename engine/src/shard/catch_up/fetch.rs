@@ -212,7 +212,8 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
+        // The store completes operations in order, so a completion before Begin's belongs to a cancelled fetch.
+        let Some(fetch) = groups[idx].matching_fetch(part).filter(|fetch| fetch.begun) else { return };
         match result {
             Ok(stored) => {
                 fetch.stored = stored;
@@ -301,5 +302,26 @@ pub(super) fn fetch_failed(group: &mut Group, reason: &str, peers: &Peers) {
     if let Some(fetch) = group.checkpoints.fetch.take() {
         let (group, from) = (group.ids.id, peers[fetch.peer].node);
         tracing::error!(group, from, slot = fetch.part.slot, reason, "checkpoint fetch failed: retrying");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::Shard;
+    use crate::shard::tests::started_with;
+
+    #[test]
+    fn a_late_completion_of_a_cancelled_fetch_does_not_advance_its_successor() {
+        let Shard { catch_up, cx, groups, peers, .. } = &mut started_with(1);
+        let idx = GroupIdx::new(0);
+        let offer = CheckpointInfo { state: groups[idx].apply.clone(), bytes: 100, id: 1, is_extended: false };
+        catch_up.fetch_offer(idx, 0, offer, cx, groups, peers);
+        let Some(StoreOp::Begin { part, .. }) = catch_up.store_ops().pop() else { panic!("the fetch has begun") };
+        for stored in [50, 100] {
+            catch_up.on_fetch_appended(idx, part, Ok(stored), cx, groups, peers);
+        }
+        assert_eq!(groups[idx].matching_fetch(part).unwrap().stored, 0);
+        assert!(catch_up.store_ops().is_empty());
     }
 }
