@@ -1,13 +1,15 @@
 //! The driver for scripted scenarios: shards on simulated disks, whose messages, clocks, disks and restarts the test
 //! controls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::machine::{Kind, Machine, MachineState};
 use synod::client::protocol::GroupInfoV1;
-use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
+use synod::simulation::{
+    Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPeer, SimPlace, SimShard, SimStore,
+};
 use synod::{
     Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
@@ -74,8 +76,16 @@ impl Default for Setup {
     }
 }
 
-/// A node with one shard.
+/// One shard of a node. That is the whole node, except in a cluster made by [`Shards::sharded`].
 pub struct Node {
+    /// The shard's number within its node.
+    index: usize,
+    /// Which of its node's shards hosts each group.
+    pub moves: SimMoves,
+    /// Migration messages from its node's other shards. Each turn takes one.
+    pub inbox: VecDeque<SimPass>,
+    /// The messages in `inbox` are held back.
+    pub holds_inbox: bool,
     /// The shard, while its process runs.
     pub shard: Option<SimShard>,
     store: Option<SimStore>,
@@ -119,9 +129,10 @@ pub struct Node {
     held: BTreeMap<GroupId, Arc<Mutex<MachineState>>>,
 }
 
-/// A node's replica id until its data directory is replaced.
-fn first_replica(config: &Config, node: u64) -> u128 {
-    synod_core::ReplicaId(node.into()).of_kind(config.witnesses.contains(&node)).0
+/// A shard's replica id until its data directory is replaced. Shards added by resharding share the ids of the initial ones.
+fn first_replica(config: &Config, node: u64, shard: usize) -> u128 {
+    let shard = shard % config.first_shards.unwrap_or(config.shards);
+    synod_core::ReplicaId(u128::from(node) | (shard as u128) << 32).of_kind(config.witnesses.contains(&node)).0
 }
 
 impl Node {
@@ -130,6 +141,10 @@ impl Node {
         let mut config = Config::new(7, node, "", members);
         (config.cache_mib, config.preferred_leader) = (1, Some(1));
         Self {
+            index: 0,
+            moves: SimMoves::new(&config),
+            inbox: VecDeque::new(),
+            holds_inbox: false,
             shard: None,
             store: None,
             disk: SimDisk::new(setup.segment_bytes),
@@ -161,6 +176,11 @@ impl Node {
         self.shard.is_some()
     }
 
+    /// Its peer address: node id, shard, and the node's shard count.
+    fn address(&self) -> (u64, usize, usize) {
+        (self.config.node, self.index, self.config.shards)
+    }
+
     /// Whether it accepts connections from a node.
     fn knows(&self, node: u64) -> bool {
         let configured = self.config.members.iter().any(|member| member.node == node);
@@ -168,7 +188,7 @@ impl Node {
     }
 }
 
-/// The nodes of a cluster, each with one shard, and the messages between them.
+/// The shards of a cluster, and the messages between them.
 pub struct Shards {
     setup: Setup,
     now_ns: u64,
@@ -216,11 +236,26 @@ impl Shards {
         }
     }
 
+    /// Like [`Shards::new`], with `counts[n]` shards on node n + 1, in a cluster that began with `first` on each. Every shard
+    /// is an element of `nodes`, so a test must crash a node's shards together and start them in order.
+    pub fn sharded(setup: Setup, first: usize, counts: &[usize]) -> Self {
+        let mut world = Self::new(Setup { nodes: counts.len(), ..setup });
+        for (Node { config, .. }, &count) in std::mem::take(&mut world.nodes).into_iter().zip(counts) {
+            for index in 0..count {
+                let mut node = Node { index, ..Node::new(&setup, config.node, config.members.clone()) };
+                (node.config.shards, node.config.first_shards) = (count, Some(first));
+                node.replica = first_replica(&node.config, config.node, index);
+                world.nodes.push(node);
+            }
+        }
+        world
+    }
+
     /// Changes the nodes' configs. Call before starting them.
     pub fn configured(mut self, configure: impl Fn(&mut Config)) -> Self {
         for node in &mut self.nodes {
             configure(&mut node.config);
-            node.replica = first_replica(&node.config, node.config.node);
+            node.replica = first_replica(&node.config, node.config.node, node.index);
         }
         self
     }
@@ -275,28 +310,30 @@ impl Shards {
     /// Starts a node's process, or returns the recovery error.
     pub fn try_start(&mut self, at: usize) -> Result<(), NoShard> {
         let (now_ns, setup) = (self.local_ns(at), self.setup);
-        let founders = setup.nodes as u64;
-        let node = &mut self.nodes[at];
+        let kind = setup.machines.unwrap_or(Kind::InMemory);
+        let (earlier, [node, ..]) = self.nodes.split_at_mut(at) else { panic!("there is no node at {at}") };
+        if node.index > 0 {
+            // The shards of a process share its migration table and its state machines.
+            (node.moves, node.held) = (earlier[at - 1].moves.clone(), earlier[at - 1].held.clone());
+        } else {
+            node.moves = node.moves.started(&node.config);
+            node.held.retain(|_, _| kind != Kind::InMemory);
+        }
         node.boot += 1;
-        let founds = node.replica == first_replica(&node.config, at as u64 + 1) && at < setup.nodes;
+        let (config, founders) = (&node.config, 1..=setup.nodes as u64);
+        let founds = node.replica == first_replica(config, config.node, node.index) && founders.contains(&config.node);
+        let founders_of = |shard| (shard, founders.clone().map(|of| (of, first_replica(config, of, shard))).collect());
         let place = SimPlace {
-            shard: 0,
+            shard: node.index,
             replica: node.replica,
-            founders: founds
-                .then(|| (0, (1..=founders).map(|of| (of, first_replica(&node.config, of))).collect()))
-                .into_iter()
-                .collect(),
-            moves: SimMoves::new(&node.config),
+            founders: (0..config.first_shards.unwrap_or(config.shards)).filter(|_| founds).map(founders_of).collect(),
+            moves: node.moves.clone(),
             segment_bytes: setup.segment_bytes,
             tight_memory: false,
             part_bytes: setup.part_bytes,
             pull_bytes: setup.pull_bytes,
             seed: setup.seed + at as u64 + 10 * node.boot,
         };
-        let kind = setup.machines.unwrap_or(Kind::InMemory);
-        if kind == Kind::InMemory {
-            node.held.clear();
-        }
         for group in 1..=node.config.groups {
             node.held.entry(group).or_default();
         }
@@ -334,12 +371,14 @@ impl Shards {
         Ok(())
     }
 
-    /// Connects two nodes, if they know each other.
+    /// Connects two shards, if they may share groups, their nodes know each other, and one needs the other.
     fn connect(&mut self, a: usize, b: usize) {
-        if !self.nodes[a].knows(b as u64 + 1) || !self.nodes[b].knows(a as u64 + 1) {
+        let [(id_a, shard_a, count_a), (id_b, shard_b, count_b)] = [a, b].map(|at| self.nodes[at].address());
+        let share = (0..count_a * count_b).any(|home| (home % count_a, home % count_b) == (shard_a, shard_b));
+        if id_a == id_b || !share || !self.nodes[a].knows(id_b) || !self.nodes[b].knows(id_a) {
             return;
         }
-        if !self.shard(a).needs(b as u64 + 1) && !self.shard(b).needs(a as u64 + 1) {
+        if !self.shard(a).needs(id_b) && !self.shard(b).needs(id_a) {
             return;
         }
         self.encryption.connect(a, b);
@@ -348,21 +387,20 @@ impl Shards {
             if self.deaf.contains(&of) {
                 continue;
             }
-            let now_ns = self.local_ns(of);
-            let (own, other) = (self.nodes[of].replica, &self.nodes[to]);
-            let seen = other.shard.as_ref().map_or(0, |peer| peer.seen(of as u64 + 1, own));
-            let peer = SimPeer { boot: other.boot, replica: other.replica, seen };
-            let shard = self.nodes[of].shard.as_mut().unwrap();
-            shard.set_now(now_ns);
-            shard.disconnected(Self::conn(a, b));
-            shard.peer_connected(to as u64 + 1, Self::conn(a, b), peer);
+            let (own, other) = (&self.nodes[of], &self.nodes[to]);
+            let seen = other.shard.as_ref().map_or(0, |peer| peer.seen_of(own.address(), own.replica));
+            let (address, peer) = (other.address(), SimPeer { boot: other.boot, replica: other.replica, seen });
+            self.shard(of).disconnected(Self::conn(a, b));
+            self.shard(of).shard_connected(address, Self::conn(a, b), peer);
         }
     }
 
     /// Connects the running nodes that have no connection and need one, unless a direction is held back.
     pub fn dial(&mut self) {
         for (a, b) in (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {
-            let needs = |of: usize, to: usize| self.nodes[of].shard.as_ref().map(|shard| shard.needs(to as u64 + 1));
+            let needs = |of: usize, to: usize| {
+                self.nodes[of].shard.as_ref().map(|shard| shard.needs(self.nodes[to].config.node))
+            };
             if needs(a, b).zip(needs(b, a)).is_some_and(|(a, b)| a || b) && !self.wires.contains_key(&(a, b)) {
                 self.closed(a, b);
             }
@@ -454,6 +492,7 @@ impl Shards {
         let node = &mut self.nodes[at];
         (node.shard, node.store, node.stalled, node.paused) = (None, None, false, false);
         node.disk_due_ns.clear();
+        node.inbox.clear();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             self.wires.remove(&(at, other));
             self.wires.remove(&(other, at));
@@ -490,6 +529,11 @@ impl Shards {
         let node = &mut self.nodes[at];
         let (Some(shard), Some(store), false) = (&mut node.shard, &mut node.store, node.paused) else { return false };
         shard.set_now(now_ns);
+        if !node.holds_inbox
+            && let Some(pass) = node.inbox.pop_front()
+        {
+            shard.on_pass(pass);
+        }
         if let Err(why) = shard.turn() {
             assert!(shard.is_suspect() || node.may_end, "{why}");
             node.ended = Some(why);
@@ -531,6 +575,10 @@ impl Shards {
         let asked = asked || !jobs.is_empty();
         jobs.into_iter().for_each(|job| shard.run_job(job));
         let (closed, heard) = (shard.take_closed(), shard.take_heard());
+        let first = at - node.index;
+        for (to, pass) in shard.take_passes() {
+            self.nodes[first + to].inbox.push_back(pass);
+        }
         for other in (0..self.nodes.len()).filter(|other| closed.contains(&Self::conn(at, *other))) {
             self.closed(at, other);
         }
@@ -727,7 +775,12 @@ impl Shards {
 
     /// The applied index of a node's state machine for group 1.
     pub fn machine_index(&self, at: usize) -> u64 {
-        self.nodes[at].held[&1].lock().unwrap().last().0
+        self.machine_state(1, at).0
+    }
+
+    /// The applied index and the hash of a node's state machine for a group.
+    pub fn machine_state(&self, group: GroupId, at: usize) -> (u64, u64) {
+        self.nodes[at].held[&group].lock().unwrap().last()
     }
 
     /// Asserts that these nodes have applied the same log in group 1.
