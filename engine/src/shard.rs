@@ -112,7 +112,7 @@ pub(crate) struct ShardParts<'a> {
     pub(crate) clock_drift_percent: u64,
     /// The current shard of every group on the node.
     pub(crate) placement: Arc<Placement>,
-    /// The node's persisted records of migrated groups.
+    /// The node's persisted records of the groups that migrated between its shards.
     pub(crate) migrated: &'a [MigratedGroup],
     pub(crate) config: Config,
     /// This shard's number.
@@ -126,11 +126,11 @@ pub(crate) const SHUTDOWN_TIMEOUT_NS: u64 = 1_000_000_000;
 #[derive(Default)]
 struct Shutdown {
     began_ns: u64,
-    /// The id of the newest WAL frame at that time.
+    /// The id of the newest WAL frame when shutdown began.
     last_frame: u64,
 }
 
-/// A shard's parts. See the [module](self) for how they work together.
+/// One core's share of a node: its groups, WAL and connections. See the [module](self) for how they work together.
 pub(crate) struct Shard {
     pub(crate) cx: Context,
     pub(crate) groups: Groups,
@@ -188,7 +188,7 @@ impl Shard {
         }
     }
 
-    /// The first half of a turn: applies chosen slots, responds to their proposers, and lets producers refill.
+    /// First half of an event loop turn: applies chosen slots, responds to proposers, and lets producers refill.
     ///
     /// # Errors
     /// The fatal error that stops this shard, such as a failed state machine.
@@ -222,7 +222,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The second half of a turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is a fresh clock reading.
+    /// Second half of an event loop turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is read afresh.
     pub(crate) fn flush(&mut self, now_ns: u64) {
         self.writes.record_completed(now_ns, &mut self.cx);
         self.cx.now_ns = now_ns;
@@ -256,7 +256,7 @@ impl Shard {
         }
     }
 
-    /// Whether the last turn deferred work for fairness, so that another turn is needed even without an event.
+    /// Whether work was deferred for fairness, so that the event loop must run again even without an event.
     pub(crate) fn wants_turn(&self) -> bool {
         self.applier.reassembly().has_more_work() || self.writes.wants_turn(self.cx.now_ns)
     }
@@ -310,7 +310,7 @@ impl Shard {
         self.storage.append_idle_marker(&self.cx);
     }
 
-    /// The maintenance tick: leaders without a quorum, commit announcements, and reclaiming memory and WAL space.
+    /// The maintenance tick: checks leaders' quorums, announces commit indexes, and reclaims memory and WAL space.
     fn maintenance_tick(&mut self) {
         self.check_quorums();
         self.announce_commits();
@@ -334,7 +334,7 @@ impl Shard {
         peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether any part has work in progress that needs every tick.
+    /// Whether any component has work in progress that needs every tick.
     fn is_busy(&self) -> bool {
         self.cx.stopping
             || self.storage.is_busy()
@@ -372,7 +372,7 @@ impl Shard {
         report_leader(&mut self.groups[idx], &mut self.cx);
     }
 
-    /// Performs one of a replica's actions. Sets `rearm` if its timer must restart.
+    /// Performs one of a replica's actions. Sets `rearm` if the replica's timer must restart.
     fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
         let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {

@@ -46,12 +46,12 @@ impl Applier {
         &self.reassembly
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether apply work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.scheduler.is_busy() || self.reassembly.jobs() > 0
     }
 
-    /// Drops all reassemblies, and the jobs that the driver has not taken, because the shard stops.
+    /// At shutdown: drops the reassemblies of large entries, and the apply jobs that the driver has not taken.
     pub(crate) fn abandon(&mut self) {
         self.reassembly.jobs.clear();
         self.reassembly.has_more_work = false;

@@ -21,7 +21,7 @@ use migration::{MetaWriter, Migrations};
 use placement::PlacementState;
 use receipts::Receipts;
 
-/// A shard's progress in following its catalogs. Their replicated contents are in [`crate::state::catalog`].
+/// A shard's progress in following its catalogs (replicated lists of groups: see [`crate::state::catalog`]).
 pub(crate) struct Catalog {
     dynamic: DynamicGroups,
     migrations: Migrations,
@@ -52,7 +52,7 @@ impl Catalog {
         self.dynamic.changed.insert(number);
     }
 
-    /// Allows segments to be reclaimed again once the WAL frame with the latest deletions is durable.
+    /// Allows segments to be reclaimed again once the WAL frame with the latest group deletions is durable.
     pub(crate) fn on_durable(&mut self, frame: u64) {
         self.dynamic.deleting.take_if(|deleting| *deleting <= frame);
     }
@@ -72,12 +72,12 @@ impl Catalog {
         self.placing.has_command_naming(node)
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether catalog work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.dynamic.is_busy() || self.migrations.is_busy() || self.placing.is_busy()
     }
 
-    /// Drops the placement commands in flight, and with them their callers.
+    /// Drops the placement commands in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.placing = PlacementState::default();
     }

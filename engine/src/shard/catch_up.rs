@@ -42,7 +42,7 @@ impl CatchUp {
         &self.limit
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether catch-up or checkpoint work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.limit.has_queued()
     }

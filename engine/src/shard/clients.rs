@@ -27,7 +27,7 @@ use submissions::BULK_BYTES_MAX;
 /// The largest body of a client's wire frame: a full batch plus the request's other fields.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 
-/// An upload is dropped if no part has arrived for this long.
+/// The upload of a large entry is dropped if no part has arrived for this long.
 const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// A shard's client connections, by connection id.
@@ -36,7 +36,7 @@ pub(crate) struct Clients {
     connections: HashMap<u64, Connection>,
     /// Connections with newly queued output.
     pub(crate) ready: Vec<u64>,
-    /// Incomplete uploads, by connection.
+    /// Incomplete uploads of large entries, by connection.
     uploads: HashMap<u64, Upload>,
 }
 
@@ -48,7 +48,7 @@ struct Connection {
     access: Option<Access>,
 }
 
-/// Identifies an upload: group, session and total size in bytes.
+/// Identifies a large entry's upload: group, session and total size in bytes.
 pub(crate) type UploadKey = (GroupId, Option<(u64, u64)>, u32);
 
 /// A large entry that a client has partly sent.
@@ -110,7 +110,7 @@ impl Clients {
         self.reply(connection, request, &outcome.into(), cx);
     }
 
-    /// Queues a response that arrived through the mailbox.
+    /// Queues a response that arrived through the shard's mailbox (its queue of messages from other threads).
     pub(crate) fn respond(&mut self, connection: u64, request: u64, response: Response, cx: &mut Context) {
         match response {
             Response::V1(reply) => self.reply(connection, request, &reply, cx),
@@ -162,13 +162,13 @@ impl Clients {
         self.uploads.remove(&connection);
     }
 
-    /// Starts an upload. Any earlier one was cancelled before this one's permit was taken.
+    /// Starts a large entry's upload. Any earlier upload was cancelled before this one's memory permit was taken.
     pub(crate) fn begin_upload(&mut self, connection: u64, key: UploadKey, permit: LargePermit, now_ns: u64) {
         let earlier = self.uploads.insert(connection, Upload { key, bytes: Vec::new(), permit, last_part_ns: now_ns });
         debug_assert!(earlier.is_none(), "a connection has at most one upload");
     }
 
-    /// Appends a part to the connection's upload. Returns the entry after its last part; responds to the other parts.
+    /// Appends a part to the large entry being uploaded. Returns the entry after its last part; responds to the others.
     pub(crate) fn extend_upload(
         &mut self,
         (connection, request): (u64, u64),

@@ -1,4 +1,4 @@
-//! What every part of a shard needs: the clock, the node's config, and the ways to report to the driver and to the
+//! What every component of a shard needs: the clock, the node's config, and the ways to report to the driver and to the
 //! embedder.
 //!
 //! Invariant: time and randomness come only from the driver and the seed, so the simulator can replay a run.

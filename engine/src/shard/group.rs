@@ -1,4 +1,4 @@
-//! A shard's state for one group: its replica, and one field for each part of the shard. Also the batches of proposals.
+//! A shard's state for one group: its replica, and one field per shard component. Also the batches of proposals.
 //!
 //! Invariants:
 //! - A batch of a session, or with a large entry, is never shared with other proposals.
@@ -39,7 +39,7 @@ use crate::state::sessions::command::is_session;
 
 /// Where to deliver a proposal's outcome.
 pub(crate) enum ProposalReply {
-    /// A producer on this shard, by number. The run's tag identifies the proposal.
+    /// A producer on this shard, by number. The producer's tag identifies the proposal.
     Local(u32),
     /// A client's request: connection and request id.
     Client(u64, u64),
@@ -53,7 +53,7 @@ pub(crate) enum ProposalReply {
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
     /// A submitter, on any node, that forwarded the proposal to this leader.
     Forwarded(Box<ForwardedAttempt>),
-    /// A submitter that waits for the responses of this replica's state machine.
+    /// A forwarding node's submitter that waits for the responses of this replica's state machine.
     Watched(Box<WatchedBatch>),
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct ProposalRun {
     pub(crate) handle: Option<u64>,
 }
 
-/// The runs of a batch. With many groups, most batches have only one.
+/// A batch's runs of entries, one per proposer. With many groups, most batches have only one.
 pub(crate) type ProposalRuns = SmallVec<[ProposalRun; 1]>;
 
 /// A batch that still accepts entries.
@@ -134,7 +134,7 @@ pub(crate) enum GroupKind {
     Catalog,
     /// A dynamic group, created by the command in this slot of its catalog.
     Dynamic(Slot),
-    /// A tombstone in the [table](super::groups::Groups) of groups.
+    /// The placeholder of an absent group in the [table](super::groups::Groups) of groups.
     Vacant,
 }
 
@@ -169,7 +169,7 @@ pub(crate) struct GroupIds {
     pub(crate) home: u64,
 }
 
-/// A replica, and each part's state for it.
+/// A group's local replica, and each shard component's state for it.
 ///
 /// Fields are ordered by use, so that a loop over many groups [prefetches](super::groups::prefetch) only part of each.
 #[repr(C, align(64))]
@@ -214,7 +214,7 @@ pub(crate) struct Group {
     pub(crate) migration: u64,
     /// The replica's [incarnation](crate::state::placements) on this node.
     pub(crate) incarnation: u64,
-    /// The group's placement; `None` if it is on all nodes.
+    /// The group's placement on specific nodes; `None` if it is on all nodes.
     pub(crate) placed: Option<Box<ReplicaPlacement>>,
 }
 
@@ -315,7 +315,7 @@ impl Group {
         }
     }
 
-    /// The group's summary, encoded as a record header and body.
+    /// The group's summary (its state for recovery), encoded as a WAL record's header and body.
     pub(crate) fn summary_record(&self) -> (RecordHeader, Vec<u8>) {
         self.to_summary().encode(self.ids.uid)
     }
@@ -362,7 +362,7 @@ impl Group {
             next = next.min(self.delivery.machine_next());
         }
         let after = self.indexes.partition_point(|(_, first)| *first < next);
-        // The slot before the first one that is not fully consumed.
+        // The slot before the first one that the state machine still needs.
         match self.indexes.get(after) {
             Some((slot, first)) if *first == next => Slot(slot.0 - 1),
             _ if next >= self.apply.next_index => self.apply.slot,

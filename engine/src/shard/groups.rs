@@ -1,4 +1,4 @@
-//! The table of a shard's groups, with its lookups by number and by uid.
+//! The table of a shard's groups, with its lookups by group number and by group uid (unique id).
 //!
 //! Invariants:
 //! - A [`GroupIdx`] stays valid for the life of the shard: a removed group leaves a tombstone.
@@ -28,9 +28,9 @@ const SWEEP_NS: u64 = 250_000;
 pub(crate) struct Groups {
     all: Vec<Group>,
     by_uid: FxHashMap<u128, GroupIdx>,
-    /// The static groups whose home is this shard, each at its number divided by the node's number of shards.
+    /// The static groups that belong to this shard by default, each at its number divided by the node's shard count.
     by_number: Vec<Option<GroupIdx>>,
-    /// Dynamic groups, and groups that migrated here from their home shard.
+    /// Dynamic groups, and groups that migrated here from their home (default) shard.
     others: FxHashMap<GroupId, GroupIdx>,
     /// The catalogs of this shard, by their number.
     catalogs: BTreeMap<u64, GroupIdx>,
@@ -60,7 +60,7 @@ impl Groups {
         self.all.len()
     }
 
-    /// All indexes, including tombstones. The iterator does not borrow the table.
+    /// All group indexes, including those of removed groups. The iterator does not borrow the table.
     pub(crate) fn indexes(&self) -> impl Iterator<Item = GroupIdx> + use<> {
         (0..self.all.len()).map(GroupIdx::new)
     }
@@ -77,12 +77,12 @@ impl Groups {
         self.indexes().zip(&self.all)
     }
 
-    /// The indexes of all groups and catalogs, without tombstones.
+    /// The indexes of all groups and catalogs, without removed ones.
     pub(crate) fn live_groups(&self) -> impl Iterator<Item = GroupIdx> {
         self.indexes().filter(|idx| !self[*idx].is_vacant())
     }
 
-    /// Static and dynamic groups: no catalogs and no tombstones.
+    /// Static and dynamic groups: no catalogs and no removed groups.
     pub(crate) fn user_groups(&self) -> impl Iterator<Item = &Group> {
         self.all.iter().filter(|group| group.kind.is_user_group())
     }
@@ -173,7 +173,7 @@ impl Groups {
         self.register(idx);
     }
 
-    /// Replaces a user group with a tombstone.
+    /// Replaces a user group with a tombstone (an inert placeholder).
     pub(crate) fn remove(&mut self, idx: GroupIdx, tombstone: Group) {
         assert!(self[idx].kind.is_user_group() && tombstone.is_vacant(), "only a user group is removed");
         let (id, uid) = (self[idx].ids.id, self[idx].ids.uid);
@@ -220,7 +220,7 @@ impl Groups {
         self.by_uid.insert(ids.uid, idx);
     }
 
-    /// The position in `by_number`, for a static group whose home is this shard.
+    /// The position in `by_number`, for a static group that belongs to this shard by default.
     fn dense_position(&self, id: GroupId) -> Option<usize> {
         let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard;
         is_dense.then(|| (id / self.shard_map.shards) as usize)

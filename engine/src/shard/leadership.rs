@@ -33,9 +33,9 @@ use transfer::LeaderTransfers;
 /// A shard's state for elections, leases, transfers and membership changes.
 pub(crate) struct Leadership {
     elections: Elections,
-    /// Groups that are not [quiescent](announcements): checked on every maintenance tick.
+    /// Groups that are not [quiescent](announcements) (idle and silent): checked on every maintenance tick.
     active_groups: Vec<GroupIdx>,
-    /// Non-quiescent groups that announce round-robin, each with the earliest time of its next announcement.
+    /// Non-quiescent groups that send their commit index round-robin, each with its earliest next time.
     lingering: VecDeque<(u64, GroupIdx)>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     active_groups_max: usize,
@@ -68,12 +68,12 @@ impl Leadership {
         self.elections.sync_ns = sync_ns;
     }
 
-    /// The next election timer or announcement. Announcements wait for the maintenance tick at `tick_due_ns`.
+    /// The next election timer or commit announcement. The latter waits for the maintenance tick at `tick_due_ns`.
     pub(crate) fn next_deadline_ns(&self, tick_due_ns: u64) -> impl Iterator<Item = u64> {
         self.elections.next_ns().into_iter().chain(self.lingering.front().map(|(due_ns, _)| tick_due_ns.max(*due_ns)))
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether leadership work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_leaving()
             || !self.active_groups.is_empty()
@@ -92,14 +92,14 @@ impl Leadership {
         self.elections.max = max;
     }
 
-    /// Treats any number of groups that are not quiescent as many.
+    /// Forces the commit announcement policy for many active groups, whatever their number.
     #[cfg(feature = "simulation")]
     pub(crate) fn force_many_groups(&mut self) {
         self.active_groups_max = 0;
     }
 }
 
-/// Reports a leader change to the listener, if there is one.
+/// Reports a leader change to the event listener, if there is one.
 pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
     let Some(listener) = &cx.listener else { return };
     // Fast path: no change.

@@ -36,7 +36,7 @@ use peer::{Peer, RecordChunk};
 use registry::NodeRegistry;
 use udp_heartbeats::UdpHeartbeats;
 
-/// A peer is considered down after this long without a heartbeat. Like the two timeouts below, this is
+/// A peer is considered down after this long without a heartbeat. Like `PEER_SILENT_NS` and `PEER_BROKEN_NS`, this is
 /// [scaled](super::context::timeouts) before use.
 pub(crate) const PEER_LOST_NS: u64 = 600_000_000;
 /// A connection that receives nothing for this long is presumed half-open, and is closed and redialed.
@@ -84,7 +84,6 @@ impl Peers {
         }
     }
 
-    /// Marks a peer as up.
     pub(crate) fn mark_peer_up(&mut self, peer: usize, cx: &Context) {
         let peer = &mut self.all[peer];
         let node = peer.node;
@@ -94,7 +93,7 @@ impl Peers {
         }
     }
 
-    /// Queues a wire frame ahead of bulk records. Dropped if there is no connection.
+    /// Queues a wire frame ahead of the queued replication traffic. Dropped if there is no connection.
     pub(crate) fn push_wire_frame(&mut self, peer: usize, kind: u8, body: &[u8]) {
         let peer = &mut self.all[peer];
         if peer.connection.is_some() {
@@ -141,7 +140,7 @@ impl Peers {
         (0..self.all.len()).for_each(|peer| self.send_placement(peer, message));
     }
 
-    /// Records whether this shard needs a node, and notifies that node and the driver of a change.
+    /// Records whether this shard needs a connection to a node, and notifies that node and the driver of a change.
     pub(crate) fn set_needed(&mut self, node_idx: usize, needed: bool) {
         for peer in self.nodes.peers(node_idx).to_vec() {
             if std::mem::replace(&mut self.all[peer].needed, needed) != needed {
@@ -151,7 +150,7 @@ impl Peers {
         }
     }
 
-    /// Whether a node is not known to be down. A node that this shard does not need counts as up.
+    /// Whether a node is not known to be down. A node that this shard needs no connection to counts as up.
     pub(crate) fn is_up(&self, node: NodeId, cx: &Context) -> bool {
         node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
     }

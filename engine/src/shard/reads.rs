@@ -42,12 +42,12 @@ impl Reads {
         self.hints.expire(now_ns);
     }
 
-    /// Whether any read is waiting, and so needs the shard's clock for its timeout.
+    /// Whether any read is waiting, and so needs timer ticks for its timeout.
     pub(crate) fn is_busy(&self) -> bool {
         self.read_index.waiting > 0 || !self.tailing.waiting.is_empty()
     }
 
-    /// For the census: reads that wait for a read index, and for entries.
+    /// For the simulator's queue checks: the number of reads that wait for a read index, and for entries.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn sizes(&self) -> [usize; 2] {
         [self.read_index.waiting, self.tailing.waiters]

@@ -105,7 +105,7 @@ pub(crate) enum ShardRequest {
     ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
     /// List the shard's dynamic groups: all, or one page with ids above `after`.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<MadeGroup>> },
-    /// Change which nodes hold a group.
+    /// Change which nodes have replicas of a group.
     Place { order: Order, wait_ns: u64, reply: Callback<PlacementOutcome> },
     /// List the placement of up to `count` of a catalog's groups, starting at id `from`.
     Layout { from: GroupId, count: usize, reply: Callback<Layout> },
@@ -128,7 +128,7 @@ pub(crate) enum ShardRequest {
 }
 
 impl ShardRequest {
-    /// The bytes charged against the mailbox's limit.
+    /// The bytes charged against the limit of the shard's mailbox (its request queue).
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Propose { entries, permit: None, .. } if entries.bytes.len() > MAIL_BYTES_UNCOUNTED => {

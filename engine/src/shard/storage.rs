@@ -54,7 +54,7 @@ pub(crate) struct Storage {
     index: Index,
     frames: WalFrames,
     disk_ops: Vec<DiskOp>,
-    /// The values of each submitted WAL frame that may still be in memory, oldest frame first: (group, last slot).
+    /// The Paxos values of each submitted WAL frame that may still be in memory, oldest first: (group, last slot).
     cached: VecDeque<Vec<(GroupIdx, Slot)>>,
     memory: MemoryLimits,
     retention: Retention,
@@ -68,7 +68,7 @@ pub(crate) struct Storage {
     formats: FormatGuard,
     trim_requests: Vec<TrimRequest>,
     disk_reads: DiskReads,
-    /// The full cache size applies until this time.
+    /// The value cache may use its full size until this time.
     full_cache_until_ns: u64,
 }
 
@@ -129,7 +129,7 @@ impl Storage {
         &mut self.disk_ops
     }
 
-    /// Whether the frame with this id, and every frame before it, is durable.
+    /// Whether the WAL frame with this id, and every frame before it, is durable.
     pub(crate) fn is_durable(&self, frame: u64) -> bool {
         !self.frames.is_pending(frame)
     }
@@ -139,7 +139,7 @@ impl Storage {
         self.wal_end.lost_votes
     }
 
-    /// The sequence number of the last frame that recovery found.
+    /// The sequence number of the last WAL frame that recovery found.
     pub(crate) fn recovered_end(&self) -> u64 {
         self.wal_end.recovered_end
     }
@@ -162,7 +162,7 @@ impl Storage {
         Ok(events)
     }
 
-    /// Begins a new segment with the summaries that are due.
+    /// Begins a new WAL segment with the group summaries that are due.
     pub(crate) fn on_rolled(&mut self, groups: &Groups) {
         let filled = self.writer.segments().rev().nth(1).map_or(0, |segment| segment.bytes_used);
         self.compaction.on_segment_filled(filled, self.writer.bytes_live());
@@ -171,7 +171,7 @@ impl Storage {
         self.fence_segment(groups);
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether storage work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         self.writer.open_generation().is_none()
             || self.writer.out_of_space().is_some()
@@ -182,7 +182,7 @@ impl Storage {
             || self.compaction.is_active()
     }
 
-    /// Drops the reads in flight, and with them their callers.
+    /// Drops the disk reads in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.disk_reads.in_flight.clear();
     }

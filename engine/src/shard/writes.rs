@@ -83,7 +83,7 @@ impl Writes {
         self.proposals.completions.len()
     }
 
-    /// Whether this turn has committed a proposal of this shard.
+    /// Whether this event loop turn has committed a proposal of this shard.
     pub(crate) fn has_completed(&self) -> bool {
         self.proposals.completed > 0
     }
@@ -101,12 +101,12 @@ impl Writes {
         &mut self.proposals.refill
     }
 
-    /// Whether submissions are ready to be sent.
+    /// Whether submitted entries are ready to be forwarded to their leaders.
     pub(crate) fn wants_turn(&self, now_ns: u64) -> bool {
         self.forwarding.wants_turn() && self.proposals.refill.wait(now_ns).is_none()
     }
 
-    /// Whether work is in progress that needs the shard's clock.
+    /// Whether writes are in progress that need timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
         let Proposals { dirty, slots, deferring, .. } = &self.proposals;
         !dirty.is_empty()
@@ -125,7 +125,7 @@ impl Writes {
         self.forwarding.fail_all();
     }
 
-    /// For the census: bytes in submissions, queued large entries, closed `Proposer`s.
+    /// For the simulator's queue checks: bytes in submissions, queued large entries, closed `Proposer`s.
     #[cfg(feature = "simulation")]
     pub(crate) fn sizes(&self) -> [usize; 3] {
         [self.forwarding.bytes(), self.large.waiting(), self.proposals.closed_proposers.len()]

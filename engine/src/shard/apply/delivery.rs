@@ -37,16 +37,16 @@ use crate::state::group_idx::GroupIdx;
 pub(crate) struct ApplyScheduler {
     /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
     limits: Option<(usize, usize)>,
-    /// The bytes in all queues and jobs.
+    /// The bytes in all apply queues and jobs.
     bytes: usize,
     /// Groups that may have work for an apply thread. May contain duplicates.
     due: Vec<GroupIdx>,
     /// Groups whose next batch did not fit in the queues.
     blocked: BTreeSet<GroupIdx>,
-    /// Jobs that the driver has not taken yet.
+    /// Apply jobs that the driver has not taken yet.
     pub(super) jobs: Vec<ApplyJob>,
     jobs_in_flight: usize,
-    /// The number of finished jobs.
+    /// The number of finished apply jobs.
     jobs_finished: u64,
     slow_applies: SlowApplies,
 }
@@ -92,14 +92,14 @@ pub(crate) struct GroupDelivery {
     pub(super) reassembling_from: Option<Slot>,
     /// In the shard's list of groups with chosen slots to apply.
     pub(super) has_chosen_slots: bool,
-    /// A WAL read or a reassembly for the state machine is in progress.
+    /// A WAL read or a large entry's reassembly for the state machine is in progress.
     pub(super) replaying: bool,
     /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
     responses_from: u64,
 }
 
 impl GroupDelivery {
-    /// `restored`: the index of the checkpoint from which the state machine was restored, or 0.
+    /// `restored` is the index of the checkpoint from which the state machine was restored, or 0.
     pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
         let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);
         Self {
@@ -115,7 +115,7 @@ impl GroupDelivery {
         self.has_chosen_slots || self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
-    /// The state machine, unless it is in a job or being restored.
+    /// The state machine, unless it is on an apply thread or being restored.
     pub(crate) fn machine(&self) -> Option<&dyn StateMachine> {
         self.machine.as_deref()
     }
@@ -175,7 +175,7 @@ impl GroupDelivery {
 }
 
 impl Group {
-    /// Whether the group has a state machine: on the shard, in a job, or being restored.
+    /// Whether the group has a state machine: on the shard, on an apply thread, or being restored.
     pub(crate) fn has_machine(&self) -> bool {
         self.delivery.machine.is_some() || self.checkpoints.restoring || self.is_machine_in_job()
     }
@@ -195,7 +195,7 @@ impl Group {
         self.delivery.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.delivery.machine_next)
     }
 
-    /// Shrinks the backlog after the state machine has applied entries or was restored.
+    /// Shrinks the backlog of unapplied proposals after the state machine has applied entries or was restored.
     pub(crate) fn on_machine_progress(&mut self) {
         let next_index = self.applied_next();
         self.delivery.queue.iter_mut().for_each(|queue| queue.release_backlog(next_index));
@@ -207,8 +207,8 @@ impl Group {
         self.delivery.machine.as_ref().map_or_else(at_job_start, |machine| machine.durable_index())
     }
 
-    /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
-    /// is incomplete or being reassembled.
+    /// Paxos values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry
+    /// that is incomplete or being reassembled.
     pub(crate) fn evictable_to(&self) -> Slot {
         let boundary = self.apply.entry_boundary();
         self.delivery.reassembling_from.map_or(boundary, |first| boundary.min(first.prev()))
@@ -216,7 +216,7 @@ impl Group {
 }
 
 impl Applier {
-    /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
+    /// Whether the apply queues have room for the group's next batch. If not, delivery is retried when a job finishes.
     pub(super) fn has_apply_room(&mut self, idx: GroupIdx, groups: &Groups) -> bool {
         let Some((queue_bytes, total_bytes)) = self.scheduler.limits else { return true };
         let group = &groups[idx];
@@ -281,7 +281,7 @@ impl Applier {
         }
     }
 
-    /// Returns the group's queue, and schedules a check for work at the end of the turn.
+    /// Returns the group's apply queue, and schedules a check for work at the end of the turn.
     fn schedule_queue<'a>(&mut self, idx: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
         self.scheduler.due.push(idx);
         groups[idx].delivery.queue.get_or_insert_default()
@@ -320,7 +320,7 @@ impl Applier {
         groups[idx].is_machine_busy() || self.scheduler.blocked.contains(&idx)
     }
 
-    /// Turns the work queued in this turn into jobs.
+    /// Turns the work queued in this event loop turn into jobs for the apply threads.
     pub(crate) fn start_apply_jobs(&mut self, groups: &mut Groups) {
         while let Some(idx) = self.scheduler.due.pop() {
             let group = &mut groups[idx];
@@ -333,7 +333,7 @@ impl Applier {
         }
     }
 
-    /// Accounts for a finished job, and returns its state machine to the group.
+    /// Accounts for a finished apply job, and returns its state machine to the group.
     pub(super) fn finish_job(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, groups: &mut Groups) {
         assert!(self.scheduler.jobs_in_flight > 0, "a job finishes once");
         self.scheduler.jobs_in_flight -= 1;
@@ -343,7 +343,7 @@ impl Applier {
         groups[idx].delivery.return_machine(machine, None);
     }
 
-    /// Resumes delivery to groups that hit a queue limit: idle state machines first, the longest idle first.
+    /// Resumes delivery to groups that hit an apply queue limit: idle state machines first, the longest idle first.
     pub(super) fn resume_blocked(
         &mut self,
         cx: &mut Context,
@@ -357,7 +357,7 @@ impl Applier {
         blocked.into_iter().for_each(|idx| self.replay_to_machine(idx, cx, groups, peers, storage));
     }
 
-    /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
+    /// Drops the apply queue of a group that leaves the shard. Its state machine must not be in a job.
     pub(crate) fn drop_apply_queue(
         &mut self,
         idx: GroupIdx,

@@ -51,7 +51,7 @@ pub(super) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> S
     format!("the state machine of group {group} failed at slot {slot}: {error}")
 }
 
-/// The argument of a query: the read index, and the state machine as of that index.
+/// The argument of a state machine query: the read index, and the state machine as of that index.
 pub(crate) type AtReadIndex<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
 /// A read of the state machine, and the read index at which it runs.
@@ -73,11 +73,11 @@ pub(crate) struct ApplyJob {
     pub(super) responses: Arc<Answers>,
     pub(super) queries: Vec<Query>,
     pub(super) batches: Vec<Delivery<Vec<u8>>>,
-    /// The apply state after the batches, if a checkpoint is due there.
+    /// The apply state after the job's batches, if a checkpoint is due there.
     pub(super) checkpoint: Option<ApplyState>,
 }
 
-/// A finished job, which returns the state machine to its shard.
+/// A finished apply job, which returns the state machine to its shard.
 pub(crate) struct ApplyDone {
     pub(super) idx: GroupIdx,
     pub(super) machine: Box<dyn StateMachine>,

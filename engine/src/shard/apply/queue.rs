@@ -20,7 +20,7 @@ use crate::state::group_idx::GroupIdx;
 /// Approximate memory overhead of a queued batch or a waiting proposer.
 pub(super) const OVERHEAD_BYTES: usize = 96;
 
-/// The job that currently owns the state machine.
+/// The apply job that currently owns the state machine.
 struct JobInFlight {
     /// The first index in the job, if it has batches.
     needed_index: Option<u64>,
@@ -33,7 +33,7 @@ pub(crate) struct ApplyQueue {
     batches: VecDeque<Delivery<Vec<u8>>>,
     bytes: usize,
     queries: Vec<Query>,
-    /// A checkpoint is taken when the state machine reaches this state.
+    /// A checkpoint is taken when the state machine reaches this apply state.
     checkpoint: Option<ApplyState>,
     job: Option<JobInFlight>,
     /// When this group's last job finished, as a position among the shard's finished jobs.
@@ -64,12 +64,12 @@ impl ApplyQueue {
         self.job.as_ref().map_or(0, |job| job.durable_index)
     }
 
-    /// Bytes of the batches that no job has taken.
+    /// Bytes of the batches that no apply job has taken.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the bytes charged for the batch.
+    /// Queues a batch, and returns the bytes charged against the queue's limit.
     pub(crate) fn push(&mut self, batch: Delivery<Vec<u8>>) -> usize {
         let bytes = batch.bytes.len() + OVERHEAD_BYTES;
         self.bytes += bytes;
@@ -125,13 +125,13 @@ impl ApplyQueue {
         self.job.take().expect("a job finishes once").bytes
     }
 
-    /// Charges `bytes` to the backlog until the state machine has applied `index`.
+    /// Charges `bytes` to the backlog of unapplied proposals until the state machine has applied `index`.
     pub(crate) fn charge_backlog(&mut self, index: u64, bytes: usize) {
         self.backlog.push_back((index, bytes));
         self.backlog_bytes += bytes;
     }
 
-    /// Releases the backlog below `next_index`.
+    /// Removes the proposals below `next_index`, which are now applied, from the backlog.
     pub(super) fn release_backlog(&mut self, next_index: u64) {
         while let Some((_, bytes)) = self.backlog.front().filter(|(index, _)| *index < next_index) {
             self.backlog_bytes -= bytes;

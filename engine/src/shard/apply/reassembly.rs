@@ -28,7 +28,7 @@ pub(crate) struct ReassemblyJob {
     index: u64,
     first: Slot,
     last: Slot,
-    /// The slot of the next part.
+    /// The slot of the large entry's next part.
     pub(super) next: Slot,
     pub(super) bytes: Vec<u8>,
     /// A disk read is in flight.
@@ -36,7 +36,7 @@ pub(crate) struct ReassemblyJob {
     pub(super) consumer: ReassemblyConsumer,
 }
 
-/// The consumer of a reassembled entry.
+/// The consumer of a reassembled large entry.
 pub(crate) enum ReassemblyConsumer {
     Machine,
     Reader(ReadRequest),
@@ -46,16 +46,16 @@ pub(crate) enum ReassemblyConsumer {
 pub(crate) enum ReassemblyStep {
     Pending,
     Done,
-    /// The entry was trimmed, or a checkpoint was restored over it.
+    /// The large entry was trimmed, or a checkpoint was restored over it.
     Trimmed,
-    /// A part is missing from the WAL index.
+    /// A part of the large entry is missing from the WAL index.
     Missing,
 }
 
 /// Large entries that are being reassembled from their parts.
 #[derive(Default)]
 pub(crate) struct Reassembly {
-    /// Only the first `GATHERS_MAX` make progress.
+    /// Only the first `GATHERS_MAX` reassemblies make progress; the rest wait.
     pub(super) jobs: VecDeque<ReassemblyJob>,
     next_job: u64,
     /// The last turn stopped at [`GATHER_PARTS_PER_TURN`], so the next one has work even without an event.
@@ -74,14 +74,14 @@ impl Reassembly {
     }
 }
 
-/// The payload of a WAL record, if the record is the part in `slot`.
+/// The payload of a WAL record, if the record is the large entry's part in `slot`.
 pub(crate) fn part_payload(record: &[u8], slot: Slot) -> Option<&[u8]> {
     let (header, body) = split_value_record(record)?;
     (header.flags == PART && header.numbers[0] == slot.0).then_some(body)
 }
 
 impl Applier {
-    /// Starts reassembling the entry at `position` in the group's `indexes`, for the state machine.
+    /// Starts reassembling the large entry at `position` in the group's `indexes`, for the state machine.
     pub(super) fn reassemble_for_machine(&mut self, idx: GroupIdx, position: usize, groups: &mut Groups) {
         let group = &mut groups[idx];
         assert!(!group.delivery.replaying, "a group has one replay at a time");
@@ -120,7 +120,7 @@ impl Applier {
         self.reassembly.jobs.push_back(job);
     }
 
-    /// Appends parts from memory, as far as the turn's budget `parts` allows, or starts a WAL read for the next ones.
+    /// Appends a large entry's parts from memory, at most `parts` of them, or starts a WAL read for the next ones.
     pub(super) fn step_reassembly(
         &mut self,
         job: &mut ReassemblyJob,
@@ -147,7 +147,7 @@ impl Applier {
                 *parts -= 1;
                 continue;
             }
-            // Slots above the floor may not be on disk yet.
+            // Slots above the log's floor (the last slot evicted from memory) may not be on disk yet.
             let end = job.last.min(log.floor()).min(Slot(job.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
             let locations = (job.next.0..=end.0).map(|slot| storage.index().get(group.ids.uid, slot));
             let Some(locations) =
@@ -163,7 +163,7 @@ impl Applier {
         if job.reading { ReassemblyStep::Pending } else { ReassemblyStep::Done }
     }
 
-    /// Delivers a reassembled entry.
+    /// Delivers a reassembled large entry to its state machine or reader.
     pub(super) fn on_reassembled(
         &mut self,
         job: ReassemblyJob,

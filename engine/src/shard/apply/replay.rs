@@ -24,7 +24,7 @@ impl Applier {
         storage: &mut Storage,
     ) {
         let group = &groups[idx];
-        // With apply threads, a frozen group must keep replaying: outcomes are waiting for its state machine.
+        // With apply threads, a migrating group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.frozen && !self.scheduler.has_threads();
         let waits = group.delivery.replaying
             || group.checkpoints.restore().is_some()

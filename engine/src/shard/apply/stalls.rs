@@ -7,7 +7,7 @@ use crate::clock::time_text;
 
 /// An apply that takes this long noticeably delays the other groups.
 const SLOW_NS: u64 = 100_000_000;
-/// The minimum interval between warnings.
+/// The minimum interval between warnings about slow applies.
 const REPORT_NS: u64 = 60_000_000_000;
 
 /// Counts and logs slow applies on the shard's thread.

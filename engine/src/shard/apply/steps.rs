@@ -1,4 +1,4 @@
-//! The apply path's steps that span parts: applying chosen slots, finishing apply jobs, and driving replays and
+//! The apply path's steps that span components: applying chosen slots, finishing apply jobs, and driving replays and
 //! reassemblies.
 
 use synod_core::{Body, Slot, Value};
@@ -100,7 +100,7 @@ impl Shard {
         }
         let group = &mut groups[idx];
         if value.is_stub() {
-            // A witness stores no payloads and has no state machine.
+            // A witness (a vote-only replica) stores no payloads and has no state machine.
         } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {
             let header = payload.header();
             group.indexes.push(slot, header.slots(), first_index);
@@ -128,7 +128,7 @@ impl Shard {
         writes.resolve_slot(idx, (slot, value.origin), effect, cx, groups, applier);
     }
 
-    /// Takes back a state machine from a finished job.
+    /// Takes back a state machine from a finished apply job.
     pub(crate) fn on_apply_done(&mut self, ApplyDone { idx, machine, result }: ApplyDone) {
         self.applier.finish_job(idx, machine, &mut self.groups);
         match result {
@@ -143,7 +143,7 @@ impl Shard {
         self.applier.resume_blocked(&mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
     }
 
-    /// Advances the reassemblies. Called once per turn.
+    /// Advances the reassemblies of large entries. Called once per event loop turn.
     pub(crate) fn step_reassemblies(&mut self) {
         let (mut position, mut parts) = (0, GATHER_PARTS_PER_TURN);
         self.applier.reassembly.has_more_work = false;
@@ -170,7 +170,7 @@ impl Shard {
         }
     }
 
-    /// Appends parts that were read from the WAL.
+    /// Appends parts that were read from the WAL to the large entry being reassembled.
     pub(crate) fn on_reassembly_read(&mut self, number: u64, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some(position) = self.applier.reassembly.jobs.iter().position(|job| job.number == number) else {
             return;
@@ -197,7 +197,7 @@ impl Shard {
         }
     }
 
-    /// Aborts a reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
+    /// Aborts a large entry's reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
     fn abort_reassembly(&mut self, job: ReassemblyJob, reason: Option<String>) {
         let idx = job.group;
         let group = &mut self.groups[idx];

@@ -42,7 +42,7 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::placements::{Stage, replica_in};
 
-/// How often a catalog's leader retries the command to forget a group.
+/// How often a catalog's leader retries the command that removes a dropped group from the catalog.
 pub(super) const FINISH_DROP_RETRY_NS: u64 = 500_000_000;
 
 /// Builds the replicas and state machines of new groups.
@@ -132,7 +132,7 @@ pub(crate) struct PendingGroupCommand {
     pub(super) catalog: GroupIdx,
     /// The catalog slot that created the group; `None` for a new or a static group.
     pub(super) created_slot: Option<Slot>,
-    /// The outcome of the proposal.
+    /// The outcome of the proposed catalog command.
     pub(super) outcome: Arc<Mutex<Option<Outcome>>>,
     pub(super) deadline_ns: u64,
     pub(super) reply: ReplyTo<GroupOutcome>,
@@ -142,7 +142,7 @@ pub(crate) struct PendingGroupCommand {
 pub(crate) struct DynamicGroups {
     pub(crate) factory: GroupFactory,
     pub(super) receipts: Receipts,
-    /// The dynamic groups whose home is this shard.
+    /// The dynamic groups whose home (default) shard is this one.
     pub(super) by_slot: BTreeMap<(u64, Slot), GroupIdx>,
     /// Creation parameters of migrated groups, whose catalogs are on other shards.
     migrated: BTreeMap<(u64, Slot), InitialConfig>,
@@ -154,14 +154,14 @@ pub(crate) struct DynamicGroups {
     pub(super) changed: BTreeSet<u64>,
     /// Catalogs whose reconciliation is incomplete and must be retried.
     pub(super) unfinished: BTreeSet<u64>,
-    /// The WAL frame that records the latest deletions. No segment is reclaimed until it is durable.
+    /// The WAL frame that records the latest group deletions. No segment is reclaimed until it is durable.
     pub(super) deleting: Option<u64>,
     /// Groups that are being dropped.
     pub(super) dropping: BTreeMap<(u64, Slot), GroupIdx>,
     pub(super) commands: Vec<PendingGroupCommand>,
     /// The number of tombstones left by deleted groups.
     pub(super) dropped: usize,
-    /// When to retry the command to forget a group.
+    /// When to retry the command that removes a dropped group from the catalog.
     pub(super) finish_drop_retry_ns: BTreeMap<(u64, Slot), u64>,
 }
 
@@ -228,7 +228,7 @@ impl DynamicGroups {
         self.finish_drop_retry_ns.remove(&key);
     }
 
-    /// Unregisters a replica that moves to another node. Its `meta` entry, if any, remains until the group is dropped.
+    /// Unregisters a replica that moves to another node. Any `meta` file entry stays until the group is dropped.
     pub(super) fn unregister_moved(&mut self, group: &Group, slot: Slot) {
         let (id, key) = (group.ids.id, (group.ids.home, slot));
         self.unregister(key);
@@ -242,7 +242,7 @@ impl DynamicGroups {
         self.changed.insert(number);
     }
 
-    /// Schedules a retry of incomplete reconciliations.
+    /// Schedules a retry of the catalogs whose reconciliation is incomplete.
     pub(super) fn retry_unfinished(&mut self) {
         self.changed.append(&mut self.unfinished);
     }
@@ -256,12 +256,12 @@ impl DynamicGroups {
         self.initial_members.insert(first_shard as u64, members.clone());
     }
 
-    /// Whether a command is in flight or a group is being dropped.
+    /// Whether an admin command is in flight or a group is being dropped.
     pub(super) fn is_busy(&self) -> bool {
         !self.commands.is_empty() || !self.dropping.is_empty()
     }
 
-    /// Whether a command for this group is in flight.
+    /// Whether an admin command for this group is in flight.
     pub(super) fn has_command_for(&self, id: GroupId) -> bool {
         self.commands.iter().any(|command| command.change.group() == id)
     }
@@ -328,7 +328,7 @@ impl Catalog {
         }
     }
 
-    /// Responds to the commands that have completed or timed out. Called on ticks.
+    /// Responds to the admin commands that have completed or timed out. Called on ticks.
     pub(crate) fn complete_group_commands(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
         for command in std::mem::take(&mut self.dynamic.commands) {
             match self.group_command_outcome(&command, cx, groups) {
@@ -338,7 +338,7 @@ impl Catalog {
         }
     }
 
-    /// A command's outcome, or `None` if it must keep waiting.
+    /// An admin command's outcome, or `None` if it must keep waiting.
     fn group_command_outcome(
         &self,
         command: &PendingGroupCommand,
@@ -380,7 +380,7 @@ impl Catalog {
     }
 }
 
-/// If a drop names a uid and another group now has the id, returns that group. Only on the catalog's leader.
+/// If a drop command names a group's uid but another group now has the id, returns that group. Leader only.
 pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<MadeGroup> {
     let GroupChange::Drop(id, Some(uid)) = change else { return None };
     let (_, catalog) = groups.catalog_of(id).filter(|(idx, _)| groups[*idx].epoch().is_some())?;

@@ -71,7 +71,7 @@ const STUCK_NS: u64 = 10_000_000_000;
 /// The limit on replica ids that a peer may announce for migrated groups.
 const REPLICA_IDS_MAX: usize = 1 << 16;
 
-/// Persists in `meta` which shard hosts a group, or that the group no longer exists.
+/// Persists in the node's `meta` file which shard hosts a group, or that the group no longer exists.
 pub(crate) type MetaWriter = Arc<dyn Fn(MigrationUpdate) -> Result<(), String> + Send + Sync>;
 
 /// A migration message between two shards of a node.
@@ -105,25 +105,25 @@ impl std::fmt::Debug for MigrationMessage {
 
 /// The body of a migration message.
 pub(crate) enum MigrationBody {
-    /// Catalog's shard to source: migrate the group to shard `to`. `created_slot` is 0 for a static group.
+    /// To the source shard: migrate the group to shard `to`. `created_slot` is 0 for a static group.
     Start { created_slot: Slot, to: usize },
-    /// Source to target: the frozen group's state.
+    /// To the target shard: the migrating group's state.
     Begin(Box<Handoff>),
-    /// Target to source: everything sent so far is durable.
+    /// To the source shard: everything sent so far is durable.
     More,
-    /// Source to target: the group's next WAL records, in order.
+    /// To the target shard: the group's next WAL records, in order.
     Records { records: Vec<(RecordHeader, Vec<u8>)>, last: bool },
-    /// Target to source: the migration is committed.
+    /// To the source shard: the migration is committed.
     Committed,
-    /// Source to target: the group's in-memory state.
+    /// To the target shard: the group's in-memory state.
     HandoffMemory(Box<HandoffMemory>),
-    /// Source to target: abort, unless the commit has begun.
+    /// To the target shard: abort the migration, unless its commit has begun.
     Abort { reason: String },
-    /// Target to source: the migration is aborted.
+    /// To the source shard: the migration is aborted.
     Aborted { reason: String },
     /// Catalog's shard to hosting shard: the status of a migrated dynamic group.
     DropStatus { created_slot: Slot, status: DropStatus },
-    /// Hosting shard to catalog's shard: the group's final slot is chosen.
+    /// To the catalog's shard: a dropped group's final slot is chosen.
     FinalSlotChosen { created_slot: Slot },
     /// To the group's new shard: entries that were submitted on its old shard.
     Submitter(Box<Submitter>),
@@ -134,11 +134,11 @@ pub(crate) enum MigrationBody {
 pub(crate) enum DropStatus {
     /// The group is being dropped.
     Dropping,
-    /// The catalog has forgotten the group.
+    /// The catalog no longer lists the group.
     Dropped,
 }
 
-/// The durable state of a frozen group.
+/// The durable state of a group that is frozen for migration.
 pub(crate) struct Handoff {
     uid: u128,
     home: u64,
@@ -172,18 +172,18 @@ pub(crate) struct Migrations {
     /// When each failed migration may be retried.
     retry_ns: BTreeMap<GroupId, u64>,
     meta_deletions: Vec<MetaDeletion>,
-    /// Migrated groups that a local catalog has forgotten, and the WAL frame that records this.
+    /// Migrated groups that a local catalog no longer lists, and the WAL frame that records this.
     dropped_frames: BTreeMap<(u64, Slot), u64>,
     pub(super) write_meta: Option<MetaWriter>,
 }
 
-/// A dropped group whose `meta` entry has yet to be deleted.
+/// A dropped group whose entry in the node's `meta` file has yet to be deleted.
 struct MetaDeletion {
-    /// The group index that identifies the store's completion.
+    /// The group index that identifies the completion of the `meta` file update.
     idx: GroupIdx,
     group: GroupId,
     created_slot: Slot,
-    /// The entry is kept until this WAL frame is durable.
+    /// The `meta` file's entry is kept until this WAL frame is durable.
     after: u64,
     submitted: bool,
 }
@@ -231,7 +231,7 @@ impl Catalog {
         (storage.is_durable(frame) || is(Bug::GuestsGoEarly)).then_some(DropStatus::Dropped)
     }
 
-    /// Schedules the deletion of a dropped group's `meta` entry, once the WAL has made the drop durable.
+    /// Schedules the deletion of a dropped group's entry in the `meta` file, once the WAL has made the drop durable.
     pub(super) fn schedule_meta_deletion(&mut self, idx: GroupIdx, group: GroupId, created_slot: Slot) {
         let after = self.dynamic.deleting.unwrap_or(0);
         self.migrations.meta_deletions.push(MetaDeletion { idx, group, created_slot, after, submitted: false });
@@ -248,7 +248,7 @@ impl Catalog {
         }
     }
 
-    /// Completes the deletion of a dropped group's `meta` entry.
+    /// Completes the deletion of a dropped group's entry in the `meta` file.
     fn on_meta_deleted(&mut self, idx: GroupIdx, result: Result<(), String>, cx: &Context) {
         let deletions = &mut self.migrations.meta_deletions;
         let Some(position) = deletions.iter().position(|deletion| deletion.idx == idx && deletion.submitted) else {

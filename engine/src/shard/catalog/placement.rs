@@ -26,7 +26,7 @@ use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Command, Stage};
 use commands::PlacementCommands;
 
-/// The limits on replica incarnations per wire frame, and per peer.
+/// The limits on announced replica incarnations per wire frame, and per peer.
 const INCARNATIONS_PER_FRAME: usize = 4096;
 const INCARNATIONS_MAX: usize = 1 << 20;
 
@@ -35,9 +35,9 @@ pub(crate) struct ReplicaPlacement {
     assignment: Assignment,
     /// When to take the next step of a replica move.
     due_ns: u64,
-    /// The commit index when this leader began to wait for new voters.
+    /// The commit index that new voters must reach: this leader's, when it began to wait for them.
     goal: Option<Slot>,
-    /// The peers that have reached `goal`.
+    /// The peers that have reached the commit index in `goal`.
     caught_up: Vec<usize>,
     /// This leader is being removed, and has already attempted a leadership transfer.
     transfer_attempted: bool,
@@ -68,9 +68,9 @@ pub(crate) struct PlacementState {
     evicting: BTreeMap<GroupIdx, u64>,
     /// Groups with a replica move in progress.
     moving: BTreeSet<GroupIdx>,
-    /// A local catalog has placements, so peers must support placement.
+    /// A local catalog places groups on specific nodes, so peers must support placement.
     in_use: bool,
-    /// When to recompute which peers are needed.
+    /// When to recompute which peers need a connection.
     connections_due_ns: u64,
     /// For the driver: reader cursors to set, or to delete (`None`).
     pub(super) cursor_updates: Vec<(GroupId, String, Option<u64>)>,
@@ -81,12 +81,12 @@ impl PlacementState {
         !self.commands.pending.is_empty() || !self.deferred.is_empty() || !self.moving.is_empty()
     }
 
-    /// Whether a command for this group is in flight.
+    /// Whether a placement command for this group is in flight.
     pub(super) fn has_command_for(&self, id: GroupId) -> bool {
         self.commands.pending.iter().any(|pending| pending.group() == Some(id))
     }
 
-    /// Whether a command that gives this node a replica is in flight.
+    /// Whether a placement command that gives this node a replica is in flight.
     pub(super) fn has_command_naming(&self, node: NodeId) -> bool {
         self.commands.pending.iter().any(|pending| match &pending.command {
             Command::Create { nodes, .. } | Command::Set { nodes, .. } => nodes.contains(&node),
@@ -116,7 +116,7 @@ impl Catalog {
         }
     }
 
-    /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
+    /// Schedules all groups placed on specific nodes for reconciliation: at startup, and when peers are added.
     pub(crate) fn schedule_all_placed(&mut self, groups: &Groups, peers: &mut Peers) {
         for idx in groups.indexes() {
             if groups[idx].kind == GroupKind::Catalog {
@@ -125,7 +125,7 @@ impl Catalog {
         }
     }
 
-    /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
+    /// Schedules reconciliation of a catalog's last changed group, or of `all` its groups placed on specific nodes.
     pub(crate) fn schedule_placed(&mut self, catalog_idx: GroupIdx, all: bool, groups: &Groups, peers: &mut Peers) {
         let Some(placements) = groups[catalog_idx].apply.catalog.placements() else { return };
         self.placing.changed.insert(placements.last);
@@ -151,7 +151,7 @@ fn profile(cx: &Context) -> Profile {
     }
 }
 
-/// Responds to a peer's greeting with this node's profile.
+/// Responds to a peer's first placement message with this node's placement profile.
 pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

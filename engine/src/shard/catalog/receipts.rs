@@ -29,7 +29,7 @@ struct Receipt {
     crc: u32,
 }
 
-/// The latest creations in a shard's catalogs, including groups that have since been dropped.
+/// The latest group creations in a shard's catalogs, including groups that have since been dropped.
 #[derive(Default)]
 pub(crate) struct Receipts(VecDeque<Receipt>);
 
@@ -42,7 +42,7 @@ impl Receipts {
         self.0.push_back(Receipt { group, slot, crc });
     }
 
-    /// The slot in which a request with this token created the group.
+    /// The slot in which a request with this idempotency token created the group.
     pub(crate) fn find(&self, group: GroupId, token: u64) -> Option<Slot> {
         let crc = token_entries(Some(token)).with_parts(body_crc);
         self.0

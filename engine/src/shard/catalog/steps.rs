@@ -103,7 +103,7 @@ impl Shard {
         if gone.len() + new.len() < changes {
             dynamic.unfinished.insert(number);
         }
-        // Dropped groups of which only the `meta` entry is left.
+        // Dropped groups of which only the entry in the `meta` file is left.
         let orphans = dynamic.migrated_home.range(keys.clone()).map(|((_, slot), (id, _))| (*slot, *id));
         let orphans: Vec<_> = orphans.filter(|(slot, _)| slot <= applied && catalog.get(*slot).is_none()).collect();
         // The state machine deletes its data before the WAL forgets the group, so a crash repeats the call.
@@ -171,7 +171,7 @@ impl Shard {
         self.cx.emit_event(Event::GroupDropped { group: id });
     }
 
-    /// Applies the catalog's status to a migrated group. The catalog's shard repeats it, so it can be ignored for now.
+    /// Applies the catalog's drop status to a migrated group. The status is sent repeatedly, so ignoring it is safe.
     pub(super) fn on_drop_status(&mut self, id: GroupId, slot: Slot, status: DropStatus) {
         let Some(idx) = self.groups.find(id).filter(|idx| self.groups[*idx].kind == GroupKind::Dynamic(slot)) else {
             return;
@@ -237,7 +237,7 @@ impl Shard {
         }
     }
 
-    /// Periodically notifies the catalog's shard that a group's final slot is chosen.
+    /// Periodically notifies the catalog's shard that a dropped group's final slot is chosen.
     fn report_final_slot(&mut self, key: (u64, Slot), idx: GroupIdx) {
         if self.catalog.dynamic.finish_drop_retry_ns.get(&key).is_none_or(|due_ns| *due_ns <= self.cx.now_ns) {
             self.catalog.dynamic.finish_drop_retry_ns.insert(key, self.cx.now_ns + FINISH_DROP_RETRY_NS);
@@ -245,7 +245,7 @@ impl Shard {
         }
     }
 
-    /// Proposes to forget a group whose final slot is chosen, if this node leads its catalog.
+    /// Proposes to unlist a dropped group whose final slot is chosen, if this node leads its catalog.
     pub(crate) fn propose_finish_drop(&mut self, id: GroupId, slot: Slot) {
         let idx = self.groups.catalog(self.cx.shard_map.catalog(id)).expect("routed to the catalog's shard");
         if self.groups[idx].epoch().is_some() {
@@ -322,12 +322,12 @@ impl Shard {
         match change {
             GroupChange::Create(..) if is_static => return Err(GroupError::Configured(id)),
             GroupChange::Drop(..) if is_static && assignment.is_none() => return Err(GroupError::Configured(id)),
-            // A placed group stays on its catalog's shard.
+            // A group placed on specific nodes stays on its catalog's shard.
             GroupChange::Migrate(..) if assignment.is_some() => return Err(GroupError::Busy),
             GroupChange::Migrate(_, shard) if shard >= self.cx.shards => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.cx.shards });
             }
-            // Nodes with a different shard count could not reach the group there.
+            // Nodes with a different shard count could not reach the group on the target shard.
             GroupChange::Migrate(_, shard)
                 if shard != self.cx.shard_map.shard(id) && self.peers.other_shard_counts().next().is_some() =>
             {

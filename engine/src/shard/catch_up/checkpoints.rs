@@ -34,7 +34,7 @@ use crate::state::apply::ApplyState;
 use crate::state::formats::EXTENDED_CHECKPOINTS;
 use crate::state::group_idx::GroupIdx;
 
-/// The limit on concurrent writes of large checkpoints: each holds a frozen view in memory.
+/// The limit on concurrent writes of large checkpoints: each holds a state machine snapshot in memory.
 const LARGE_WRITES_MAX: usize = 2;
 /// How many queued large checkpoints a small one may overtake. Bounds the work per tick.
 const OVERTAKEN_MAX: usize = 256;
@@ -108,15 +108,15 @@ pub(crate) struct GroupCheckpoints {
     /// The group is in the shard's `due` queue.
     queued: bool,
     waiters: Vec<CheckpointReply>,
-    /// How many `waiters`, from the front, predate the checkpoint being written.
+    /// How many of the first callers in `waiters` predate the checkpoint being written.
     covered_waiters: usize,
     taken_ns: u64,
     /// When the newest checkpoint became durable.
     pub(super) durable_ns: u64,
     not_before_ns: u64,
-    /// By peer index.
+    /// The checkpoint and log retained for each peer that is catching up, by peer index.
     pub(super) served: BTreeMap<usize, PeerRetention>,
-    /// The store holds the state machine and is restoring it.
+    /// The checkpoint store holds the state machine and is restoring it.
     pub(crate) restoring: bool,
     /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
     pub(crate) needs_fetch: bool,
@@ -210,16 +210,16 @@ pub(crate) struct Checkpoints {
     pub(super) policy: CheckpointPolicy,
     /// Operations to submit to the checkpoint store.
     pub(super) ops: Vec<StoreOp>,
-    /// Groups whose checkpoint is due. A removed group's entry stays until its turn, and is then skipped.
+    /// Groups whose checkpoint is due. A removed group's entry stays until it reaches the front, and is then skipped.
     due: VecDeque<GroupIdx>,
     /// Groups whose checkpoint is being written, and whether it may be large.
     writing: BTreeMap<GroupIdx, bool>,
     /// The size of the last checkpoint written: the estimate for groups that have none yet.
     last_bytes: u64,
     sweep_ns: u64,
-    /// When to check again for groups that will soon block a segment's reclamation.
+    /// When to check again for groups that will soon block a WAL segment's reclamation.
     ahead_ns: u64,
-    /// The newest segment that this check has covered.
+    /// The newest WAL segment that the check for early checkpoints has covered.
     ahead_generation: u64,
     pub(super) transfers: CheckpointTransfers,
 }
@@ -430,7 +430,7 @@ impl CatchUp {
         let group = &mut groups[idx];
         let has_machine = group.has_machine();
         let checkpoints = &mut group.checkpoints;
-        // An apply thread freezes the state machine when it reaches this state, however far it lags now.
+        // An apply thread snapshots the state machine when it reaches this apply state, however far it lags now.
         let will_reach = applier.scheduler().has_threads()
             && group.delivery.machine_next() < group.apply.next_index
             && !checkpoints.needs_fetch;
@@ -460,7 +460,7 @@ impl CatchUp {
         }
     }
 
-    /// Writes a view of the state machine, frozen at `state`, as a checkpoint.
+    /// Writes a snapshot of the state machine, taken at `state`, as a checkpoint.
     pub(crate) fn write_view(
         &mut self,
         idx: GroupIdx,
@@ -562,7 +562,7 @@ impl CatchUp {
         checkpoints.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
     }
 
-    /// Cleans up after a store operation whose group has been removed.
+    /// Cleans up after a checkpoint store operation whose group has been removed.
     pub(super) fn on_store_for_removed_group(&mut self, done: StoreDone, groups: &Groups) {
         let Some(idx) = done.group() else { return };
         let uid = groups[idx].ids.uid;
@@ -592,7 +592,7 @@ impl CatchUp {
     }
 }
 
-/// Fails the waiting callers and starts the backoff.
+/// Fails the callers that wait for the checkpoint, and starts the retry backoff.
 pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
     mark(Mark::CheckpointFailed);
     group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
@@ -607,7 +607,7 @@ pub(super) fn retain_for_peer(group: &mut Group, peer: usize, slot: Slot, cx: &C
     group.checkpoints.served.insert(peer, PeerRetention { slot, until_ns });
 }
 
-/// Handles a peer's learn request: if the peer is catching up from a checkpoint, extends the log's retention.
+/// Handles a peer's catch-up request: if the peer is catching up from a checkpoint, extends the log's retention.
 pub(super) fn extend_peer_retention(group: &mut Group, peer: usize, from: Slot, cx: &Context) {
     let now_ns = cx.now_ns;
     let served = group.checkpoints.served.get_mut(&peer);

@@ -102,7 +102,7 @@ pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut P
     }
 }
 
-/// Broadcasts the leader's checksum when its group quiesces.
+/// Broadcasts the leader's checksum when its group goes idle.
 pub(crate) fn broadcast_final_checksum(group: &mut Group, peers: &mut Peers) {
     let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
     if group.replica.leads() && sum.slot == group.replica.log().chosen() {

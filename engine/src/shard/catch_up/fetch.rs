@@ -25,11 +25,11 @@ use crate::state::group_idx::GroupIdx;
 
 /// Chunks of one checkpoint that may be requested but not yet stored.
 const PULLS_MAX: u64 = 4;
-/// Checkpoint reads for peers that may be in flight at the store.
+/// Checkpoint reads for peers that may be in flight at the checkpoint store.
 pub(crate) const TRANSFER_READS_MAX: usize = 64;
 /// A fetch that receives nothing for this long repeats its request.
 const FETCH_TIMEOUT_NS: u64 = 1_000_000_000;
-/// Retries before a fetch accepts another peer's offer.
+/// Retries before a checkpoint fetch accepts another peer's offer.
 const RETRIES_MAX: u32 = 3;
 /// How often to request a checkpoint for a state machine that needs one.
 const WANT_INTERVAL_NS: u64 = 500_000_000;
@@ -40,9 +40,9 @@ pub(crate) struct CheckpointFetch {
     peer: usize,
     offer: CheckpointInfo,
     part: FetchId,
-    /// The store has reported the offset to resume from.
+    /// The checkpoint store has reported the offset to resume from.
     begun: bool,
-    /// Bytes requested from the peer, submitted to the store, and written by the store.
+    /// Bytes requested from the peer, submitted to the checkpoint store, and written.
     requested: u64,
     appended: u64,
     stored: u64,
@@ -105,7 +105,7 @@ impl CatchUp {
                 let stalled_peer = fetch.peer;
                 group.checkpoints.fetch = None;
                 if stalled_peer == peer {
-                    // This peer makes offers but sends no data: wait for the next offer.
+                    // This peer offers checkpoints but sends no data: wait for the next offer.
                     return;
                 }
             } else {
@@ -160,7 +160,7 @@ impl CatchUp {
         }
     }
 
-    /// Requests chunks, up to the in-flight limit and the rate limit.
+    /// Requests checkpoint chunks, up to the in-flight limit and the rate limit.
     fn request_chunks(&mut self, group: &mut Group, cx: &Context, peers: &mut Peers) {
         let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
         loop {
@@ -234,7 +234,7 @@ impl CatchUp {
         }
     }
 
-    /// Retries stalled fetches and requests missing checkpoints. Called on ticks.
+    /// Retries stalled checkpoint fetches and requests missing checkpoints. Called on ticks.
     pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
         let now_ns = cx.now_ns;
         let mut fetching = std::mem::take(&mut self.checkpoints.transfers.fetching);
@@ -289,14 +289,14 @@ impl CatchUp {
     }
 }
 
-/// Returns whether the message was queued.
+/// Sends a peer a checkpoint message. Returns whether it was queued.
 pub(super) fn send_checkpoint(group: &Group, peer: usize, message: &CheckpointMessage, peers: &mut Peers) -> bool {
     let mut record = Vec::new();
     message.append(group.ids.uid, &mut record);
     peers[peer].push_bulk(RecordChunk::Owned(record))
 }
 
-/// Ends the fetch. The next offer starts a new one.
+/// Ends a failed checkpoint fetch. A peer's next offer starts a new one.
 pub(super) fn fetch_failed(group: &mut Group, reason: &str, peers: &Peers) {
     mark(Mark::FetchFailed);
     if let Some(fetch) = group.checkpoints.fetch.take() {

@@ -18,11 +18,11 @@ pub(super) const ENTRY_FETCH_TIMEOUT_NS: u64 = 5_000_000_000;
 pub(crate) struct MissingEntries {
     /// The first missing index.
     pub(super) from: u64,
-    /// When a peer first reported it trimmed.
+    /// When a peer first reported the first missing entry as trimmed.
     pub(super) since_ns: u64,
     /// The peers that have trimmed `from`.
     pub(super) trimmed_by: BTreeSet<usize>,
-    /// The lowest first index among those peers' logs.
+    /// The lowest first index in the logs of the peers in `trimmed_by`.
     pub(super) lowest_first_index: u64,
 }
 
@@ -34,7 +34,7 @@ impl MissingEntries {
 }
 
 impl CatchUp {
-    /// Sends the state machine to the store to be restored, once the checkpoint's WAL record is durable.
+    /// Sends the state machine to the checkpoint store to be restored, once the checkpoint's WAL record is durable.
     pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
         let is_durable = |seq| group.records.durable() >= seq || is(Bug::CheckpointsAreInstalledEarly);

@@ -12,7 +12,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 
-/// Whether a learner should poll rarely: no peer had more, and nobody is waiting for it.
+/// Whether a learner should poll rarely: no peer had newer slots, and nobody is waiting for it.
 pub(crate) fn polls_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
     let configuration = group.replica.configuration();
     // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.

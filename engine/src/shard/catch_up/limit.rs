@@ -28,14 +28,14 @@ use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
-/// Unused capacity accumulates for at most this long.
+/// Unused capacity under the rate limit accumulates for at most this long.
 const BURST_NS: u64 = 50_000_000;
 /// The rate limit is lifted after this long without a commit. Must exceed a request's queueing time: if all replicas
 /// lag, only responses reveal commits.
 const QUIET_NS: u64 = 1_000_000_000;
-/// Per-value overhead, charged against the rate limit.
+/// Overhead per Paxos value, charged against the rate limit.
 const VALUE_OVERHEAD_BYTES: u64 = 1 << 10;
-/// The limit on requests in flight.
+/// The limit on catch-up requests in flight.
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// The limit on response bytes in flight, estimated from each group's previous response.
 const IN_FLIGHT_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
@@ -93,19 +93,19 @@ impl Deficit {
     }
 }
 
-/// The state of a replica's learn requests.
+/// The state of a replica's catch-up (learn) requests.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct LearnState {
     pub(super) pacing: Pacing,
-    /// The group is in the queue, possibly as a stale entry.
+    /// The group is in the queue of catch-up requests, possibly as a stale entry.
     pub(super) queued: bool,
-    /// The size of the previous response.
+    /// The size of the previous catch-up response.
     last_bytes: usize,
-    /// The size limit for the next response; zero for the default.
+    /// The size limit for the next catch-up response; zero for the default.
     next_bytes: usize,
     /// The highest commit index in a response during this catch-up; zero before the first.
     pub(super) known_chosen: Slot,
-    /// Consecutive timeouts.
+    /// Consecutive timeouts of catch-up requests.
     pub(super) timeouts: u8,
 }
 
@@ -142,29 +142,29 @@ impl LearnState {
     }
 }
 
-/// How a replica's learn requests are scheduled.
+/// How a replica's catch-up (learn) requests are scheduled.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum Pacing {
-    /// Requests are throttled; none is queued.
+    /// Catch-up requests are throttled; none is queued.
     #[default]
     Throttled,
-    /// A request is queued.
+    /// A catch-up request is queued.
     Queued,
-    /// Requests skip the queue: the leader may be waiting for this replica's vote.
+    /// Catch-up requests skip the queue: the leader may be waiting for this replica's vote.
     Urgent,
 }
 
-/// A learn request that counts towards [`REQUESTS_MAX`].
+/// A catch-up request that counts towards [`REQUESTS_MAX`].
 #[derive(Clone, Copy, Debug)]
 struct InFlightLearn {
     idx: GroupIdx,
-    /// The size of the group's previous response.
+    /// The size of the group's previous catch-up response.
     bytes: usize,
     /// The group's last record when the request ended. The request completes once that record is durable.
     ended_at: Option<RecordSeq>,
 }
 
-/// A shard's queued and in-flight learn requests.
+/// A shard's queued and in-flight catch-up (learn) requests.
 #[derive(Debug)]
 pub(crate) struct CatchUpLimit {
     /// `None` for no rate limit.
@@ -172,11 +172,11 @@ pub(crate) struct CatchUpLimit {
     in_flight: Vec<InFlightLearn>,
     /// Each group in [`Pacing::Queued`], once, plus stale entries.
     pub(super) waiting: VecDeque<GroupIdx>,
-    /// Bytes of the current response received so far.
+    /// Bytes of the current catch-up response received so far.
     response_bytes: usize,
-    /// The time of the last commit that did not depend on these requests.
+    /// The time of the last commit that did not depend on catch-up requests.
     last_commit_ns: u64,
-    /// Covers only groups with a large backlog.
+    /// How far catch-up lags behind its target rate, in the groups with a large backlog.
     deficit: Deficit,
 }
 
@@ -192,24 +192,24 @@ impl CatchUpLimit {
         }
     }
 
-    /// Whether the queue is non-empty.
+    /// Whether any catch-up request is queued.
     pub(crate) fn has_queued(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// The queue's length.
+    /// The number of queued catch-up requests.
     #[cfg(feature = "simulation")]
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The number of requests in flight.
+    /// The number of catch-up requests in flight.
     #[cfg(feature = "simulation")]
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// Whether a group's request may be sent now.
+    /// Whether a group's catch-up request may be sent now.
     fn has_room(&self, idx: GroupIdx, now_ns: u64) -> bool {
         let idle = self.in_flight.iter().all(|request| request.idx != idx);
         let bytes: usize = self.in_flight.iter().map(|request| request.bytes).sum();
@@ -239,7 +239,7 @@ impl CatchUpLimit {
         }
     }
 
-    /// Charges a received value against the rate limit.
+    /// Charges a received Paxos value against the rate limit.
     fn charge(&mut self, bytes: usize, now_ns: u64) {
         // Charge nothing while the limit is lifted. The debt would later block all requests, and with them the
         // responses that reveal the commit rate.
@@ -250,7 +250,7 @@ impl CatchUpLimit {
         }
     }
 
-    /// Adds a value to the current response. Returns the response's total size at its last value.
+    /// Adds a Paxos value to the current catch-up response. Returns the response's total size at its last value.
     fn count_response_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
         self.response_bytes += bytes;
         last.then(|| std::mem::take(&mut self.response_bytes))
@@ -286,12 +286,12 @@ impl CatchUpProgress {
 }
 
 impl Group {
-    /// Whether a replica's requests are throttled, which is the case if nobody is waiting for its vote.
+    /// Whether a replica's catch-up requests are throttled, which is the case if nobody is waiting for its vote.
     fn is_learn_throttled(&self) -> bool {
         (self.replica.leader().is_some() || !self.replica.votes()) && self.catch_up.pacing != Pacing::Urgent
     }
 
-    /// Whether the group's request is still queued, so that its timeout is no peer's fault.
+    /// Whether the group's catch-up request is still queued, so that its timeout is no peer's fault.
     pub(crate) fn is_learn_queued(&self) -> bool {
         self.catch_up.pacing == Pacing::Queued && self.election.timer() == Timer::Learn
     }
@@ -381,7 +381,7 @@ impl CatchUp {
         self.limit.record_commit(cx.now_ns);
     }
 
-    /// Drops the requests of a removed group.
+    /// Drops the catch-up requests of a removed group.
     pub(crate) fn forget_learning(&mut self, idx: GroupIdx) {
         self.limit.waiting.retain(|queued| *queued != idx);
         self.limit.in_flight.retain(|request| request.idx != idx);

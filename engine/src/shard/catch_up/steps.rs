@@ -1,4 +1,4 @@
-//! The catch-up steps that drive a replica or span parts: handling checkpoint messages and store completions,
+//! The catch-up steps that drive a replica or span components: handling checkpoint messages and store completions,
 //! installing checkpoints and apply states, and sending and serving learn requests.
 
 use synod_core::planted::{Bug, is};
@@ -188,7 +188,7 @@ impl Shard {
         }
     }
 
-    /// Sends queued requests as the limits allow. Called when time has passed or a WAL frame has become durable.
+    /// Sends queued catch-up requests as the limits allow. Called as time passes and as WAL frames become durable.
     pub(crate) fn send_queued_learns(&mut self) {
         while let Some(idx) = self.catch_up.limit.waiting.front().copied() {
             let group = &self.groups[idx];
@@ -213,7 +213,7 @@ impl Shard {
     pub(crate) fn on_store(&mut self, done: StoreDone) {
         let Self { cx, groups, peers, storage, catch_up, catalog, .. } = self;
         match done {
-            // These belong to migrations, in which the group may be a tombstone.
+            // These completions belong to migrations, in which the group may be a tombstone.
             StoreDone::Exported { group, result } => self.on_exported(group, result),
             StoreDone::Imported { group, result } => catalog.on_imported(group, result, cx, groups, storage, catch_up),
             StoreDone::MigrationPersisted { group, result } => catalog.on_meta_written(group, result, cx),
@@ -363,7 +363,7 @@ impl Shard {
         let log = group.replica.log();
         if from <= log.floor() {
             let records = self.storage.index().range(group.ids.uid, from.0, bytes_max as u64);
-            // Stop at a gap, and at the floor: slots above it may not be on disk yet.
+            // Stop at a gap, and at the last slot evicted from memory: later slots may not be on disk yet.
             let locations: Vec<RecordPlace> = (from.0..=log.floor().0)
                 .zip(records)
                 .take_while(|(expected, (slot, _))| slot == expected)

@@ -15,7 +15,7 @@ use crate::codec::wire::CLIENT_REPLY;
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;
-/// Capacity of an outbox's bulk queue. Large enough for any response that passed the check against
+/// Capacity of a client outbox's queue for large responses. Large enough for any response that passed the check against
 /// `OUTBOXES_BYTES_MAX`.
 pub(super) const BULK_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX;
 

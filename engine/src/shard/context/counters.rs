@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use crate::api::outcome::{ProposeError, Rejection};
 use crate::metrics::histogram;
 
-/// Failure labels. All are exported from the start, because a rate needs a 0 before the first failure.
+/// Metric labels for failed proposals. All are exported from the start: a rate needs a 0 before the first failure.
 const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "superseded", "unknown"];
 
 /// Counters since the shard started.

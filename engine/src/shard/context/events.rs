@@ -11,7 +11,7 @@ use crate::api::outcome::{Epoch, GroupId, NodeId};
 pub enum Event {
     /// The group's leader changed, or became unknown. This node is reported as leader only once it accepts proposals.
     LeaderChanged {
-        /// The group.
+        /// The group whose leader changed.
         group: GroupId,
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -20,7 +20,7 @@ pub enum Event {
     },
     /// The group's membership changed.
     ConfigurationChanged {
-        /// The group.
+        /// The group whose membership changed.
         group: GroupId,
         /// The configuration's version, which grows with each change.
         version: u64,
@@ -31,27 +31,27 @@ pub enum Event {
     },
     /// A dynamic group was created and has a replica on this node. Not repeated after a restart.
     GroupMade {
-        /// The group.
+        /// The created group.
         group: GroupId,
     },
     /// The group was dropped, and its replica on this node was deleted.
     GroupDropped {
-        /// The group.
+        /// The dropped group.
         group: GroupId,
     },
     /// A replica of the group is moving to this node. It starts empty and catches up.
     GroupArrived {
-        /// The group.
+        /// The group that is moving to this node.
         group: GroupId,
     },
     /// The group moved to other nodes, and its replica on this node was deleted.
     GroupLeft {
-        /// The group.
+        /// The group that left this node.
         group: GroupId,
     },
     /// This node took and persisted a checkpoint of the group's state machine.
     CheckpointTaken {
-        /// The group.
+        /// The checkpointed group.
         group: GroupId,
         /// The last index that the checkpoint covers.
         index: u64,
@@ -59,7 +59,7 @@ pub enum Event {
     /// The group's state machine was restored from another node's checkpoint, because the entries it needed were
     /// trimmed.
     CheckpointInstalled {
-        /// The group.
+        /// The restored group.
         group: GroupId,
         /// The last index that the checkpoint covers.
         index: u64,
@@ -67,45 +67,45 @@ pub enum Event {
     /// This replica and another node's have diverged at or before a slot that both applied: one node's memory or disk
     /// is corrupt. A replica that differs from a majority of voters stops.
     ReplicasDiffer {
-        /// The group.
+        /// The group whose replicas diverged.
         group: GroupId,
-        /// The slot.
+        /// The slot at or before which the replicas diverged.
         slot: u64,
-        /// The other node.
+        /// The node of the other replica.
         node: NodeId,
     },
     /// The group migrated from another shard of this node.
     GroupMoved {
-        /// The group.
+        /// The migrated group.
         group: GroupId,
         /// The group's new shard.
         shard: usize,
     },
     /// A shard connected to another node for the first time, or reached it again after [`PeerLost`](Event::PeerLost).
     PeerConnected {
-        /// The shard.
+        /// The local shard that connected.
         shard: usize,
-        /// The other node.
+        /// The node that the shard reached.
         node: NodeId,
     },
     /// Another node's shard timed out, so the groups it led elect new leaders. Its groups may still have a quorum.
     PeerLost {
-        /// The shard.
+        /// The local shard that detected the timeout.
         shard: usize,
-        /// The other node.
+        /// The node that timed out.
         node: NodeId,
     },
     /// The disk has no space for the shard's WAL to grow. Its groups reject proposals until space is freed.
     DiskFull {
-        /// The shard.
+        /// The shard whose WAL cannot grow.
         shard: usize,
     },
     /// The shard's WAL has reached `wal_mib_max` and this group prevents trimming, so proposals are rejected. Repeated
     /// every minute while the condition lasts.
     LogFull {
-        /// The shard.
+        /// The shard whose WAL is full.
         shard: usize,
-        /// The group, or the first of several.
+        /// The group that prevents trimming, or the first of several.
         group: GroupId,
         /// Why the WAL cannot be trimmed, for humans.
         why: String,
@@ -113,7 +113,7 @@ pub enum Event {
     /// Entries left a group's retention [window](crate::Keep::Window) and were deleted without being read on this node.
     /// Reported at most once an hour per group, covering all such entries since the last report.
     EntriesUnread {
-        /// The group.
+        /// The group whose entries were deleted.
         group: GroupId,
         /// The first unread index.
         first: u64,
@@ -122,18 +122,18 @@ pub enum Event {
     },
     /// Disk space is available again after [`DiskFull`](Event::DiskFull).
     DiskHasRoom {
-        /// The shard.
+        /// The shard whose WAL can grow again.
         shard: usize,
     },
     /// The shard's WAL has synced much more slowly than other nodes' for several seconds. The shard transfers
     /// leadership of its groups to those nodes.
     DiskSlow {
-        /// The shard.
+        /// The shard whose WAL is slow.
         shard: usize,
     },
     /// Sync latency is back to normal after [`DiskSlow`](Event::DiskSlow).
     DiskRecovered {
-        /// The shard.
+        /// The shard whose WAL has recovered.
         shard: usize,
     },
 }

@@ -39,7 +39,7 @@ pub(crate) enum PrefetchFor {
     Close,
     /// Applies the next slot.
     Apply,
-    /// Evicts the oldest value from memory.
+    /// Evicts the oldest Paxos value from memory.
     Evict,
 }
 
@@ -68,7 +68,7 @@ impl Groups {
         }
     }
 
-    /// Resolves the uids in a wire frame to group indexes, in order. Empty if prefetching is off.
+    /// Resolves the group uids in a wire frame to group indexes, in order. Empty if prefetching is off.
     pub(crate) fn resolve_uids(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
         if self.len() < self.prefetch_min {
             return Vec::new();

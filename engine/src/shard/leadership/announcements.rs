@@ -20,7 +20,7 @@ use crate::shard::groups::prefetch::fetch_one;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 
-/// Maintenance ticks between announcements of a group that is not quiescent.
+/// Maintenance ticks between commit index announcements of a group that is not quiescent.
 pub(super) const REANNOUNCE_TICKS: u32 = 25;
 /// Maintenance ticks without a chosen slot before the leader sends its commit index.
 pub(super) const IDLE_TICKS: u32 = 2;
@@ -29,14 +29,14 @@ pub(super) const QUIESCE_TICKS: u32 = 12;
 /// A shard with more non-quiescent groups than this counts as having many.
 pub(super) const ACTIVE_GROUPS_MAX: usize = 250;
 
-/// How far a group is from being quiescent.
+/// How far a group is from being quiescent: idle, with its commit index persisted by every voter.
 #[derive(Default)]
 pub(crate) struct CommitAnnouncer {
     /// If the next maintenance tick checks the group: the number of ticks since it was listed.
     pub(super) idle_ticks: Option<u32>,
     /// The number of maintenance ticks that found the group busy.
     pub(super) busy_ticks: u32,
-    /// In the shard's list of groups that [linger](self).
+    /// In the shard's list of groups that [linger](self): repeat their commit index round-robin.
     pub(super) lingers: bool,
 }
 
@@ -60,14 +60,14 @@ impl Leadership {
         }
     }
 
-    /// Queues the group's next round-robin announcement.
+    /// Queues the group's next round-robin commit index announcement.
     pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
         if !std::mem::replace(&mut groups[idx].announcer.lingers, true) {
             self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
         }
     }
 
-    /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
+    /// Called on a voter's response: a group that can now quiesce skips the round-robin announcement queue.
     pub(crate) fn end_lingering(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &groups[idx];
         if group.announcer.lingers

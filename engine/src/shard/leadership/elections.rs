@@ -30,23 +30,23 @@ use crate::state::payload::Payload;
 const ELECTIONS_MAX: usize = 1024;
 /// With this many concurrent elections, the elections themselves may be slowing responses down.
 const STORM_ELECTIONS: usize = 64;
-/// The most that an election storm delays timers.
+/// The most that a burst of concurrent elections delays timers.
 const GRACE_NS_MAX: u64 = 2_000_000_000;
 /// The election timeout: the duration of one attempt, and the wait for a new leader after losing one.
 pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
-/// The timeout of a node that defers to others, as in a new group whose preferred leader is another node.
+/// The election timeout of a node that defers to others, as in a new group whose preferred leader is another node.
 const ELECTION_DEFERRED_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
-/// The timeout of a group's preferred leader.
+/// The election timeout of a group's preferred leader.
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
-/// The limit on a preferred leader's early attempts, in case it cannot win.
+/// The limit on a preferred leader's election attempts with the short timeout, in case it cannot win.
 const PREFERRED_TRIES: u32 = 40;
 /// How long a leader waits for its quorum.
 const PROGRESS_NS: u64 = 400_000_000;
-/// The timeout of a learn request.
+/// The timeout of a catch-up request.
 const LEARN_NS: u64 = 500_000_000;
 /// A learner's polling interval after no peer has responded.
 const LEARN_RARELY_NS: u64 = 10_000_000_000;
-/// The timeout of a learn request to an unreachable peer, if another peer is reachable.
+/// The timeout of a catch-up request to an unreachable peer, if another peer is reachable.
 const LEARN_UNREACHABLE_NS: u64 = 5_000_000;
 /// How often leaders recheck their quorums while the same peers stay unresponsive.
 pub(crate) const QUORUM_RECHECK_NS: u64 = 200_000_000;
@@ -57,9 +57,9 @@ pub(crate) enum ElectionState {
     /// No election is queued or running.
     #[default]
     None,
-    /// The timer has fired, and the group is queued.
+    /// The election timer has fired, and the group waits in the election queue.
     Due,
-    /// The election counts towards the limit.
+    /// The election counts towards the limit on concurrent elections.
     Running,
     /// Another node is campaigning in a leadership transfer. A second candidate would depose it as soon as it wins.
     Transferring,
@@ -71,7 +71,7 @@ pub(crate) struct Elections {
     pub(super) timers: BTreeSet<(u64, GroupIdx)>,
     /// A FIFO queue of the [`ElectionState::Due`] groups, plus stale entries.
     pub(super) due: VecDeque<GroupIdx>,
-    /// The number of elections that count towards the limit, `max`.
+    /// The number of running elections, which `max` limits.
     pub(super) running: usize,
     pub(crate) max: usize,
     /// How long the last WAL frame took to become durable.
@@ -119,7 +119,7 @@ pub(crate) struct GroupElection {
     pub(super) state: ElectionState,
     /// The armed timer and its deadline; no deadline once it has fired.
     pub(super) timer: (Timer, Option<u64>),
-    /// The time of its entry in the shard's timer queue: at or before its deadline.
+    /// The time of the group's entry in the shard's timer queue: at or before its deadline.
     pub(super) timer_queued: Option<u64>,
     /// The leader last reported to the event listener.
     pub(super) reported_leader: Option<Ballot>,
@@ -177,7 +177,7 @@ impl Group {
         self.replica.timer() == Timer::Election || self.replica.leads() && self.replica.epoch().is_none()
     }
 
-    /// Follows a leader, which ends a leadership that a user transferred here.
+    /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
     pub(crate) fn follow(&mut self, leader: Option<usize>) {
         (self.election.follows, self.preference.transferred_here) = (leader, None);
     }
@@ -278,7 +278,7 @@ impl Leadership {
         }
     }
 
-    /// Stops counting the group's election towards the limit.
+    /// Stops counting the group's election towards the limit on concurrent elections.
     pub(super) fn end_election(&mut self, group: &mut Group) {
         let election = &mut group.election.state;
         self.elections.running -= usize::from(*election == ElectionState::Running);
@@ -287,7 +287,7 @@ impl Leadership {
         }
     }
 
-    /// Cancels the election and timer of a removed or frozen group.
+    /// Cancels the election and timer of a removed or migrating group.
     pub(crate) fn cancel_election(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
         self.end_election(group);
@@ -309,7 +309,7 @@ fn is_learn_peer_unreachable(group: &Group, peers: &Peers) -> bool {
     let Some(source) = group.replica.learning_source() else { return false };
     let votes = group.replica.votes();
     let is_unreachable = peers.peer_of(group, source).is_none_or(|peer| {
-        // A witness has no values for a learner.
+        // A witness stores no entries to send to a learner.
         !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
     });
     is_unreachable && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.peer_has_replica(group, peer))

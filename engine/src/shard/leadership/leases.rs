@@ -70,9 +70,9 @@ pub(crate) struct LeasePromise {
 struct PeerConfirmation {
     /// The last ReadIndex round in which the peer confirmed the ballot.
     round: u64,
-    /// The grant epoch of the peer's lease promise; 0 if it has made none.
+    /// The epoch of the lease grant under which the peer made its lease promise; 0 if it has made none.
     epoch: u64,
-    /// When that lease promise was requested.
+    /// When the peer's lease promise was requested.
     requested_ns: u64,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct PendingChange {
 pub(crate) enum ChangeStage {
     /// Not proposed yet: the leader is busy, or the new voter is catching up.
     Waiting,
-    /// The group is placed, so the change is requested from its catalog as a replica move.
+    /// The group is placed on specific nodes, so the change is requested from its catalog as a replica move.
     MoveRequested(Move),
     /// The configuration was proposed at this ballot.
     Proposed(Configuration, Ballot),
@@ -126,7 +126,7 @@ pub(super) fn check_change(
         }
         MembershipChange::Add(node) if is_witness(node) => Err(MembershipError::IsWitness(node)),
         MembershipChange::AddWitness(node) if !is_witness(node) => Err(MembershipError::NoWitness(node)),
-        // Any replica id of the right kind (witness or not) will do for this check.
+        // Any replica id of the right kind (witness or not) will do for validating the change.
         MembershipChange::Add(node) | MembershipChange::AddWitness(node)
             if configuration.add(node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
         {

@@ -15,12 +15,12 @@ use crate::shard::storage::Storage;
 use crate::shard::storage::retention::retention_policy;
 use crate::shard::writes::Writes;
 
-/// The cached flags and their expiry time. Computing the flags scans all groups.
+/// The cached out-of-space flags for heartbeats, and their expiry time. Computing them scans all groups.
 #[derive(Default)]
 pub(crate) struct Refusals(Cell<(u8, u64)>);
 
 impl Leadership {
-    /// The heartbeat flags: the retention classes of the groups that this shard leads and has no space for.
+    /// Out-of-space flags for heartbeats: the retention classes of the groups led here that have no space.
     pub(super) fn refusal_flags(&self, cx: &Context, groups: &Groups, storage: &Storage, writes: &Writes) -> u8 {
         if storage.full_for_ns(cx) == 0 {
             return 0;

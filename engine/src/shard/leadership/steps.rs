@@ -1,5 +1,5 @@
-//! The leadership steps that drive a replica or span parts: commit announcements, timers and elections, quorum checks,
-//! membership changes, heartbeats, leadership transfers and graceful shutdown.
+//! The leadership steps that drive a replica or span components: commit announcements, timers and elections, quorum
+//! checks, membership changes, heartbeats, leadership transfers and graceful shutdown.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Timer};
@@ -151,7 +151,7 @@ impl Shard {
         self.begin_elections();
     }
 
-    /// Starts queued elections, up to the limit.
+    /// Starts queued elections, up to the limit on concurrent elections.
     fn begin_elections(&mut self) {
         if !self.leadership.elections.has_due()
             || !self.storage.may_vote(&self.cx, &self.peers)
@@ -271,7 +271,7 @@ impl Shard {
         }
     }
 
-    /// The stage in which a change starts: a placed group changes its voters by a replica move.
+    /// The stage in which a membership change starts. A group placed on specific nodes needs a replica move.
     fn first_stage(&self, idx: GroupIdx, change: MembershipChange) -> Result<ChangeStage, MembershipError> {
         let group = &self.groups[idx];
         if !group.is_placed() {
@@ -300,18 +300,18 @@ impl Shard {
         }
     }
 
-    /// Completes a pending change before this replica is deleted: the change may be its own removal.
+    /// Completes a pending membership change before this replica is deleted: the change may be its own removal.
     pub(crate) fn end_own_removal(&mut self, idx: GroupIdx) {
         if self.leadership.reconfiguring.contains(&idx) {
             self.step_membership_changes();
         }
     }
 
-    /// Proposes the group's waiting change, if possible. `caught_up` is a peer that has just caught up.
+    /// Proposes the group's waiting membership change, if possible. `caught_up` is a peer that has just caught up.
     fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<usize>) {
         let group = &self.groups[idx];
         let Some(pending) = &group.change else { return };
-        // The group may have been placed while the change waited.
+        // The group may have been placed on specific nodes while the change waited.
         if !matches!(pending.stage, ChangeStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
             return;
         }
@@ -343,7 +343,7 @@ impl Shard {
         }
     }
 
-    /// Advances pending changes, and responds to those that have ended.
+    /// Advances pending membership changes, and responds to those that have ended.
     pub(crate) fn step_membership_changes(&mut self) {
         for idx in std::mem::take(&mut self.leadership.reconfiguring) {
             self.propose_change(idx, None);
@@ -466,7 +466,7 @@ impl Shard {
         leads
     }
 
-    /// Advances transfers, evacuation and graceful shutdown. Called once a turn.
+    /// Advances leadership transfers and graceful shutdown. Called once per event loop turn.
     pub(crate) fn step_transfers(&mut self) {
         self.leadership.watch_disk(&self.cx, &self.peers, &mut self.storage);
         let is_evacuated = self.leadership.evacuate(&self.cx, &mut self.groups, &self.peers);
@@ -484,7 +484,7 @@ impl Shard {
         self.leadership.step_leaving(is_evacuated, &self.cx, &self.peers);
     }
 
-    /// Advances a group's transfer, and returns its result once it has ended.
+    /// Advances a group's leadership transfer, and returns its result once it has ended.
     fn step_transfer(&mut self, idx: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.cx.now_ns;
         let group = &mut self.groups[idx];
@@ -512,14 +512,14 @@ impl Shard {
         let lag = group.replica.lag_of(member);
         let is_paused = pauses_proposals(group, lag, &self.cx);
         if is_paused && is_mid_entry && self.leadership.avoids_leadership() {
-            // Extend the timeout: the parts take long on a slow disk, and later proposals would wait for them anyway.
+            // Extend the timeout: a large entry is slow on a slow disk, and later proposals would wait anyway.
             let transfer = group.transfer.as_mut().expect("the transfer is in progress");
             if transfer.reply.is_none() {
                 transfer.deadline_ns = transfer.deadline_ns.max(now_ns + TRANSFER_TIMEOUT_NS);
             }
         }
         if is_paused && due && !is_mid_entry && lag == Some(0) {
-            // From here on, the target may become leader at any time.
+            // From here on, the transfer's target may become leader at any time.
             give_up_lease(group, &self.peers);
             debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers) || is(Bug::LeaseIsKeptInTransfer));
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
@@ -537,7 +537,7 @@ impl Shard {
         None
     }
 
-    /// Starts a graceful shutdown. `on_left` is called when the phase ends.
+    /// Starts a graceful shutdown. `on_left` is called when its first phase, the leadership transfers, ends.
     pub(crate) fn begin_leaving(&mut self, on_left: OnLeft) {
         self.leadership.start_leaving(on_left, self.cx.now_ns);
         if self.cx.started {
@@ -545,7 +545,7 @@ impl Shard {
         }
     }
 
-    /// Releases leaving peers once no in-flight proposal or transfer needs them. Called once a turn.
+    /// Tells peers that are shutting down to proceed once no in-flight proposal or leadership transfer needs them.
     fn release_peers(&mut self) {
         if self.cx.now_ns >= self.leadership.transfers.peers_leave_until_ns {
             return;

@@ -40,11 +40,11 @@ use evacuation::Evacuation;
 use shutdown::Leaving;
 use slow_disk::SlowDiskDetector;
 
-/// The target keeps up if it acknowledges all outstanding slots within this time. Proposals pause for about as long.
+/// A transfer's target keeps up if it acknowledges all outstanding slots within this time. Proposals pause as long.
 const KEEPS_UP_NS: u64 = 500_000_000;
-/// The longest that a transfer pauses proposals.
+/// The longest that a leadership transfer pauses proposals.
 const PAUSE_NS_MAX: u64 = 5_000_000_000;
-/// The time that the target gets to win its election, in an automatic transfer.
+/// The time that the target node gets to win its election, in an automatic leadership transfer.
 pub(super) const TAKE_OVER_NS: u64 = 300_000_000;
 /// How often the request to campaign is repeated.
 pub(super) const CAMPAIGN_RETRY_NS: u64 = 100_000_000;
@@ -52,13 +52,13 @@ pub(super) const CAMPAIGN_RETRY_NS: u64 = 100_000_000;
 const FAILBACK_INTERVAL_NS: u64 = 250_000_000;
 /// A preferred leader regains its groups after being healthy for this long.
 const HEALTHY_NS: u64 = 5_000_000_000;
-/// After a failed transfer, no groups are returned to the target for this long.
+/// After a failed transfer, no groups are returned to the preferred leader for this long.
 const FAILBACK_BACKOFF_NS: u64 = 30_000_000_000;
 /// The timeout of a transfer to the preferred leader.
 const FAILBACK_TIMEOUT_NS: u64 = 500_000_000;
 /// The initial limit on concurrent transfers to preferred leaders, so that an unhealthy target disrupts few groups.
 const FAILBACK_GROUPS_MIN: usize = 4;
-/// The limit doubles after each fully successful round, up to this value.
+/// The limit on concurrent transfers to preferred leaders doubles after each fully successful round, up to this value.
 const FAILBACK_GROUPS_MAX: usize = 256;
 /// No group is returned to a preferred leader that lags by more slots than this.
 const FAILBACK_LAG_MAX: u64 = 64;
@@ -72,7 +72,7 @@ pub(crate) struct LeaderTransfer {
     round: (Slot, u64),
     pauses_proposals: bool,
     pub(super) campaign_sent_ns: Option<u64>,
-    /// `None` for an automatic transfer.
+    /// Where to report the result; `None` for an automatic transfer.
     pub(super) reply: Option<ReplyTo<Result<(), TransferError>>>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct LeaderTransfers {
     unpreferred: Vec<GroupIdx>,
     /// The current limit on concurrent transfers to preferred leaders.
     failback_limit: usize,
-    /// Whether the last round reached that limit.
+    /// Whether the last round of transfers reached `failback_limit`.
     failback_full: bool,
     disk: SlowDiskDetector,
     evacuation: Evacuation,
@@ -117,7 +117,7 @@ impl Default for LeaderTransfers {
 }
 
 impl LeaderTransfers {
-    /// Whether any transfer is in progress.
+    /// Whether any leadership transfer is in progress.
     pub(crate) fn is_busy(&self) -> bool {
         !self.groups.is_empty()
     }
@@ -128,7 +128,7 @@ impl LeaderTransfers {
 pub(crate) struct Preference {
     /// The preferred leader's node; 0 for none.
     pub(super) preferred: u64,
-    /// Set if a user transferred leadership here: the last known boot id of the preferred leader at that time.
+    /// Set if a user transferred leadership here: the preferred leader's boot id as known at the transfer.
     pub(super) transferred_here: Option<u64>,
     /// In the shard's list of groups led here although another node is preferred.
     leads_unpreferred: bool,
@@ -145,7 +145,7 @@ impl Preference {
 }
 
 impl Leadership {
-    /// Starts a transfer. Returns false if the target is this node.
+    /// Starts a leadership transfer. Returns false if the target is this node.
     pub(crate) fn begin_transfer(
         &mut self,
         idx: GroupIdx,
@@ -230,7 +230,7 @@ impl Leadership {
         }
     }
 
-    /// Fails the transfer of a removed or frozen group.
+    /// Fails the leadership transfer of a removed or migrating group.
     pub(crate) fn cancel_transfer(
         &mut self,
         idx: GroupIdx,
@@ -267,7 +267,7 @@ impl Leadership {
             return;
         }
         if self.transfers.failback_full && self.transfers.groups.is_empty() {
-            // The last round was full and had no failure.
+            // The last round of transfers reached the limit and had no failure.
             self.transfers.failback_limit = (2 * self.transfers.failback_limit).min(FAILBACK_GROUPS_MAX);
         }
         let (mut in_progress, limit) = (self.transfers.groups.len(), self.transfers.failback_limit);
@@ -297,7 +297,7 @@ impl Leadership {
         self.transfers.unpreferred = unpreferred;
     }
 
-    /// Fails all transfers because the node is stopping.
+    /// Fails all leadership transfers because the node is stopping.
     pub(crate) fn fail_transfers(
         &mut self,
         cx: &mut Context,
@@ -377,7 +377,7 @@ impl From<Result<(), TransferError>> for ReplyV1 {
 }
 
 impl Group {
-    /// Sets the preferred leader from the config.
+    /// Sets the preferred leader from the node's config.
     pub(crate) fn prefer(&mut self, config: &Config) {
         let id = self.ids.id;
         self.preference.preferred = config.preferred(id);

@@ -82,17 +82,17 @@ impl Peers {
         })
     }
 
-    /// A group's counterpart on the node with this index.
+    /// The peer that hosts a group on the node with this index.
     pub(crate) fn counterpart(&self, group: &Group, node_idx: usize) -> Option<usize> {
         self.nodes.peers(node_idx).iter().copied().find(|peer| self.is_counterpart(group, &self.all[*peer]))
     }
 
-    /// A group's counterpart on a node.
+    /// The peer that hosts a group on a node.
     pub(crate) fn peer_on(&self, group: &Group, node: NodeId) -> Option<usize> {
         self.counterpart(group, self.nodes.index_of(node)?)
     }
 
-    /// A group's counterparts on all nodes.
+    /// The peers that host a group, one per node.
     pub(crate) fn counterparts(&self, group: &Group) -> impl Iterator<Item = &Peer> {
         self.all.iter().filter(move |peer| self.is_counterpart(group, peer))
     }
@@ -103,7 +103,7 @@ impl Peers {
         connected.filter_map(|peer| Some((peer.node, peer.shard?.shards))).filter(|(_, shards)| *shards != self.shards)
     }
 
-    /// Adds a peer for each counterpart on a node with this many shards, reusing the indexes of retired peers.
+    /// Adds a peer for each of a node's shards that shares groups with this one, reusing retired peers' indexes.
     pub(super) fn add_counterparts(
         &mut self,
         node: NodeId,

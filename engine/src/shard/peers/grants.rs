@@ -17,12 +17,12 @@ pub(crate) struct IssuedGrant {
 }
 
 impl IssuedGrant {
-    /// Epochs must differ across restarts, so they start at a random number.
+    /// Lease grant epochs must differ across restarts, so they start at a random number.
     pub(super) fn starting_at(random: u64) -> Self {
         Self { epoch: random >> 1, until_ns: 0 }
     }
 
-    /// Extends the grant on a heartbeat. Returns its epoch, which is never 0.
+    /// Extends the lease grant on a heartbeat. Returns its epoch, which is never 0.
     fn renew(&mut self, now_ns: u64) -> u64 {
         if now_ns >= self.until_ns {
             self.revoke();
@@ -72,7 +72,7 @@ impl Peers {
         }
     }
 
-    /// Renews a peer's grant on its heartbeat. Returns the grant epoch.
+    /// Renews a peer's lease grant on its heartbeat. Returns the grant epoch.
     pub(crate) fn renew_lease_grant(&mut self, peer: usize, cx: &Context) -> u64 {
         self.all[peer].issued_grant.renew(cx.now_ns)
     }
@@ -84,13 +84,13 @@ impl Peers {
         peer.received_grant.on_response(epoch, sent_ns, cx.now_ns);
     }
 
-    /// Revokes the grants to and from a restarted peer, which no longer leads any group.
+    /// Revokes the lease grants to and from a restarted peer, which no longer leads any group.
     pub(super) fn revoke_lease_grants(&mut self, peer: usize) {
         self.all[peer].issued_grant.revoke();
         self.all[peer].received_grant = ReceivedGrant::default();
     }
 
-    /// The epoch of this shard's grant to a peer; 0 if there is no valid grant.
+    /// The epoch of this shard's lease grant to a peer; 0 if there is no valid grant.
     pub(crate) fn issued_grant_epoch(&self, peer: usize, cx: &Context) -> u64 {
         let grant = &self.all[peer].issued_grant;
         if grant.holds(grant.epoch, cx.now_ns) { grant.epoch } else { 0 }

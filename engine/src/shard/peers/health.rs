@@ -9,7 +9,7 @@ const RELAPSES_MAX: u64 = 20;
 /// Relapses are forgotten after this long without a slow disk.
 const FORGET_NS: u64 = 3_600_000_000_000;
 
-/// A peer's latest report, and its history.
+/// A peer's latest health report, and its history.
 #[derive(Debug, Default)]
 pub(crate) struct Fitness {
     /// `None` before the first heartbeat of a connection, and from releases that send no report.
@@ -61,7 +61,7 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.leaving)
     }
 
-    /// Whether the peer has yet to release this shard for shutdown. False for earlier releases, which never do.
+    /// Whether the peer has yet to consent to this shard's shutdown. False for earlier versions, which never do.
     pub(crate) fn is_release_pending(&self) -> bool {
         self.condition.is_some_and(|condition| !condition.releases)
     }

@@ -65,9 +65,9 @@ pub(crate) struct Peer {
     pub(crate) replica_ids: ReplicaIds,
     /// The incarnations of replicas that have moved to the peer's node, by group uid.
     pub(crate) incarnations: FxHashMap<u128, u64>,
-    /// The profile from the peer's last connection, if its release supports placement.
+    /// The placement profile from the peer's last connection, if its release supports placement.
     pub(crate) profile: Option<Profile>,
-    /// When the profile was requested.
+    /// When the peer's placement profile was requested.
     pub(crate) profile_requested_ns: u64,
     /// Whether this shard needs the connection, and whether the peer does.
     pub(crate) needed: bool,
@@ -97,7 +97,7 @@ pub(crate) struct Peer {
     pub(crate) heartbeat_due_ns: u64,
     /// When the peer last acknowledged a heartbeat.
     pub(crate) acked_ns: u64,
-    /// The round-trip time of that heartbeat.
+    /// The round-trip time of the last acknowledged heartbeat.
     pub(crate) round_trip_ns: Option<u64>,
     /// The failure detector considers the peer down.
     pub(crate) lost: bool,
@@ -202,7 +202,7 @@ impl Peer {
         self.bulk_bytes = 0;
     }
 
-    /// Queues a control record, which may overtake bulk records. Dropped if there is no connection.
+    /// Queues a control record, which may overtake the queued replication traffic. Dropped if there is no connection.
     pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>)) {
         if self.connection.is_some() {
             append(&mut self.control);

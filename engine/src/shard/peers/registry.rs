@@ -23,7 +23,7 @@ use fences::Fences;
 pub(crate) struct NodeRegistry {
     /// The nodes in the config, including this one. Registrations do not override them.
     pub(super) configured: Vec<NodeId>,
-    /// All registrations and tombstones that the node has persisted.
+    /// All node registrations that this node has persisted, including tombstones for removed nodes.
     pub(super) list: Vec<Introduction>,
     pub(super) fences: Fences,
 }
@@ -35,7 +35,7 @@ impl NodeRegistry {
 }
 
 impl Peers {
-    /// All registrations, excluding forgotten nodes.
+    /// All node registrations, excluding permanently removed nodes.
     pub(crate) fn registrations(&self) -> Vec<Introduction> {
         self.registry.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
     }
@@ -58,14 +58,14 @@ impl Peers {
         self.add_node(node, issued_grant);
     }
 
-    /// Sends a peer all registrations. Shard 0 does this for the whole node.
+    /// Sends a peer all node registrations. Shard 0 does this for the whole node.
     pub(super) fn send_registrations(&mut self, peer: usize) {
         if self.shard == 0 && !self.registry.list.is_empty() {
             self.push_wire_frame(peer, REGISTRATIONS, &registrations::encode(&self.registry.list));
         }
     }
 
-    /// Handles a peer's registrations. They take effect only after the node has persisted them.
+    /// Handles a peer's node registrations. They take effect only after this node has persisted them.
     pub(crate) fn on_registrations(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
         let received = registrations::decode(body)?;
         let known = |entry: &Introduction| self.registry.list.contains(entry);

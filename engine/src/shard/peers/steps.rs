@@ -56,7 +56,7 @@ impl Shard {
         self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
     }
 
-    /// Applies the node's complete, persisted list of registrations.
+    /// Applies the node's complete, persisted list of registered nodes.
     pub(crate) fn set_registrations(&mut self, list: Vec<Introduction>) {
         let configured = |entry: &&Introduction| self.peers.registry.configured.contains(&entry.node);
         let others: Vec<Introduction> =
@@ -100,7 +100,7 @@ impl Shard {
         }
     }
 
-    /// Fences a node. Responds with a retry until all of this shard's earlier proposals for the node have an outcome.
+    /// Bars a node from new votes and replicas. Responds with a retry until earlier proposals for it have an outcome.
     pub(crate) fn fence(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
         self.peers.registry.fences.set(node, token, until_ns, self.cx.now_ns);
         if self.cx.now_ns < until_ns
@@ -120,7 +120,7 @@ impl Shard {
         self.retire_peers(node_idx);
         self.peers.nodes.by_id.remove(&node);
         let config = &mut self.cx.config;
-        // Each group needs a preferred leader, even on a witness whose config names only forgotten nodes.
+        // Each group needs a preferred leader, even on a witness whose config names only removed nodes.
         if config.members.iter().any(|other| other.node != node && !config.is_witness(other.node)) {
             config.members.retain(|other| other.node != node);
         }
@@ -207,7 +207,7 @@ impl Shard {
         }
     }
 
-    /// Notifies a new or unfrozen group of all connected peers.
+    /// Notifies a new group, or one that resumes after a migration attempt, of all connected peers.
     pub(crate) fn connect_group(&mut self, idx: GroupIdx) {
         for peer in 0..self.peers.len() {
             if self.peers[peer].connection.is_some() {

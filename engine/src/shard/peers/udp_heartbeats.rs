@@ -57,7 +57,7 @@ pub(crate) struct UdpChannel {
 pub(crate) struct UdpHeartbeats {
     /// The port of the driver's UDP socket, if any, and the token generator.
     socket: Option<(u16, TokenGenerator)>,
-    /// Datagrams to send in this turn.
+    /// Datagrams to send in this event loop turn.
     pub(crate) outgoing: Vec<OutgoingDatagram>,
     pub(super) counts: Datagrams,
 }

@@ -66,7 +66,7 @@ impl Reads {
     }
 }
 
-/// Responds with a part that was read from the WAL.
+/// Responds with a part of a large entry that was read from the WAL.
 pub(crate) fn on_part_read(
     slot: Slot,
     response: ReplyV1,

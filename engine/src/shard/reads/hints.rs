@@ -19,17 +19,17 @@ use crate::shard::peers::Peers;
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::state::group_idx::GroupIdx;
 
-/// The duration of a subscription. A follower renews it after half this time.
+/// The duration of a subscription to commit notifications. A follower renews it after half this time.
 const SUBSCRIPTION_NS: u64 = 1_000_000_000;
 
-/// Expiry times, by group and peer.
+/// Expiry times of subscriptions to commit notifications, by group and peer.
 type Expiries = BTreeMap<(GroupIdx, usize), u64>;
 
 #[derive(Default)]
 pub(crate) struct HintSubscriptions {
-    /// The followers subscribed to this shard's leaders.
+    /// The followers subscribed to commit notifications from this shard's leaders.
     followers: Expiries,
-    /// This shard's subscriptions to leaders, until their renewal is due.
+    /// This shard's subscriptions to leaders' commit notifications, until their renewal is due.
     leaders: Expiries,
     /// When expired subscriptions are next removed.
     sweep_ns: u64,
@@ -46,7 +46,7 @@ impl HintSubscriptions {
 }
 
 impl Reads {
-    /// Subscribes to the leader's hints if a local reader waits for a value that may already be chosen.
+    /// Subscribes to the leader's commit notifications if a local reader waits for a value that may already be chosen.
     pub(crate) fn subscribe_to_hints(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         if self.tailing.waiters + self.read_index.waiting == 0 {
             return;
@@ -61,12 +61,12 @@ impl Reads {
         }
     }
 
-    /// Subscribes a peer to a group's hints.
+    /// Subscribes a peer to a group's commit notifications.
     pub(crate) fn add_hint_subscriber(&mut self, idx: GroupIdx, peer: usize, cx: &Context) {
         self.hints.followers.insert((idx, peer), cx.now_ns + SUBSCRIPTION_NS);
     }
 
-    /// Sends hints to a group's subscribers after its commit index has advanced.
+    /// Sends commit notifications to a group's subscribers after its commit index has advanced.
     pub(crate) fn hint_subscribers(&self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let mut from = 0;
         while let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next() {

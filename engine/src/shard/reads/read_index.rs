@@ -34,9 +34,9 @@ use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
-/// A request without a response is resent after this long.
+/// A ReadIndex or confirmation request without a response is resent after this long.
 const RESEND_NS: u64 = 50_000_000;
-/// How long a leader keeps a follower's request. The follower retries anyway.
+/// How long a leader keeps a follower's ReadIndex request. The follower retries anyway.
 const FOLLOWER_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The return address of a read.
@@ -55,13 +55,13 @@ pub(crate) enum IndexReadReply {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReadRequestSent {
     None,
-    /// A confirmation round: the leader's ballot, the round number, and when it was last sent.
+    /// A leadership confirmation round: the leader's ballot, the round number, and when it was last sent.
     Voters(Ballot, u64, u64),
     /// A ReadIndex request to the leader: the request number, and when it was last sent.
     Leader(u64, u64),
 }
 
-/// A waiting read.
+/// A linearizable read that waits for its read index.
 pub(crate) struct IndexRead {
     pub(super) consistency: Consistency,
     pub(super) until_ns: u64,
@@ -78,7 +78,7 @@ impl IndexRead {
     }
 }
 
-/// All waiting reads of a shard.
+/// All waiting linearizable reads of a shard.
 #[derive(Debug)]
 pub(crate) struct IndexReads {
     /// The groups with waiting reads.
@@ -189,7 +189,7 @@ impl Reads {
         }
     }
 
-    /// Sends this turn's requests: one message per peer and kind.
+    /// Sends the pending confirmation and ReadIndex requests: one message per peer and kind.
     pub(crate) fn send_read_index_requests(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
         if self.read_index.round.is_empty() && self.read_index.forward.is_empty() {
             return;
@@ -310,7 +310,7 @@ pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
     peers.replica_peers(group).into_iter().filter(|peer| peers[*peer].connection.is_some()).collect()
 }
 
-/// Queues a list for a peer, in as many wire frames as it needs: none if it is empty.
+/// Queues ReadIndex or confirmation items for a peer, in as many wire frames as needed: none if there are no items.
 pub(super) fn push_list(peer: usize, kind: u8, header: &ListHeader, entries: &[ListEntry], peers: &mut Peers) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
         peers.push_wire_frame(peer, kind, &read_index::encode(header, entries));

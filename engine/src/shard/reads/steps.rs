@@ -1,5 +1,5 @@
-//! The read path's steps that span parts: starting, serving and failing log reads and linearizable reads, and handling
-//! ReadIndex messages.
+//! The read path's steps that span components: starting, serving and failing log reads and linearizable reads, and
+//! handling ReadIndex messages.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
@@ -58,7 +58,7 @@ impl Shard {
         }
     }
 
-    /// Queues a read, to be served at the end of this turn at the earliest.
+    /// Queues a linearizable read, to be served at the end of this event loop turn at the earliest.
     pub(crate) fn start_index_read(&mut self, id: GroupId, read: IndexRead) {
         let error = match self.groups.find(id) {
             None => self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers),
@@ -93,7 +93,7 @@ impl Shard {
         let machine_next =
             if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
-        // A frozen group must not start an apply job.
+        // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
         let is_restoring = group.checkpoints.restoring;
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };

@@ -79,7 +79,7 @@ impl Shard {
         );
     }
 
-    /// Sets a group's retention, unless another group has taken its id.
+    /// Sets a group's log retention, unless another group has taken its id.
     fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<AdminResult>) {
         let Some(idx) = self.groups.find(id) else {
             return respond(Ok(retry(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers))));

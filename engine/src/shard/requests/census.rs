@@ -13,7 +13,7 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::peer::Peer;
 use crate::shard::writes::proposals::CLOSED_PROPOSERS_MAX;
 
-/// Allowance beyond the window: each new leader may adopt its predecessors' unchosen slots and append an epoch start.
+/// Slots beyond the replication window: a new leader may adopt earlier unchosen slots and append an epoch start.
 const ADOPTED_SLOTS_MAX: u64 = 64;
 
 /// The current size of a queue, and its limit.
@@ -28,7 +28,7 @@ pub struct Bound {
 }
 
 impl Shard {
-    /// Measures all queues. The limits hold between turns.
+    /// Measures all queues. The limits hold between event loop turns.
     pub(crate) fn census(&self) -> [Bound; 26] {
         let bound = |name, value: usize, max: usize| Bound { name, value: value as u64, max: max as u64 };
         let most = |measure: &dyn Fn(&Group) -> usize| self.groups.iter().map(measure).max().unwrap_or(0);
@@ -98,5 +98,5 @@ const VOTES_PER_PEER: usize = 4 * 2 * (3 + (WINDOW_SLOTS + ADOPTED_SLOTS_MAX) as
 /// Short vote lists are not deduplicated.
 const VOTES_MIN: usize = 4 * 256;
 
-/// Disk reads that may pile up on a hung disk: one per group, learn timeout and peer.
+/// Disk reads that may pile up on a hung disk: one per group, catch-up timeout and peer.
 const READS_MAX: usize = 4096;

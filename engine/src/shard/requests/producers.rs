@@ -93,7 +93,7 @@ impl LocalShard<'_> {
 pub(crate) struct Producers {
     /// An entry is `None` while its producer runs.
     all: Vec<Option<Box<dyn Producer>>>,
-    /// Whether to wake the producers in this turn.
+    /// Whether to wake the producers in this event loop turn.
     pub(crate) due: bool,
     /// The earliest requested wake-up.
     wake_ns: Option<u64>,

@@ -30,7 +30,7 @@ const _: () = assert!(
     "a full response must fit in one wire frame"
 );
 
-/// Limit on the unhealthy groups that a snapshot lists.
+/// Limit on the unhealthy groups that a metrics snapshot lists.
 const UNHEALTHY_GROUPS_MAX: usize = 20;
 
 impl Shard {
@@ -135,7 +135,7 @@ impl Shard {
         }
     }
 
-    /// Only voters assess risk: other replicas need not be connected to every voter.
+    /// Only voters assess the risk of losing the quorum: other replicas need not be connected to every voter.
     fn risk(&self, idx: GroupIdx) -> Option<Risk> {
         let group = &self.groups[idx];
         if !group.replica.votes() {
@@ -158,7 +158,7 @@ impl Shard {
         }
     }
 
-    /// Takes a snapshot. Bucketing and formatting happen on the caller's thread.
+    /// Takes a snapshot of the metrics. Bucketing and formatting happen on the caller's thread.
     pub(crate) fn metrics(&self, each_group: bool) -> ShardMetrics {
         let connected =
             self.peers.iter().filter(|peer| peer.is_up() && self.peers.peers_on(peer.node).all(Peer::is_up));
@@ -265,7 +265,7 @@ impl Shard {
     }
 }
 
-/// The indexes of the groups with cursors and ids above `after`, sorted by id.
+/// The indexes of the groups with reader cursors and ids above `after`, sorted by id.
 fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
     let id = |idx: GroupIdx| groups[idx].ids.id;
     let has_cursors = |idx: &GroupIdx| id(*idx) > after && groups[*idx].cursors().next().is_some();
@@ -288,7 +288,7 @@ fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
 
 /// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.
 const LAG_MAX: u64 = 64;
-/// The same threshold, in entries, for a state machine that is replaying the log.
+/// A state machine that is replaying the log counts as caught up if it lags by at most this many entries.
 const REPLAY_MAX: u64 = 1024;
 
 /// Why a group or catalog would not survive the loss of another voter.

@@ -1,4 +1,4 @@
-//! Memory limits for a shard's values: backpressure and cache eviction.
+//! Memory limits for a shard's Paxos values: backpressure and cache eviction.
 //!
 //! Values live in the buffers of the WAL frames that hold their records. A buffer is freed when its last value is
 //! evicted.
@@ -18,10 +18,10 @@ use crate::shard::groups::prefetch::PrefetchFor;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
-/// Memory limits for a shard's values, in bytes.
+/// Memory limits for a shard's Paxos values, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryLimits {
-    /// The cache of applied values, for peers and readers.
+    /// The cache of applied Paxos values, for peers and readers.
     pub(crate) cache_bytes: usize,
     /// See [`SHARD_WINDOW_BYTES`].
     pub(crate) window_bytes: usize,
@@ -42,7 +42,7 @@ impl MemoryLimits {
         }
     }
 
-    /// Reduced limits that make the simulator reach them. The cache size is unchanged.
+    /// Limits small enough for the simulator to reach. The cache size is unchanged.
     #[cfg(feature = "simulation")]
     pub(crate) fn tight(self) -> Self {
         Self {
@@ -58,13 +58,13 @@ impl MemoryLimits {
         4 * self.cache_bytes + 2 * UNAPPLIED_BYTES_MAX
     }
 
-    /// Above this usage, only values covered by [`REPLACED_BYTES_MAX`] are accepted.
+    /// Above this memory usage, only Paxos values covered by [`REPLACED_BYTES_MAX`] are accepted.
     pub(crate) fn full_bytes(&self) -> usize {
         self.cache_bytes + self.unapplied_bytes
     }
 }
 
-/// The number of WAL frames whose values a witness caches.
+/// The number of WAL frames whose Paxos values a witness caches.
 const WITNESS_FRAMES_MAX: usize = 256;
 /// The cache size while no reader or follower needs the cache. Promptly reused memory stays in the CPU cache, and each
 /// new huge page delays a commit while the kernel zeroes it.
@@ -72,7 +72,7 @@ const IDLE_CACHE_BYTES_MAX: usize = 4 << 20;
 /// How long the full cache size applies after a log read.
 const FULL_CACHE_NS: u64 = 10_000_000_000;
 
-// The pool must hold `full_bytes` plus the reserve.
+// The buffer pool must hold `full_bytes` plus the reserve of `REPLACED_BYTES_MAX`.
 const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
 
 impl Storage {
@@ -94,7 +94,7 @@ impl Storage {
         self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
     }
 
-    /// Evicts values, oldest first, while the cache is over its limit.
+    /// Evicts Paxos values, oldest first, while the cache is over its limit.
     pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
         // A witness's values use no buffers, so they are limited by frame count.
         let frames_max = if cx.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
@@ -105,7 +105,7 @@ impl Storage {
             }
             // The parts of a large entry stay until reassembled, unless memory is nearly full.
             let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].evictable_to();
-            // Values stay until they are durable and applied.
+            // Values stay in memory until they are durable and applied.
             let durable = self.cached.len() > self.frames.in_flight.len() || is(Bug::ValuesLeaveEarly);
             if !durable || !oldest.iter().all(applied) {
                 return;

@@ -47,7 +47,7 @@ const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The retry delay after a failed copy.
 const RETRY_NS: u64 = 5_000_000_000;
 
-/// The copy plan for one group with live records in the segment.
+/// The copy plan for one group with live records in the oldest WAL segment.
 #[derive(Clone, Copy, Debug)]
 struct CopyPlan {
     idx: GroupIdx,
@@ -57,12 +57,12 @@ struct CopyPlan {
     /// The next slot to copy, and the last one.
     next: Slot,
     to: Slot,
-    /// The base record is already in a batch.
+    /// The base record (the apply state before the first copy) is already in a compaction batch.
     begun: bool,
     bytes: u64,
 }
 
-/// A record to copy.
+/// A record that compaction copies.
 #[derive(Clone, Copy, Debug)]
 enum CopyItem {
     /// The group's apply state at the new start of its log. `is_read` is false if the WAL has no record of that state.
@@ -105,7 +105,7 @@ impl Compaction {
         !self.is_active() && (before_ns + 1..=now_ns).contains(&self.resume_ns)
     }
 
-    /// Earns credit for a filled segment, capped at the WAL's `live` bytes.
+    /// Adds a filled segment to the compaction budget, capped at the WAL's `live` bytes.
     pub(super) fn on_segment_filled(&mut self, bytes: u64, live: u64) {
         self.credit = (self.credit + bytes as i64).min(live as i64);
     }
@@ -118,7 +118,7 @@ impl Compaction {
 }
 
 impl Group {
-    /// The index of the first entry that took effect with the value in a slot; 0 when none did.
+    /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did.
     fn index_at(&self, slot: Slot) -> u64 {
         let after = self.indexes.partition_point(|(first, _)| *first <= slot);
         let found = after.checked_sub(1).map(|position| self.indexes[position]);
@@ -132,7 +132,7 @@ impl Group {
 }
 
 impl Storage {
-    /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
+    /// Starts compacting the oldest WAL segment if that is worthwhile. `retaining` lists the groups that need it.
     pub(super) fn start_compaction(
         &mut self,
         oldest: SegmentInfo,
@@ -153,7 +153,7 @@ impl Storage {
         }
     }
 
-    /// Plans the copies that free a group from the segment; `None` until it has a durable summary in a newer one.
+    /// Plans the copies that free a group from the oldest segment; `None` until a newer one has its summary durably.
     fn plan_copy(
         &self,
         idx: GroupIdx,
@@ -187,7 +187,7 @@ impl Storage {
         Some(CopyPlan { idx, uid, base, next, to, begun: false, bytes })
     }
 
-    /// Whether freeing the oldest segment is worth these copies.
+    /// Whether freeing the oldest segment is worth the planned copies.
     fn is_worth_copying(
         &self,
         oldest: SegmentInfo,
@@ -198,7 +198,7 @@ impl Storage {
     ) -> bool {
         let bytes: u64 = plans.iter().map(|plan| plan.bytes).sum();
         let total = self.writer.bytes_live();
-        // These bytes are copied once per full turnover of the WAL.
+        // Live bytes are copied once per full turnover of the WAL.
         let live: u64 = plans.iter().map(|plan| groups[plan.idx].live_bytes(|_| false)).sum();
         let is_amortized = 4 * live <= total && 0 <= self.compaction.credit;
         let is_full =
@@ -227,7 +227,7 @@ impl Storage {
         }
     }
 
-    /// Once the batch's copies are durable, points the index at them.
+    /// Once the batch's copies are durable, points the WAL index at them.
     fn finish_compaction_batch(&mut self, cx: &Context, groups: &mut Groups) {
         let Some(CompactionBatch { frame: Some(frame), since_ns, .. }) = self.compaction.batch else { return };
         if !self.is_durable(frame) {

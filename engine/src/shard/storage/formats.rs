@@ -23,10 +23,10 @@ use crate::state::formats::{of_header, of_state};
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::sessions::command::{Command, is_command, is_session};
 
-/// The uid of a fence record. No group has this uid.
+/// The group uid in a fence record, which makes the first release reject the WAL. No group has this uid.
 const FENCE_UID: u128 = 0;
 
-/// Durably records a format in the node's data directory.
+/// Durably records an on-disk format in the node's data directory.
 pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send + Sync>;
 
 /// A shard's downgrade protection state.
@@ -36,7 +36,7 @@ pub(super) struct FormatGuard {
     record: Option<RecordFormat>,
     /// Recording a format failed: no further WAL frame may be written.
     failed: bool,
-    /// The open segment has a fence, and every later segment gets one.
+    /// The open segment has a downgrade fence record, and every later segment gets one.
     fenced: bool,
 }
 
@@ -105,9 +105,9 @@ impl Storage {
         needed.into_iter().for_each(|format| self.require_format(format, cx));
     }
 
-    /// Repeats the fence in a newly opened segment, because the segment with the previous fence may be reclaimed.
+    /// Repeats the downgrade fence in a new segment, because the segment with the previous fence may be reclaimed.
     pub(super) fn fence_segment(&mut self, groups: &Groups) {
-        // A summary with placements needs no fence: the first release rejects it.
+        // A summary with placements needs no downgrade fence: the first release rejects it.
         let is_needed = std::mem::take(&mut self.formats.fenced);
         self.fence_if(is_needed || groups.iter().any(|group| group.apply.keep.is_some()));
     }

@@ -19,19 +19,19 @@ use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
-/// The minimum initial size of a frame's buffer, which grows on demand.
+/// The minimum initial size of a WAL frame's buffer, which grows on demand.
 const FRAME_BYTES_MIN: usize = 4 << 10;
 /// Superseded votes are dropped only once the votes outnumber [`FrameWaiters::last_records`] by this many.
 const VOTES_MIN: usize = 256;
 
-/// A value in a WAL frame, to be entered into the WAL index.
+/// A Paxos value in a WAL frame, to be entered into the WAL index.
 #[derive(Debug)]
 pub(super) struct FramedValue {
     pub(super) group: GroupIdx,
     pub(super) slot: Slot,
     pub(super) ballot: Ballot,
     pub(super) span: RecordSpan,
-    /// The value has user entries, which count towards the group's retention.
+    /// The Paxos value has user entries, which count towards the group's retention.
     pub(super) has_user_entries: bool,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct FramedValue {
 pub(super) enum TrackedRecord {
     /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor).
     State { slot: Slot, next_index: u64, written: u64 },
-    /// The same state, rewritten by compaction ahead of the values it copies.
+    /// The group's state after a slot, rewritten by compaction ahead of the values it copies.
     Base { slot: Slot, next_index: u64, written: u64 },
     /// A compaction copy of a chosen value.
     Copy { slot: Slot, ballot: Ballot },
@@ -65,7 +65,7 @@ pub(super) struct OpenFrame {
 pub(crate) struct FrameWaiters {
     /// The sequence number of each group's last record in the frame.
     pub(crate) last_records: Vec<(GroupIdx, RecordSeq)>,
-    /// (peer, group, vote).
+    /// The votes to send once the WAL frame is durable: (peer, group, vote).
     pub(crate) votes: Vec<(u16, GroupIdx, Vote<Payload>)>,
 }
 
@@ -130,12 +130,12 @@ impl WalFrames {
         self.pool.in_use_bytes()
     }
 
-    /// Bytes in frames that are not yet submitted.
+    /// Bytes in WAL frames that are not yet submitted.
     pub(crate) fn open_bytes(&self) -> usize {
         self.open.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
     }
 
-    /// Whether a record with a body of this length fits into the open frame.
+    /// Whether a record with a body of this length fits into the open WAL frame.
     pub(crate) fn fits(&self, body_len: usize) -> bool {
         self.open.back().is_none_or(|f| {
             let used = f.frame.with_bytes(<[u8]>::len);
@@ -143,7 +143,7 @@ impl WalFrames {
         })
     }
 
-    /// The frame for the next record, opened or grown as needed.
+    /// The WAL frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
         let needed = record_bytes(body_len);
         if self.open.is_empty() || !self.fits(body_len) {
@@ -171,7 +171,7 @@ impl WalFrames {
         open
     }
 
-    /// Appends a record to the open frame.
+    /// Appends a record to the open WAL frame.
     pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
         let open = self.frame_for(header.body_len as usize);
         let span = open.frame.push(header, body);
@@ -199,12 +199,12 @@ impl WalFrames {
         }
     }
 
-    /// The id of the newest frame; 0 if there has been none.
+    /// The id of the newest WAL frame; 0 if there has been none.
     pub(crate) fn newest(&self) -> u64 {
         self.next_id - 1
     }
 
-    /// The work that waits for frame `id`; `None` once the frame is durable.
+    /// The work that waits for WAL frame `id`; `None` once the frame is durable.
     pub(super) fn waiters(&mut self, id: u64) -> Option<&mut FrameWaiters> {
         debug_assert!(id < self.next_id, "a future frame would be mistaken for a durable one");
         if let Some(frame) = self.in_flight.iter_mut().find(|f| f.id == id) {
@@ -213,28 +213,28 @@ impl WalFrames {
         self.open.iter_mut().find(|f| f.id == id).map(|f| &mut f.waiters)
     }
 
-    /// Whether the frame with this id is open or in flight.
+    /// Whether the WAL frame with this id is open or in flight.
     pub(crate) fn is_pending(&self, id: u64) -> bool {
         self.in_flight.iter().any(|frame| frame.id == id) || self.open.iter().any(|frame| frame.id == id)
     }
 
-    /// Whether no frame is open or in flight.
+    /// Whether no WAL frame is open or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.open.is_empty()
     }
 
-    /// The number of votes that wait for a frame.
+    /// The number of votes that wait for a WAL frame to become durable.
     pub(crate) fn waiting_votes(&self) -> usize {
         let waiters = self.open.iter().map(|f| &f.waiters).chain(self.in_flight.iter().map(|f| &f.waiters));
         waiters.map(|waiters| waiters.votes.len()).sum()
     }
 
-    /// How many frames are submitted but not yet durable.
+    /// How many WAL frames are submitted but not yet durable.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// How many frames are open: not yet submitted.
+    /// How many WAL frames are open: not yet submitted.
     pub(crate) fn open(&self) -> usize {
         self.open.len()
     }

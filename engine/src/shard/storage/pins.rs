@@ -18,9 +18,9 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 
-/// The limit on pins per group.
+/// The limit on pins (readers' claims that prevent trimming) per group.
 pub(crate) const PINS_MAX: usize = 64;
-/// The limit on holds per group, so that read-only clients cannot crowd out named readers.
+/// The limit on holds (clients' temporary pins) per group, so that read-only clients cannot crowd out named readers.
 const HOLDS_MAX: usize = 16;
 const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
 
@@ -28,19 +28,19 @@ const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pin {
     pub(super) index: u64,
-    /// When the pin expires unless renewed; `None` for a cursor.
+    /// When the pin expires unless renewed; `None` for a reader's cursor, which never expires.
     until_ns: Option<u64>,
-    /// False for a new cursor until it is durable.
+    /// False for a reader's new cursor until it is durable.
     is_durable: bool,
     is_hold: bool,
 }
 
-/// A step in updating a cursor. The new position is persisted between `Hold` and `Advance`.
+/// A step in updating a reader's cursor. The new position is persisted between `Hold` and `Advance`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CursorStep {
     /// Pin the log from this index, or from the previous position if that is lower.
     Hold(u64),
-    /// The new position is durable: earlier entries may be trimmed.
+    /// The cursor's new position is durable: earlier entries may be trimmed.
     Advance(u64),
     /// Delete the cursor.
     Drop,
@@ -76,7 +76,7 @@ impl Group {
         Ok(())
     }
 
-    /// Performs one step of a cursor update.
+    /// Performs one step of updating a reader's cursor.
     pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), String> {
         let (id, pins) = (self.ids.id, &mut self.retention.pins.by_name);
         match (step, pins.get_mut(&name)) {
@@ -87,7 +87,7 @@ impl Group {
             }
             (CursorStep::Drop, _) => drop(pins.remove(&name)),
             (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
-            // The cursor was deleted between the two steps.
+            // The cursor was deleted between the `Hold` and `Advance` steps.
             (CursorStep::Advance(_), None) => {}
             (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
             (CursorStep::Hold(index), None) => {
@@ -101,7 +101,7 @@ impl Group {
         Ok(())
     }
 
-    /// Restores a persisted cursor at startup.
+    /// Restores a reader's persisted cursor at startup.
     pub(super) fn restore_cursor(&mut self, name: String, index: u64) {
         self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
     }
@@ -154,7 +154,7 @@ impl Group {
 }
 
 impl Storage {
-    /// Sets or renews a client's hold from `index`, or from the log's start if that is later. A lease of 0 releases it.
+    /// Sets or renews a client's temporary pin from `index`, or the log's start if later. A lease of 0 releases it.
     pub(crate) fn hold(
         &self,
         group: &mut Group,
@@ -190,7 +190,7 @@ impl Storage {
             && self.writer.out_of_space().is_none()
     }
 
-    /// Removes expired pins, and all holds if the WAL is nearly full.
+    /// Removes expired pins, and all holds (clients' temporary pins) if the WAL is nearly full.
     pub(crate) fn expire_pins(&self, group: &mut Group, cx: &Context) {
         if group.retention.pins.by_name.is_empty() {
             return;

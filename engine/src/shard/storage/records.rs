@@ -37,7 +37,7 @@ pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
     Some((header, record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + header.body_len as usize)?))
 }
 
-/// Like [`split_record`], for a record that holds a value. A compaction copy is returned as a learned value.
+/// Like [`split_record`], for a record that holds a Paxos value. A compaction copy is returned as a learned one.
 pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
     let (header, body) = split_record(record)?;
     match header.kind {
@@ -70,12 +70,12 @@ pub(crate) struct GroupRecords {
     /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
     /// cannot be read back until that frame is durable.
     pub(super) reappended: Option<(Slot, u64)>,
-    /// The state machine's formats that no entry has needed since startup.
+    /// The state machine's on-disk formats that no entry has needed since startup.
     pub(super) unused_formats: Formats,
 }
 
 impl GroupRecords {
-    /// For a group whose log ends at slot `last`.
+    /// The record state of a group whose log ends at slot `last`.
     pub(crate) fn new(last: Slot, machine: Option<&dyn StateMachine>) -> Self {
         let unused_formats = machine.map(StateMachine::formats).unwrap_or_default();
         Self {
@@ -101,7 +101,7 @@ impl GroupRecords {
         self.durable
     }
 
-    /// A reference, for prefetching.
+    /// A reference to the field, for prefetching it into the CPU cache.
     pub(crate) fn reappended(&self) -> &Option<(Slot, u64)> {
         &self.reappended
     }
@@ -273,7 +273,7 @@ impl Storage {
                 group.records.counted = value.slot;
                 group.records.written += u64::from(bytes) + padding;
             }
-            // A removed or still arriving group has no values in memory.
+            // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
                 cached.push((value.group, value.slot));
             }
@@ -368,7 +368,7 @@ impl Storage {
 }
 
 impl Group {
-    /// The anchor for a summary written now.
+    /// The anchor (a possible start of the group's log) for a summary written now.
     pub(super) fn anchor(&self) -> TrackedRecord {
         let (slot, next_index) = (self.apply.entry_boundary(), self.apply.next_index);
         TrackedRecord::State { slot, next_index, written: self.records.written }

@@ -37,7 +37,7 @@ pub(crate) struct RecoveredGroup {
     promised: Ballot,
     chosen: Slot,
     pub(crate) apply: ApplyState,
-    /// Values above the apply state, each with the ballot at which it was accepted.
+    /// Paxos values above the apply state, each with the ballot at which it was accepted.
     values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
     pub(crate) indexes: Indexes,
     /// Slots up to this one may be missing from the WAL.
@@ -56,13 +56,13 @@ pub(crate) struct RecoveredGroup {
     /// WAL bytes used by the group's values up to slot `counted`.
     written: u64,
     pub(crate) counted: Slot,
-    /// Compaction copies.
+    /// The chosen values that compaction copied to the WAL's tail.
     copies: CompactedValues,
     /// All values up to this slot are compaction copies.
     pub(crate) copied_to: Slot,
 }
 
-/// The values of one WAL frame, which are charged equal shares of its padding.
+/// The Paxos values of one WAL frame, which are charged equal shares of its padding.
 #[derive(Default)]
 struct FramePadding {
     sequence: u64,
@@ -125,7 +125,7 @@ impl Recoverer {
         }
     }
 
-    /// Charges the last frame's padding to its values.
+    /// Charges the last WAL frame's padding to its Paxos values.
     fn share_padding(&mut self) {
         let FramePadding { start, end, uids, .. } = std::mem::take(&mut self.padding);
         let begin = start.saturating_sub(FRAME_HEADER_BYTES as u64);
@@ -209,8 +209,8 @@ impl Recoverer {
         self.groups.get(&uid).map_or(0, |group| group.incarnation)
     }
 
-    /// The uids of placed groups without a replica on this node. Their remaining records are incomplete. Call this
-    /// before any group is finished.
+    /// The uids of groups that are placed only on other nodes. Their remaining records are incomplete. Call this before
+    /// any group is finished.
     pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
         let mut absent = HashSet::new();
         for number in 0..config.first_shards() as u64 {
@@ -420,7 +420,7 @@ impl RecoveredGroup {
             let before = is(Bug::EndedSessionsComeBack).then(|| self.apply.sessions.clone());
             if let (Effect::Entries { first_index }, Body::Batch(batch)) = (self.apply.apply(slot, &value), &value.body)
             {
-                // A witness has no entries to read.
+                // A witness (a vote-only replica) has no entries to read.
                 if !value.is_stub() {
                     self.indexes.push(slot, batch.header().slots(), first_index);
                 }

@@ -39,7 +39,7 @@ const SCAN_NS_PER_GROUP: u64 = 10_000;
 /// Multiplies the scan interval if no relevant change is known, and again if nothing was written.
 const SCAN_IDLE_FACTOR: u64 = 10;
 
-/// Why a group blocks reclaiming the oldest segment.
+/// Why a group blocks reclaiming the oldest WAL segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TrimBlocker {
     /// A voter may still request the segment's values, and has no other way to catch up.
@@ -52,7 +52,7 @@ pub(super) enum TrimBlocker {
     Reader,
     /// The group's retention policy covers entries in the segment.
     Retention,
-    /// The group has no durable summary in a newer segment yet.
+    /// The group has no durable summary record in a newer WAL segment yet.
     Summary,
 }
 
@@ -145,7 +145,7 @@ impl GroupRetention {
 }
 
 impl Group {
-    /// The last summary anchor and the last compaction base that satisfy a predicate.
+    /// The last possible log starts that satisfy a predicate: one at a summary, and one before compaction copies.
     pub(super) fn last_anchors(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
         [self.retention.anchors.last_that(&predicate), self.retention.bases.last_that(&predicate)].into_iter().flatten()
     }
@@ -205,9 +205,9 @@ pub(crate) struct Retention {
     bytes: u64,
     pub(super) index_bytes_max: usize,
     pub(super) last_scan: LastScan,
-    /// Entries to retain in the log although a checkpoint covers them.
+    /// How many entries to retain in the log although a checkpoint covers them.
     hold_entries: u64,
-    /// `hold_entries` applies only while the WAL is at most this large.
+    /// Checkpointed entries (`hold_entries`) are retained only while the WAL is at most this large.
     hold_bytes_max: u64,
     /// When to log again why a full WAL cannot be trimmed.
     log_full_again_ns: u64,
@@ -242,7 +242,7 @@ impl Storage {
         self.retention.last_scan.at_ns = 0;
     }
 
-    /// Whether a retention scan is due. If so, it counts as done.
+    /// Whether a scan for reclaimable WAL segments is due. If so, it counts as done.
     pub(super) fn take_retention_scan(&mut self, cx: &Context, groups: &Groups) -> bool {
         let LastScan { at_ns, durable: was_durable, last_summary_frame } = self.retention.last_scan;
         let durable = self.writer.durable_through();
@@ -321,7 +321,7 @@ impl Storage {
         groups.iter().all(|group| self.segment_blocker(group, generation, window, cx).is_none())
     }
 
-    /// The retention window of each group on this shard.
+    /// How much log each group with `Keep::Window` retains on this shard.
     pub(super) fn retention_window(&self, groups: &Groups) -> RetentionWindow {
         let count = groups.user_groups().count().max(1) as u64;
         // The same estimate as in `index_bytes`.
@@ -408,7 +408,7 @@ impl Storage {
         }
     }
 
-    /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
+    /// Why a group's log cannot be trimmed up to an anchor (a possible log start); `None` if it can.
     pub(super) fn trim_blocker(
         &self,
         group: &Group,
@@ -440,7 +440,7 @@ impl Storage {
         self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention)
     }
 
-    /// Whether a group's retention policy covers any entry up to an anchor.
+    /// Whether a group's retention policy covers any entry up to an anchor (a possible log start).
     fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
         if up_to.next_index <= group.first_index().max(group.retention.trim_index) || is(Bug::PromisesToKeepAreIgnored)
         {

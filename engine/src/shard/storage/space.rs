@@ -23,7 +23,7 @@ use crate::state::anchors::{Anchor, WRITTEN_AT_START};
 const RESERVED_SEGMENTS: u64 = 4;
 /// A full WAL is compacted if that frees at least 1/N of it.
 const COMPACTION_DIVISOR: u64 = 16;
-/// The WAL shrinks once departed groups take more than 1/N of it.
+/// The WAL shrinks once groups that have left the shard take more than 1/N of it.
 const DEPARTED_DIVISOR: u64 = 4;
 /// The record size of a value without user entries, such as the command that opens a session.
 const COMMAND_BYTES: u64 = RECORD_HEADER_BYTES as u64 + 16;
@@ -35,9 +35,9 @@ const REPORT_NS: u64 = 60_000_000_000;
 pub(super) struct SpaceUsage {
     /// Bytes that groups with `until_trimmed` may still add.
     until_trimmed_left: u64,
-    /// The WAL's size at the measurement.
+    /// The WAL's size at the last measurement.
     log_bytes: u64,
-    /// Bytes that sessions and request ids may still add to the summaries.
+    /// Bytes that sessions and request ids may still add to the groups' summary records.
     summary_bytes_left: u64,
     /// Bytes of groups that have left the shard, minus the segments reclaimed since.
     departed_bytes: u64,
@@ -66,7 +66,7 @@ impl Default for SpaceUsage {
 pub(super) type LogPosition = (Slot, u64);
 
 impl Group {
-    /// The start of the group's log. It has no anchor if entries precede the group's first summary.
+    /// The start of the group's log. No anchor record marks it if entries precede the group's first summary.
     pub(super) fn log_start(&self) -> LogPosition {
         let slot = self.retention.reclaimed_to;
         (slot, self.anchor_at(slot).map_or(WRITTEN_AT_START, |anchor| anchor.written))
@@ -185,8 +185,8 @@ impl Storage {
         self.space.full_since_ns.map_or(0, |since| cx.now_ns.saturating_sub(since))
     }
 
-    /// Reserves summary space for a session or a request id, if available. Recounts all groups only when the quota runs
-    /// out.
+    /// Reserves space in the group's summary record for a session or a request id, if available. Recounts all groups
+    /// only when the quota runs out.
     pub(crate) fn admit_to_summary(&mut self, bytes: u64, cx: &Context, groups: &Groups) -> bool {
         if self.space.summary_bytes_left < bytes {
             let size = |Group { apply, .. }: &Group| {
@@ -196,7 +196,7 @@ impl Storage {
             };
             let left =
                 (self.writer.bytes_max() / SUMMARIES_DIVISOR).saturating_sub(groups.user_groups().map(size).sum());
-            // Keep the quota small: leaders on other nodes open sessions too.
+            // Keep the quota of summary bytes small: leaders on other nodes open sessions too.
             self.space.summary_bytes_left = left.min(bytes * groups.len() as u64);
             if left < bytes && cx.now_ns >= self.space.report_ns {
                 self.space.report_ns = cx.now_ns + REPORT_NS;

@@ -22,7 +22,7 @@ use crate::state::payload::Payload;
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often preallocation is retried on a full disk.
 pub(super) const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
-/// How long the reserve is enforced after the disk was full, regardless of free space, which does not reflect quotas.
+/// How long disk space stays reserved after the disk was full, regardless of free space, which ignores quotas.
 const RESERVE_AFTER_FULL_NS: u64 = 60_000_000_000;
 /// After a restart, one spare segment is preallocated per this interval.
 pub(crate) const SPARE_EVERY_NS: u64 = 1_000_000_000;
@@ -40,7 +40,7 @@ pub(super) struct SpareSegments {
     closed_since_ns: Option<u64>,
     /// The disk counts as nearly full until this time.
     reserve_until_ns: u64,
-    /// Whether the disk might not hold all the frames that fit in memory.
+    /// Whether the disk might not hold all the WAL frames that fit in memory.
     is_low_on_space: bool,
     /// Whether any peer's disk was full at the last tick.
     any_peer_full: bool,

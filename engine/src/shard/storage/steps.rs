@@ -1,4 +1,4 @@
-//! Storage steps that involve other parts: deferred announcements, pins and cursors, completed disk reads, the
+//! Storage steps that involve other components: deferred announcements, pins and cursors, completed disk reads, the
 //! retention scan, and trim requests.
 
 use synod_core::Slot;
@@ -21,7 +21,7 @@ use crate::shard::request::{ReadPurpose, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
-    /// Delivers the deferred announcements once votes may be sent.
+    /// Delivers the deferred commit announcements once votes may be sent.
     pub(crate) fn deliver_announcements(&mut self) {
         if self.storage.wal_end.deferred.is_empty() || !self.storage.may_vote(&self.cx, &self.peers) {
             return;
@@ -41,10 +41,10 @@ impl Shard {
         self.groups[idx].set_pin(name, pin, &self.cx)
     }
 
-    /// Performs one step of a cursor update, and returns the group's uid.
+    /// Performs one step of updating a reader's cursor, and returns the group's uid.
     pub(crate) fn update_cursor(&mut self, id: GroupId, name: String, step: CursorStep) -> Result<u128, String> {
         let Self { cx, groups, peers, catalog, .. } = self;
-        // The cursors of a group that has moved to other nodes must remain deletable.
+        // The reader cursors of a group that has moved to other nodes must remain deletable.
         if step == CursorStep::Drop && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
             return Ok(0);
         }
@@ -75,7 +75,7 @@ impl Shard {
         }
     }
 
-    /// Passes the result of a disk read to the part that requested it.
+    /// Passes the result of a disk read to the component that requested it.
     pub(crate) fn on_read(&mut self, purpose: ReadPurpose, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Self { cx, groups, peers, clients, storage, catalog, .. } = self;
         match purpose {
@@ -150,7 +150,7 @@ impl Shard {
         let is_old = |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|at| at.generation <= generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
-        // The index does not yet reflect records in flight, which may be a value's newest location.
+        // The WAL index does not yet reflect records in flight, which may be a value's newest location.
         let in_flight = !group.records.are_durable();
         if group.retention.rewritten_for == generation || old.is_empty() || in_flight || writer.out_of_space().is_some()
         {

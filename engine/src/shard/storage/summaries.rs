@@ -20,21 +20,21 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
-/// Even a full WAL renews its summaries only if it is at least this many times their size.
+/// Even a full WAL renews the group summaries only if it is at least this many times their size.
 const SPACING_MIN: u64 = 2;
-/// The limit on summary bytes in flight. Encoding more in one turn would delay commits.
+/// The limit on bytes of group summaries in flight. Encoding more at once would delay commits.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
 pub(super) struct SummaryQueue {
     groups: VecDeque<GroupIdx>,
-    /// The WAL frame that holds the end of the last chunk.
+    /// The WAL frame that holds the end of the last chunk of group summaries.
     frame: u64,
 }
 
 impl Group {
-    /// The size of the group's last summary.
+    /// The size of the group's last summary record.
     fn summary_bytes(&self) -> u64 {
         self.retention.anchors.last().map_or(SUMMARY_BYTES, |anchor| u64::from(anchor.location.bytes))
     }

@@ -76,7 +76,7 @@ impl Storage {
         let last = self.last_slot_in_segment(group, generation);
         let start = self.log_start_after_reclaim(group, generation).unwrap_or(last);
         let to = group.last_slot_before(request.before);
-        // After compaction, the log can begin at such an anchor.
+        // Selects the anchors at which the log can begin after compaction.
         let is_log_start = |anchor: &Anchor| group.retention.reclaimed_to < anchor.slot && anchor.slot <= to;
         group.first_index() < request.before && (start <= to || group.last_anchors(is_log_start).next().is_some())
     }
@@ -91,7 +91,7 @@ impl Storage {
         }
     }
 
-    /// The response to a request; `None` while it must wait.
+    /// The response to a trim request; `None` while it must wait.
     fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
         let group = &groups[request.idx];
         assert!(!group.is_vacant(), "trim requests end with their group");

@@ -16,7 +16,7 @@ use crate::state::payload::Payload;
 
 /// How long votes are withheld after startup, unless all peers connect sooner.
 pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
-/// A marker frame is appended after the WAL has been idle this long.
+/// After the WAL has been idle this long, an empty marker frame is appended to prove the previous frame durable.
 const IDLE_MARKER_NS: u64 = 100_000_000;
 
 /// The end of the WAL at startup, and the votes that wait for peers to confirm it.
@@ -28,7 +28,7 @@ pub(super) struct WalEnd {
     pub(super) recovered_end: u64,
     /// Votes are withheld until this time, or until all peers have connected.
     pub(super) votes_from_ns: Option<u64>,
-    /// When the last frame was submitted, and whether it was a marker.
+    /// When the last WAL frame was submitted, and whether it was an empty marker frame.
     pub(super) idle_since: (u64, bool),
     /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
     pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
@@ -108,7 +108,7 @@ impl Storage {
         }
     }
 
-    /// When the marker frame is due, unless another frame is written first.
+    /// When the empty marker frame is due, unless another WAL frame is written first.
     pub(crate) fn idle_marker_due_ns(&self) -> Option<u64> {
         let (since, is_marker) = self.wal_end.idle_since;
         (!is_marker).then_some(since + IDLE_MARKER_NS + 1)

@@ -19,7 +19,7 @@ const DISTANCE: usize = 8;
 pub(crate) struct PendingWakers(VecDeque<Waker>);
 
 impl PendingWakers {
-    /// `upcoming`: the completions after the current one.
+    /// Prefetches the memory of the callers in `upcoming`, the completions after the current one.
     pub(crate) fn prefetch(upcoming: &[(ProposalRun, GroupIdx, Outcome)]) {
         if let Some((ProposalRun { reply: ProposalReply::Awaited(caller), .. }, ..)) = upcoming.get(DISTANCE)
             && let Some(memory) = caller.memory()

@@ -49,7 +49,7 @@ impl DeferredRequests {
         self.groups.keys().copied().collect()
     }
 
-    /// Defers a request of `bytes`. Returns the request if it exceeds a queue limit.
+    /// Defers a write request of `bytes`. Returns the request if it exceeds a queue limit.
     pub(super) fn push(&mut self, group: GroupId, request: ShardRequest, bytes: usize) -> Option<ShardRequest> {
         let group_bytes = self.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
         if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.bytes + bytes > SHARD_QUEUE_BYTES_MAX {

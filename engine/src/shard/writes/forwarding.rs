@@ -32,12 +32,12 @@ use crate::shard::peers::Peers;
 use submission::Submission;
 use submitter::{Route, Submitter};
 
-/// Timeout for a verdict, after which the attempt is retried, and for state machine responses from other nodes.
+/// Timeout for the leader's reply to a forwarded batch, and for state machine responses from other nodes.
 const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
 /// Interval between leader lookups on a node that follows no leader.
 const LOCATE_NS: u64 = 20_000_000;
 
-/// The node that a submitter runs on.
+/// The node that a submitter (a group's queue of entries to forward) runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SubmitterOrigin {
     Here,
@@ -49,21 +49,21 @@ enum SubmitterOrigin {
 /// dropped once drained.
 type SubmitterKey = (GroupId, u64);
 
-/// A shard's submitters, and the sessions that peers watch on it.
+/// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
 pub(crate) struct Forwarding {
     submitters: BTreeMap<SubmitterKey, Submitter>,
-    /// The submitters that have submissions, and the submitters to step in this turn.
+    /// The submitters (per-group forwarding queues) that have entries, and those to run in this event loop turn.
     active: BTreeSet<SubmitterKey>,
     due: BTreeSet<SubmitterKey>,
     bytes: usize,
-    /// The last number assigned to an attempt or a submitter.
+    /// The last number assigned to a send attempt or a submitter.
     number: u64,
-    /// Verdicts on this shard's own attempts.
+    /// The leaders' replies to batches that this shard forwarded.
     verdicts: Vec<(GroupId, u64, Verdict)>,
     /// The number of callers completed in this turn, and the creation time of the last completed batch.
     completed: (u32, u64),
-    /// The session that a peer watches, by group and connection.
+    /// The session whose state machine responses a peer wants, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
 }
 
@@ -76,7 +76,7 @@ impl Forwarding {
         !self.due.is_empty() || !self.verdicts.is_empty()
     }
 
-    /// Memory used by submissions.
+    /// Memory used by entries submitted for forwarding.
     #[cfg(feature = "simulation")]
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -111,7 +111,7 @@ impl Forwarding {
         }
     }
 
-    /// Passes a batch's responses to the group's submitters. `batch` is the session and the sequence number.
+    /// Passes state machine responses to the group's submitters. `batch` is the session and sequence number.
     fn on_responses(
         &mut self,
         group: GroupId,
@@ -272,7 +272,7 @@ fn locate(
     None
 }
 
-/// Sends a message without payload, if the peer supports forwarding.
+/// Sends a forwarding message without payload, if the peer supports forwarding.
 pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
     if peers[peer].fitness.supports_forwarding() {
         let mut body = Vec::new();

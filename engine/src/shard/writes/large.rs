@@ -26,9 +26,9 @@ use crate::state::large::{LargeBudget, LargePermit, SplitLimits};
 pub(crate) struct LargeEntry {
     pub(super) bytes: Rc<Vec<u8>>,
     pub(super) part_bytes: usize,
-    /// The number of the next part.
+    /// The number of the large entry's next part.
     pub(super) next: u16,
-    /// The ballot at which the earlier parts were proposed.
+    /// The ballot at which the large entry's earlier parts were proposed.
     pub(super) origin: Option<Ballot>,
     pub(super) _permit: Option<LargePermit>,
     /// The reference count tracks the number of queued large entries in the shard.
@@ -36,22 +36,22 @@ pub(crate) struct LargeEntry {
 }
 
 impl LargeEntry {
-    /// The bytes charged to the queue: the size of one part.
+    /// The bytes charged to the queue: the size of one part of the large entry.
     pub(crate) fn weight(&self) -> usize {
         self.part_bytes.min(self.bytes.len())
     }
 
-    /// Whether any part was proposed.
+    /// Whether any part of the large entry was proposed.
     pub(crate) fn is_partly_proposed(&self) -> bool {
         self.origin.is_some()
     }
 
-    /// The number of parts.
+    /// The number of parts that the large entry is split into.
     pub(crate) fn count(&self) -> u16 {
         self.bytes.len().div_ceil(self.part_bytes) as u16
     }
 
-    /// The byte range of the next part.
+    /// The byte range of the large entry's next part.
     pub(crate) fn range(&self) -> Range<usize> {
         let start = usize::from(self.next) * self.part_bytes;
         start..(start + self.part_bytes).min(self.bytes.len())
@@ -62,9 +62,9 @@ impl LargeEntry {
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
     pub(crate) split_limits: SplitLimits,
-    /// Shared by all shards of the node.
+    /// The memory budget for large entries, shared by all shards of the node.
     pub(crate) budget: LargeBudget,
-    /// Every queued large entry holds a clone.
+    /// Counts the queued large entries: each holds a clone.
     pub(super) counter: Rc<()>,
 }
 

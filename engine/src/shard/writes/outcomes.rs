@@ -65,7 +65,7 @@ impl Writes {
         }
     }
 
-    /// Queues a run's outcome for delivery in this turn, or defers it until the state machine has caught up.
+    /// Queues a proposer's outcome for delivery in this turn, or defers it until the state machine has caught up.
     pub(crate) fn queue_outcome(
         &mut self,
         idx: GroupIdx,
@@ -86,7 +86,7 @@ impl Writes {
         group.proposals.deferred_outcomes.push_back((index, run, outcome));
     }
 
-    /// Queues a run's failure behind the group's deferred outcomes.
+    /// Queues a proposer's failure behind the group's deferred outcomes.
     pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, group: &mut Group) {
         let deferred = &mut group.proposals.deferred_outcomes;
         match deferred.back() {

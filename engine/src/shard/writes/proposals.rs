@@ -38,7 +38,7 @@ pub(crate) struct Proposals {
     /// Groups with open batches, and the total bytes of those batches.
     pub(super) dirty: Vec<GroupIdx>,
     pub(super) dirty_bytes: usize,
-    /// Recycled buffers.
+    /// Recycled buffers for open batches.
     pub(super) spare_entries: Vec<Entries>,
     /// Slots that this node has proposed and not yet applied, and their bytes.
     pub(super) slots: usize,
@@ -47,7 +47,7 @@ pub(crate) struct Proposals {
     pub(super) refill: Refill,
     /// Outcomes awaiting delivery.
     pub(super) completions: Vec<(ProposalRun, GroupIdx, Outcome)>,
-    /// Entries reported as committed in this turn.
+    /// Entries reported as committed in this event loop turn.
     pub(super) completed: u64,
     /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
     /// proposals already in the mailbox.
@@ -101,7 +101,7 @@ impl GroupProposals {
         self.open_bytes
     }
 
-    /// Records, for the latency phases, when the `needed` followers have acknowledged a batch.
+    /// Records, for the latency metrics, when the `needed` followers have acknowledged a batch.
     pub(crate) fn record_ack_time(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
         let unacknowledged = self.in_flight.iter_mut().filter(|batch| batch.times.acknowledged == 0);
         for batch in unacknowledged.take_while(|batch| batch.slot <= ack.up_to && batch.origin == ack.ballot) {
@@ -113,7 +113,7 @@ impl GroupProposals {
         }
     }
 
-    /// Records, for the latency phases, that the batches closed by `submitted_ns` are durable here.
+    /// Records, for the latency metrics, that the batches closed by `submitted_ns` are durable here.
     pub(crate) fn record_durable_time(&mut self, submitted_ns: u64, now_ns: u64) {
         for batch in &mut self.in_flight {
             if batch.times.durable == 0 && batch.times.closed <= submitted_ns {
@@ -122,7 +122,7 @@ impl GroupProposals {
         }
     }
 
-    /// Records, for the latency phases, when batches were chosen.
+    /// Records, for the latency metrics, when batches were chosen.
     pub(crate) fn record_chosen_time(&mut self, up_to: Slot, now_ns: u64) {
         for batch in self.in_flight.iter_mut().take_while(|batch| batch.slot <= up_to) {
             if batch.times.chosen == 0 {

@@ -9,7 +9,7 @@
 /// This many callers are enough to amortize a WAL frame.
 const CALLERS_MAX: u32 = 512;
 const WAIT_NS_MAX: u64 = 1_000_000;
-/// The most waits skipped after a timeout.
+/// The most batching delays to skip after one has timed out.
 const BACKOFF_MAX: u32 = 255;
 
 #[derive(Default, Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct Refill {
     /// The number of callers that have not proposed again, and the deadline for them.
     missing: u32,
     until_ns: u64,
-    /// The number of waits to skip after the next timeout, and the number still to skip.
+    /// The number of batching delays to skip after the next timeout, and the number still to skip.
     backoff: u32,
     skips: u32,
 }
@@ -41,7 +41,7 @@ impl Refill {
         self.missing = self.missing.saturating_sub(1);
     }
 
-    /// Ends a wait that has timed out. Called after the turn's proposals.
+    /// Ends a batching delay that has timed out. Called after the event loop turn's proposals.
     pub(crate) fn expire(&mut self, now_ns: u64) {
         debug_assert!(self.missing <= CALLERS_MAX && self.skips <= BACKOFF_MAX);
         if self.missing > 0 && now_ns >= self.until_ns {
@@ -50,7 +50,7 @@ impl Refill {
         }
     }
 
-    /// The deadline of the current wait, and the number of proposals awaited.
+    /// The deadline of the current batching delay, and the number of proposals awaited.
     pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
         (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
     }

@@ -31,7 +31,7 @@ impl Group {
         }
     }
 
-    /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
+    /// Runs `before_propose` on entries that are proposed atomically. Returns `None` if no entry was rewritten.
     pub(super) fn rewrite_entries(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
         let mut rewritten: Option<Entries> = None;
         for (position, entry) in entries.iter().enumerate() {
@@ -48,7 +48,7 @@ impl Group {
         Ok(rewritten)
     }
 
-    /// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
+    /// The positions of the entries that `before_propose` rejects. Other callers in a forwarded batch do not fail.
     pub(super) fn rejected_positions(&mut self, entries: &Entries) -> Vec<u32> {
         if entries.len() == 1 {
             return vec![0];

@@ -12,11 +12,11 @@ const BYTES_MAX: usize = 64 << 10;
 /// The newest slot has a weight of one over this in the moving averages.
 const AVERAGE_OVER: u64 = 8;
 
-/// The newest round, and the average latency of rounds.
+/// The newest replication round (a WAL frame of proposals), and the average latency of rounds.
 #[derive(Default, Debug)]
 pub(crate) struct Rounds {
     started_ns: u64,
-    /// Slots of the newest round that are not applied yet.
+    /// Slots of the newest replication round that are not applied yet.
     open: usize,
     /// Average time from closing a batch until it is durable locally, and until it is chosen.
     write_ns: u64,
@@ -44,12 +44,12 @@ impl Rounds {
         (self.write_ns, self.chosen_ns) = (average(self.write_ns, write_ns), average(self.chosen_ns, chosen_ns));
     }
 
-    /// Stops waiting for the newest round, after a loss of leadership.
+    /// Stops waiting for the newest replication round, after a loss of leadership.
     pub(crate) fn abandon(&mut self) {
         self.open = 0;
     }
 
-    /// The time until which `bytes` of queued proposals wait, unless the round ends first.
+    /// The time until which `bytes` of queued proposals wait, unless the replication round in flight ends first.
     pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
         let until_ns = self.started_ns + 2 * self.chosen_ns;
         let waits = self.open > 0 && bytes < BYTES_MAX && self.chosen_ns <= 2 * self.write_ns && now_ns < until_ns;

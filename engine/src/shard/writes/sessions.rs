@@ -26,7 +26,7 @@ pub(crate) enum SessionRequest {
     Keep(Keep),
 }
 
-/// The applied slot when a group's timer started, and when the timer fires.
+/// The applied slot when a group's expiry timer started, and when the timer fires.
 #[derive(Clone, Copy, Debug)]
 struct ExpiryTimer {
     slot: Slot,
@@ -38,7 +38,7 @@ struct ExpiryTimer {
 pub(crate) struct Expiry {
     pub(super) sessions_max: u64,
     pub(super) sessions: ExpiryTimers,
-    /// Uses the clock in `running`.
+    /// The expiry timers of request ids. They use the clock in `running`.
     pub(super) requests: ExpiryTimers,
     pub(super) running: RunningTime,
 }
@@ -52,7 +52,7 @@ pub(crate) struct RunningTime {
 }
 
 impl RunningTime {
-    /// Far longer than the tick interval.
+    /// The most that one clock step counts: far longer than the tick interval.
     const STEP_NS_MAX: u64 = 500_000_000;
 
     pub(crate) fn tick(&mut self, now_ns: u64) -> u64 {
@@ -82,7 +82,7 @@ impl Expiry {
         self.requests.start_if_stopped(idx, slot, self.running.tick(now_ns));
     }
 
-    /// Restarts a group's timers when this node becomes its leader.
+    /// Restarts a group's expiry timers when this node becomes its leader.
     pub(crate) fn on_leadership(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
         self.sessions.restart(idx, slot, now_ns);
         self.requests.restart(idx, slot, self.running.tick(now_ns));
@@ -108,14 +108,14 @@ impl ExpiryTimers {
         Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), timers: HashMap::new(), due: BTreeSet::new() }
     }
 
-    /// Starts the group's timer, unless it is running.
+    /// Starts the group's expiry timer, unless it is running.
     pub(super) fn start_if_stopped(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
         if !self.timers.contains_key(&idx) {
             self.restart(idx, slot, now_ns);
         }
     }
 
-    /// Starts or restarts the group's timer.
+    /// Starts or restarts the group's expiry timer.
     pub(crate) fn restart(&mut self, idx: GroupIdx, slot: Slot, now_ns: u64) {
         let timer = ExpiryTimer { slot, due_ns: now_ns.saturating_add(self.idle_ns) };
         self.forget(idx);

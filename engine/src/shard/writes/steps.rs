@@ -1,5 +1,5 @@
-//! The write path's steps that span parts: deferring and queueing proposals, closing batches into slots, starting WAL
-//! frames, delivering outcomes, and proposing session commands.
+//! The write path's steps that span components: deferring and queueing proposals, closing batches into slots, starting
+//! WAL frames, delivering outcomes, and proposing session commands.
 
 use std::rc::Rc;
 
@@ -27,7 +27,7 @@ use crate::state::large::{LargePermit, PartOf, SplitLimits};
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 use crate::state::sessions::command::{Command, is_command};
 
-/// A rejected proposal: the run returns to the caller, which must report the rejection.
+/// A rejected proposal. It is returned to the caller, which must report the rejection.
 type Rejected = (ProposalRun, Rejection);
 
 impl Shard {
@@ -43,7 +43,7 @@ impl Shard {
             while let Some((run, idx, outcome)) = completions.next() {
                 PendingWakers::prefetch(completions.as_slice());
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
-                // Forwarded entries are counted by the leader, not by watching replicas.
+                // Forwarded entries are counted by the leader, not by replicas that only report responses.
                 let is_counted = !matches!(run.reply, ProposalReply::Watched(_));
                 if is_counted {
                     self.cx.counters.count(run.count, outcome.err());
@@ -95,7 +95,7 @@ impl Shard {
     pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
         if awaits_rewrite_hook(group, &self.cx, &self.groups) {
-            // A request that does not fit is returned, and then rejected as overloaded because the hook is unavailable.
+            // If the queue is full, the request is rejected as overloaded: `before_propose` is unavailable.
             return self.writes.deferred.push(group, request, bytes);
         }
         self.resume_group(group);
@@ -154,7 +154,7 @@ impl Shard {
         }
     }
 
-    /// Queues an entry that must be split.
+    /// Queues a large entry, which must be split into parts.
     fn propose_large(
         &mut self,
         idx: GroupIdx,
@@ -454,7 +454,7 @@ impl Shard {
         self.propose_session_command(idx, command, run)
     }
 
-    /// A command is a batch with one empty entry: the header carries the command.
+    /// A session command is a batch with one empty entry: the header carries the command.
     fn propose_session_command(&mut self, idx: GroupIdx, command: Command, run: ProposalRun) -> Result<(), Rejected> {
         self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }

@@ -40,13 +40,13 @@ pub(crate) struct Arriving {
     pub(super) summary: Summary,
     /// The state that recovery would build from the records received so far.
     pub(super) recoverer: Recoverer,
-    /// The last WAL frame with one of these records.
+    /// The last WAL frame with a record of the incoming group.
     pub(super) frame: u64,
-    /// The newest segment when the migration began. Older segments hold none of its records.
+    /// The newest segment when the migration began. Older segments hold none of the group's records.
     pub(super) first_generation: u64,
     pub(super) stage: ArrivalStage,
     pub(super) checkpoint: Option<CheckpointInfo>,
-    /// The checkpoint is being copied.
+    /// The group's checkpoint is being copied.
     pub(super) importing: bool,
 }
 
@@ -58,7 +58,7 @@ pub(crate) enum ArrivalStage {
     /// The copy is durable, and the node's `meta` file is being updated.
     Committing {
         found: Box<(Recovered<Payload>, RecoveredGroup)>,
-        /// When to retry a failed update.
+        /// When to retry a failed update of the `meta` file.
         retry_ns: Option<u64>,
     },
 }
@@ -107,7 +107,7 @@ impl Catalog {
         }
     }
 
-    /// Requests more records, or commits, once the previous ones are durable. Retries failed commits.
+    /// Requests more records from the source shard, or commits the migration, once earlier records are durable.
     pub(super) fn step_arrivals(&mut self, cx: &mut Context, storage: &mut Storage, catch_up: &mut CatchUp) {
         let ids: Vec<GroupId> = self.migrations.arriving.keys().copied().collect();
         for id in ids {
@@ -132,7 +132,7 @@ impl Catalog {
         }
     }
 
-    /// Verifies the durable copy and starts the commit.
+    /// Verifies the durable copy of the group, and starts to commit the migration.
     fn commit_migration(&mut self, id: GroupId, cx: &mut Context, storage: &mut Storage, catch_up: &mut CatchUp) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
         let (uid, number) = (arriving.ids.uid, arriving.number);

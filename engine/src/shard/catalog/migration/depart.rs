@@ -32,14 +32,14 @@ pub(crate) struct Departing {
 pub(crate) enum DepartureStage {
     /// Waiting for the group's WAL writes and its state machine to finish.
     Draining,
-    /// The checkpoint at this slot is being opened for the target.
+    /// The checkpoint at this slot is being opened for the target shard.
     Exporting { slot: Slot },
     /// Records are being read, from slot `next` on.
     Reading { next: Slot },
     /// Waiting for the target to persist the last message. Then come records from `next` on, and index runs from `runs`
     /// on.
     Waiting { next: Slot, runs: usize },
-    /// Everything was sent.
+    /// All of the group's records were sent to the target shard.
     Sent,
 }
 
@@ -67,7 +67,7 @@ impl Catalog {
         post_message(to, migration_message(id, number, body, cx), cx);
     }
 
-    /// Sends the next records, now that the target has persisted the previous ones.
+    /// Sends the next records, now that the target shard has persisted the previous ones.
     pub(super) fn send_next_records(
         &mut self,
         id: GroupId,
@@ -101,13 +101,13 @@ impl Catalog {
         self.send_to_new_shard(id, MigrationBody::Records { records, last }, cx);
     }
 
-    /// Asks the target to abort the migration, unless the commit has begun.
+    /// Asks the target shard to abort the migration, unless the commit has begun.
     pub(super) fn request_abort(&self, id: GroupId, reason: String, cx: &mut Context) {
         tracing::error!(group = id, reason, "migration failed");
         self.send_to_new_shard(id, MigrationBody::Abort { reason }, cx);
     }
 
-    /// Sends the records that were read from the WAL to the target.
+    /// Sends the records that were read from the WAL to the target shard.
     pub(crate) fn on_departure_read(
         &mut self,
         idx: GroupIdx,
@@ -144,7 +144,7 @@ impl Catalog {
     }
 }
 
-/// Whether a frozen group has persisted and applied everything, and responded to its proposals and commands.
+/// Whether a migrating group has persisted and applied everything, and responded to its proposals and commands.
 pub(super) fn is_group_drained(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
     let PendingWork { proposals, reads: _, admin_commands, state } = groups[idx].pending_work();
     !proposals && !admin_commands && !state && !applier.is_applying(idx, groups)

@@ -46,7 +46,7 @@ impl Shard {
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
             for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
-                // A placed group shares a WAL with its catalog.
+                // A group placed on specific nodes never migrates: it shares a WAL with its catalog.
                 let is_everywhere = group.apply.catalog.assignment(id).is_none();
                 let to =
                     on.among(self.cx.shards).filter(|_| is_everywhere).unwrap_or_else(|| self.cx.shard_map.shard(id));
@@ -170,7 +170,7 @@ impl Shard {
         }
     }
 
-    /// Starts to receive a frozen group, or aborts the migration if this shard cannot host it.
+    /// Starts to receive a migrating group, or aborts the migration if this shard cannot host it.
     fn begin_arrival(&mut self, id: GroupId, number: u64, from: usize, handoff: Handoff) {
         let is_here = self.groups.find(id).is_some() || self.catalog.migrations.arriving.contains_key(&id);
         let has_room = self.storage.writer().out_of_space().is_none()
@@ -290,7 +290,7 @@ impl Shard {
     /// Steps down and stops all of the group's messages.
     fn freeze_group(&mut self, idx: GroupIdx) {
         self.step_replica(idx, &[], Replica::quorum_lost);
-        // A frozen replica would miss its leader's failure, and follow it forever if the migration were aborted.
+        // A migrating replica would miss its leader's failure, and follow it forever if the migration were aborted.
         self.step_replica(idx, &[], Replica::leader_lost);
         let Self { cx, groups, peers, clients, .. } = self;
         self.writes.reject_open(idx, Rejection::NotLeader { leader: None }, groups);
@@ -312,7 +312,7 @@ impl Shard {
         tracing::warn!(group = id, number, reason, "migration aborted: retrying later");
         self.catalog.migrations.retry_ns.insert(id, self.cx.now_ns + RETRY_NS);
         self.groups.set_frozen(idx, false);
-        // The replica has missed messages while frozen.
+        // The replica has missed messages while frozen for migration.
         for peer in 0..self.peers.len() {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.groups[idx].replica.disconnected(member);
@@ -323,7 +323,7 @@ impl Shard {
         self.catalog.dynamic.on_migration_ended(self.cx.shard_map.catalog(id));
     }
 
-    /// Starts the copy of each drained group, and aborts migrations that are stuck.
+    /// Starts to copy each migrating group whose pending work has finished, and aborts migrations that are stuck.
     fn step_departures(&mut self) {
         for (id, Departing { idx, number, stage, progress_ns, .. }) in self.catalog.migrations.departing.clone() {
             if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
@@ -351,7 +351,7 @@ impl Shard {
         }
     }
 
-    /// Continues a migration once the group's checkpoint is open for the target.
+    /// Continues a migration once the group's checkpoint is open for the target shard.
     pub(crate) fn on_exported(&mut self, idx: GroupIdx, result: Result<Exported, FormatError>) {
         let Some((id, Departing { number, stage: DepartureStage::Exporting { slot }, .. })) =
             self.catalog.departing_at(idx)
@@ -367,7 +367,7 @@ impl Shard {
         }
     }
 
-    /// Sends a drained group's state to the target.
+    /// Sends a migrating group's state to the target shard, once its pending work has finished.
     fn begin_departure(&mut self, id: GroupId, checkpoint: Option<Exported>) {
         let Departing { idx, number, .. } = self.catalog.migrations.departing[&id];
         let group = &self.groups[idx];

@@ -26,9 +26,9 @@ use crate::state::placements::Command;
 
 /// Space that a full catalog reserves for replica moves. In-flight commands fit into the rest of a frame.
 const MOVES_BYTES_MAX: usize = 176 << 10;
-/// The timeout of a command on behalf of a group's leader. Until then it blocks other commands for the group.
+/// The timeout of a placement command from a group's leader. Until then it blocks other commands for the group.
 pub(super) const INTERNAL_TIMEOUT_NS: u64 = 5_000_000_000;
-/// A peer that does not respond to the greeting within this time runs a release without placement.
+/// A peer that does not respond to the first placement message within this time runs a release without placement.
 pub(super) const GREETING_NS: u64 = 1_000_000_000;
 
 /// A placement command in flight.
@@ -67,7 +67,7 @@ pub(crate) struct PlacementCommands {
 }
 
 impl PlacementCommands {
-    /// The nodes that in-flight commands will drain in a catalog.
+    /// The nodes that in-flight commands will drain of replicas in a catalog.
     fn draining(&self, idx: GroupIdx) -> impl Iterator<Item = NodeId> {
         self.pending.iter().filter_map(move |pending| match pending.command {
             Command::Drain { node, drained: true } if pending.catalog == idx => Some(node),
@@ -77,7 +77,7 @@ impl PlacementCommands {
 }
 
 impl Catalog {
-    /// Marks nodes as full whose segments have no room for another group's summary.
+    /// Marks a node as full if its WAL segments have no room for another group's summary record.
     pub(super) fn mark_crowded(
         &self,
         idx: GroupIdx,
@@ -117,7 +117,7 @@ impl Catalog {
         }
     }
 
-    /// Rejects a drain if nodes other than the `expected` ones are drained: its groups might have nowhere to move.
+    /// Rejects draining a node if others than the `expected` are drained: its groups might have nowhere to move.
     pub(super) fn check_drain(
         &self,
         idx: GroupIdx,
@@ -129,7 +129,7 @@ impl Catalog {
         let in_flight = self.placing.commands.draining(idx).filter(|_| !is(Bug::DrainsInFlightAreIgnored));
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
-            // A retry finds the node already drained; the first attempt passed this check.
+            // A retry finds the node already drained; the first attempt passed the check for other drained nodes.
             Some(other) if !drained.contains(&node) => {
                 Err(format!("node {other} was drained in the meantime: plan again"))
             }
@@ -137,7 +137,7 @@ impl Catalog {
         }
     }
 
-    /// Checks that a group can be created (`is_new`) or placed now.
+    /// Checks that a group can be created (`is_new`) or assigned to nodes now.
     pub(super) fn check_group(
         &self,
         catalog: &CatalogState,
@@ -173,7 +173,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Responds to the commands that have completed or timed out.
+    /// Responds to the placement commands that have completed or timed out.
     pub(crate) fn complete_placement_commands(&mut self, cx: &Context, groups: &Groups) {
         let is_done = |pending: &mut PendingPlacement| {
             pending.outcome.get().is_some() || pending.deadline_ns <= cx.now_ns || cx.stopping

@@ -7,12 +7,12 @@ use crate::shard::group::{Group, GroupKind};
 use crate::shard::peers::Peers;
 use crate::state::placements::Stage;
 
-/// How often to recompute which peers are needed.
+/// How often to recompute which peers need a connection.
 pub(super) const CHECK_NS: u64 = 1_000_000_000;
 /// How long an unneeded connection stays open.
 pub(super) const LINGER_NS: u64 = 5_000_000_000;
 
-/// Marks the nodes that a group needs. Returns false if it needs all.
+/// Marks the nodes that a group needs connections to. Returns false if it needs all nodes.
 pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> bool {
     let mut mark = |node| peers.nodes().index_of(node).into_iter().for_each(|node_idx| needed[node_idx] = true);
     let voters = &group.replica.configuration().voters;
@@ -21,7 +21,7 @@ pub(super) fn mark_needed(group: &Group, needed: &mut [bool], peers: &Peers) -> 
         (GroupKind::Vacant, _) => true,
         (GroupKind::Catalog, _) if group.replica.votes() => {
             let known = |node| group.apply.catalog.placements()?.nodes.get(&node);
-            // A drained node may be gone permanently. If not, it dials this node.
+            // A node drained of its replicas may be gone permanently. If not, it dials this node.
             let nodes = peers.iter().map(|peer| peer.node);
             nodes.filter(|node| known(*node).is_none_or(|known| !known.drained)).for_each(mark);
             true

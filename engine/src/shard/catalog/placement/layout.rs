@@ -14,7 +14,7 @@ use crate::state::placements::{Assignment, Stage};
 
 /// The limit on node ids in one response, which must fit into a wire frame.
 pub(super) const NODE_IDS_MAX: usize = 1 << 16;
-/// How long clients are redirected to the same node, when this node cannot tell which are up.
+/// How long clients are redirected to the same node, when this node cannot tell which nodes are up.
 const REDIRECT_ROTATION_NS: u64 = 70_000_000;
 
 /// All nodes, sorted by id.
@@ -49,7 +49,7 @@ pub(crate) fn node_layouts(
     nodes
 }
 
-/// A group's nodes according to the catalog, or its voters if it is not placed.
+/// A group's nodes according to the catalog, or its voters if it is not placed on specific nodes.
 pub(super) fn group_layout(
     catalog: &CatalogState,
     group: GroupId,
@@ -76,7 +76,7 @@ pub(super) fn group_layout(
     }
 }
 
-/// The redirect for a placed group with no local replica: to a node that has one, normally its preferred leader.
+/// The redirect for a group placed only on other nodes: to a node with a replica, normally the preferred leader.
 pub(crate) fn redirect(id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Rejection> {
     let assignment = groups.assignment_of(id).filter(|assignment| !assignment.wanted.is_empty())?;
     let others = assignment.holders().filter(|holder| holder.node != cx.node && peers.is_up(holder.node, cx));

@@ -108,7 +108,7 @@ impl Shard {
     fn update_catalog_sources(&mut self, idx: GroupIdx) {
         let configuration = self.groups[idx].replica.configuration();
         let voters = configuration.voters.iter().filter_map(|voter| self.peers.peer_on(&self.groups[idx], voter.node));
-        // A peer that needs this node may be a newer voter.
+        // A peer that needs a connection to this node may be a newer voter.
         let dialers = (0..self.peers.len()).filter(|peer| {
             let peer = &self.peers[*peer];
             peer.is_up() && peer.needed_by_peer && !peer.needed
@@ -205,7 +205,7 @@ impl Shard {
         }
     }
 
-    /// Proposes a validated command, and tracks it until it has an outcome.
+    /// Proposes a validated placement command, and tracks it until it has an outcome.
     fn submit_placement(
         &mut self,
         catalog: GroupIdx,
@@ -238,7 +238,7 @@ impl Shard {
         Ok(idx)
     }
 
-    /// Validates a request and chooses nodes for it. Returns the catalog's index and the command to propose.
+    /// Validates a placement request and chooses nodes for it. Returns the catalog's index and the command to propose.
     fn command_for(&mut self, request: &Order, policy: Option<Policy>) -> Result<(GroupIdx, Command), PlacementError> {
         let idx = self.led_catalog_idx(request.key())?;
         let is_awaited = |peer: &Peer| {
@@ -327,7 +327,7 @@ impl Shard {
         Ok(Command::Set { id, version: current.version, policy, nodes })
     }
 
-    /// Reconciles the changed groups. Called once a turn.
+    /// Creates or deletes replicas of the groups whose placement changed. Called once per event loop turn.
     pub(crate) fn reconcile_replicas(&mut self) {
         while let Some(id) = self.catalog.placing.changed.pop_first() {
             if !self.reconcile_replica(id) {
@@ -336,7 +336,7 @@ impl Shard {
         }
     }
 
-    /// Reconciles one group. Returns false if it must be retried.
+    /// Makes one group's local replica match the catalog. Returns false if it must be retried.
     fn reconcile_replica(&mut self, id: GroupId) -> bool {
         let Some((catalog_idx, catalog)) = self.groups.catalog_of(id) else { return true };
         let Some(assignment) = catalog.assignment(id).cloned() else { return true };
@@ -345,7 +345,7 @@ impl Shard {
             return true;
         }
         let slot = catalog.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
-        // The group must first migrate back to its home shard.
+        // The group must first migrate back to its home (default) shard.
         if self.catalog.migrations.is_migrating(id) || self.cx.placement.away(id).is_some() {
             return false;
         }
@@ -471,7 +471,7 @@ impl Shard {
         if is_dropping && configuration.is_end() {
             return self.report_move_done(idx);
         }
-        // The assignment versions that earlier leaders proposed must be applied first.
+        // The versions of the node assignment that earlier leaders proposed must be applied first.
         if group.replica.epoch().is_none() || group.delivery.has_chosen_slots() || group.transfer.is_some() {
             return;
         }
@@ -485,7 +485,7 @@ impl Shard {
         }
     }
 
-    /// Takes one step towards the target voters.
+    /// Takes one step of a replica move, towards the voters that the catalog specifies.
     fn step_towards_target(&mut self, idx: GroupIdx) {
         let assignment = self.groups[idx].placed().assignment.clone();
         let mut ready = vec![self.cx.node];
@@ -550,7 +550,7 @@ impl Shard {
         self.send_to_catalog(id, PlacementMessage::Settled { id, version });
     }
 
-    /// Handles a leader's request to catch up. Reports this replica's commit index once it has all of the cursors.
+    /// Handles a leader's request to catch up. Reports this replica's commit index once it has all readers' cursors.
     fn on_awaited(&mut self, peer: usize, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];

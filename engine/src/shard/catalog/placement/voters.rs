@@ -1,4 +1,4 @@
-//! Replica moves: a placed group's leader changes one voter at a time until the voters match the catalog.
+//! Replica moves: the leader of a group placed on specific nodes changes one voter at a time to match the catalog.
 //!
 //! Invariants:
 //! - The group's own log records the assignment version that it follows, and a leader acts only on that version. So a
@@ -14,7 +14,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 
-/// The retry interval for messages and proposals.
+/// The retry interval for a replica move's messages and proposals.
 pub(super) const RETRY_NS: u64 = 50_000_000;
 pub(super) const TRANSFER_TIMEOUT_NS: u64 = 500_000_000;
 /// A new voter may lag by this many slots, which can be chosen while its response is in flight.
@@ -26,7 +26,7 @@ impl Group {
     }
 }
 
-/// Asks a new voter to catch up and report its commit index, and sends it the group's cursors.
+/// Asks a new voter to catch up and report its commit index, and sends it the cursors of the group's readers.
 pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
     let (uid, chosen) = (group.ids.uid, group.replica.log().chosen());
     group.placed().goal.get_or_insert(chosen);

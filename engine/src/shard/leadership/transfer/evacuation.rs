@@ -18,15 +18,15 @@ use crate::state::group_idx::GroupIdx;
 
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
 const TRANSFERS_MAX: usize = 256;
-/// The timeout of one transfer.
+/// The timeout of one leadership transfer.
 pub(crate) const TRANSFER_TIMEOUT_NS: u64 = 1_000_000_000;
-/// The interval between sweeps during shutdown, and with a slow disk.
+/// The interval between scans for leaderships to transfer: during shutdown, and with a slow disk.
 const SWEEP_LEAVING_NS: u64 = 2_000_000;
 const SWEEP_SLOW_NS: u64 = 500_000_000;
 /// The backoff after a failed transfer from a slow disk, since each attempt pauses proposals.
 const RETRY_SLOW_NS: u64 = 5_000_000_000;
 
-/// The queue of groups to transfer.
+/// The queue of groups whose leadership is to be transferred.
 #[derive(Debug, Default)]
 pub(crate) struct Evacuation {
     queue: Vec<GroupIdx>,
@@ -51,7 +51,7 @@ impl Leadership {
             || self.transfers.disk.speed() == DiskSpeed::Slow && !is(Bug::SlowDisksKeepTheLead)
     }
 
-    /// Called once a turn. Returns true if a sweep has just found nothing to transfer, now or soon.
+    /// Transfers leaderships away. Returns true if a scan has just found nothing to transfer, now or soon.
     pub(crate) fn evacuate(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) -> bool {
         if !self.avoids_leadership() || cx.stopping {
             return true;
@@ -74,7 +74,7 @@ impl Leadership {
                 && let Some(peer) = self.successor(&groups[idx], cx, peers)
             {
                 let timeout_ns = TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers);
-                // The next sweep retries a group that is already in a transfer or does not accept proposals yet.
+                // The next scan retries a group that is already in a transfer or does not accept proposals yet.
                 let _ = self.begin_transfer(idx, peers[peer].node, timeout_ns, cx, groups, peers);
             }
         }

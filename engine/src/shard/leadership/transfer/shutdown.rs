@@ -17,24 +17,24 @@ use crate::shard::group::Group;
 use crate::shard::leadership::Leadership;
 use crate::shard::peers::Peers;
 
-/// Long enough to try a second successor.
+/// Shutdown proceeds after this long without a successful leadership transfer: enough to try a second successor.
 const STALL_NS: u64 = 5 * TRANSFER_TIMEOUT_NS / 2;
 const LEAVE_NS_MAX: u64 = 10_000_000_000;
-/// The maximum duration of this phase.
+/// The maximum duration of the first phase of a graceful shutdown.
 pub(crate) const LEAVE_TIME_MAX: Duration = Duration::from_nanos(LEAVE_NS_MAX);
 /// A shutdown announcement expires after this long: either leaders have noticed that the peer is gone, or it kept
 /// running.
 const ANNOUNCED_NS: u64 = LEAVE_NS_MAX + 3_000_000_000;
 
-/// Receives the number of groups that were transferred.
+/// Receives the number of groups whose leadership was transferred.
 pub(crate) type OnLeft = Box<dyn FnOnce(usize) + Send>;
 
-/// The progress of a shard that is leaving.
+/// The progress of a shard in the first phase of a graceful shutdown.
 pub(crate) struct Leaving {
     began_ns: u64,
     progress_ns: u64,
     transferred: usize,
-    /// `None` once the phase has ended.
+    /// Called when the first phase of shutdown ends; `None` afterwards.
     on_left: Option<OnLeft>,
 }
 
@@ -50,13 +50,13 @@ impl Leadership {
         self.transfers.leaving.is_some()
     }
 
-    /// Starts the phase, with an evacuation sweep in the next turn.
+    /// Starts the first phase of shutdown. Leadership transfers begin in the next event loop turn.
     pub(crate) fn start_leaving(&mut self, on_left: OnLeft, now_ns: u64) {
         let leaving = Leaving { began_ns: now_ns, progress_ns: now_ns, transferred: 0, on_left: Some(on_left) };
         (self.transfers.leaving, self.transfers.evacuation) = (Some(leaving), Evacuation::default());
     }
 
-    /// Ends the phase once the groups are transferred and the peers have released this shard, or on timeout.
+    /// Ends shutdown's first phase once leaderships are transferred and no peer needs this shard, or on timeout.
     pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
         let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_release_pending());
@@ -84,7 +84,7 @@ impl Leadership {
         }
     }
 
-    /// Whether a group's proposals are paused because its quorum depends on nodes that are leaving or down.
+    /// Whether a group's proposals are paused because its quorum depends on nodes that are stopping or down.
     pub(crate) fn quorum_is_leaving(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         cx.now_ns < self.transfers.peers_leave_until_ns
             && peers.staying_voters(group).count() + 1 < group.replica.quorums().phase_2

@@ -20,7 +20,7 @@ use crate::shard::storage::Storage;
 
 /// A disk that syncs faster than this never counts as slow.
 const FLOOR_US: u64 = 20_000;
-/// A disk is slow if it takes this many times as long as the peers' disks. It recovers at half the factor or the floor.
+/// A disk is slow above this many times the peers' sync time, and above `FLOOR_US`. It recovers at half that limit.
 const FACTOR: u64 = 4;
 /// How long a disk must be suspect before it counts as slow.
 const CONFIRM_NS: u64 = 2_000_000_000;
@@ -69,7 +69,7 @@ impl SlowDiskDetector {
         }
     }
 
-    /// Updates the verdict. `peers_us` is `None` while no peer reports a sync time.
+    /// Updates whether the disk counts as slow. `peers_us` is `None` while no peer reports a sync time.
     fn evaluate(&mut self, peers_us: Option<u32>, now_ns: u64) {
         let (mut sorted, count) = (self.samples_us, self.count.min(SAMPLES));
         sorted[..count].sort_unstable();
@@ -91,7 +91,7 @@ impl SlowDiskDetector {
         }
     }
 
-    /// Whether the WAL has been idle for so long that the samples are stale.
+    /// Whether the WAL has been idle for so long that the sync time samples are stale.
     fn wants_probe(&self, is_peer_suspect: bool, now_ns: u64) -> bool {
         let latest_us = u64::from(self.samples_us[(self.count + SAMPLES - 1) % SAMPLES]);
         match self.speed {
@@ -133,7 +133,7 @@ impl Leadership {
         own_ns.max(quorum_us.map_or(0, allowance_ns))
     }
 
-    /// Samples, evaluates and probes the disk. Called once a turn.
+    /// Samples, evaluates and probes the disk. Called once per event loop turn.
     pub(crate) fn watch_disk(&mut self, cx: &Context, peers: &Peers, storage: &mut Storage) {
         let (now_ns, sequence) = (cx.now_ns, storage.writer().durable_through());
         if sequence > storage.recovered_end() {

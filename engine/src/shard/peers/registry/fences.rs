@@ -1,9 +1,9 @@
-//! Fences around nodes about to be forgotten: while a command verifies that a node has no vote or replica, it gets
-//! none.
+//! Fences around nodes about to be permanently removed: while a command verifies that a node has no vote or replica, it
+//! gets none.
 
 use crate::api::outcome::NodeId;
 
-/// Each running command holds one fence. Beyond this limit the oldest is lifted.
+/// Each command that is removing a node holds one fence. Beyond this limit the oldest is lifted.
 const FENCES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -13,7 +13,7 @@ struct Fence {
     until_ns: u64,
 }
 
-/// A shard's fences. They expire, so a command that is killed leaves none behind.
+/// Bans on giving a vote or replica to nodes being removed. They expire, so a killed command leaves none behind.
 #[derive(Debug, Default)]
 pub(crate) struct Fences(Vec<Fence>);
 

@@ -11,18 +11,18 @@ use crate::shard::peers::Peers;
 use crate::shard::request::{AdminResult, Notice, retry};
 
 impl Peers {
-    /// The ids of the forgotten nodes.
+    /// The ids of the forgotten (permanently removed) nodes.
     pub(crate) fn forgotten_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.registry.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
     }
 
-    /// Whether a node must get no vote and no replica.
+    /// Whether a node must get no vote and no replica, because it is being removed.
     pub(crate) fn is_fenced(&self, node: NodeId, cx: &Context) -> bool {
         self.registry.fences.tokens(node, cx.now_ns).next().is_some() && !is(Bug::FencedNodesGetVotes)
     }
 
-    /// Asks this node to persist a tombstone. Responds with a retry until the tombstone is durable and has reached this
-    /// shard.
+    /// Asks this node to persist a removed node's tombstone. Responds with a retry until the tombstone is durable and
+    /// has reached this shard.
     pub(crate) fn request_forgetting(&self, node: NodeId, token: u64, cx: &mut Context) -> AdminResult {
         if self.forgotten_nodes().any(|forgotten| forgotten == node) {
             return Ok(AdminReply::Done);

@@ -16,7 +16,7 @@ use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Position, Verdict};
 use crate::state::requests::RequestKey;
 
-/// Further requests wait in the queue.
+/// The limit on forwarded requests in flight per group. Further requests wait in the queue.
 const IN_FLIGHT_MAX: usize = 64;
 
 type Responses = Vec<Option<Vec<u8>>>;
@@ -24,10 +24,10 @@ type Responses = Vec<Option<Vec<u8>>>;
 struct IdempotentRequest {
     key: RequestKey,
     submission: Submission,
-    /// The number and epoch of the latest attempt; zeros once its verdict has arrived.
+    /// The number and epoch of the latest send attempt; zeros once the leader has replied.
     attempt: (u64, u64),
     highest_epoch: u64,
-    /// Attempts that may have taken effect, or still may.
+    /// Send attempts that may have taken effect, or still may.
     open_attempts: u32,
     due_ns: u64,
     /// Set once the request is committed. The responses may still be missing.
@@ -36,13 +36,13 @@ struct IdempotentRequest {
 
 #[derive(Default)]
 pub(crate) struct IdempotentRequests {
-    /// The first `IN_FLIGHT_MAX` are in flight.
+    /// The first `IN_FLIGHT_MAX` requests are in flight.
     requests: VecDeque<IdempotentRequest>,
     bytes: usize,
     route: Option<Route>,
     /// The error to report if a request times out without having taken effect.
     timeout_error: Option<SubmitError>,
-    /// A lower bound on all deadlines.
+    /// A lower bound on the deadlines of all requests.
     deadline_ns: u64,
 }
 
@@ -74,7 +74,7 @@ impl IdempotentRequests {
         self.in_flight().any(|request| request.key == key)
     }
 
-    /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
+    /// Called after the group migrated. Batches sent from the old shard may still arrive, even after newer ones.
     pub(super) fn on_migrated(&mut self) {
         self.route = None;
         for request in self.in_flight().filter(|request| request.open_attempts > 0) {
@@ -105,7 +105,7 @@ impl IdempotentRequests {
         Some((Attempt { number, epoch: route.epoch, session, sequence }, request.submission.entries.clone()))
     }
 
-    /// Handles a verdict. Returns whether `attempt` is the latest attempt of one of these requests.
+    /// Handles the leader's reply. Returns whether `attempt` is the latest send attempt of a pending request.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
         let is_latest = |request: &mut IdempotentRequest| request.attempt.0 == attempt && request.outcome.is_none();
         let Some(i) = self.in_flight().position(is_latest) else { return false };
@@ -191,7 +191,7 @@ impl IdempotentRequests {
         });
     }
 
-    /// Rejects the requests that have no attempt that could take effect.
+    /// Rejects the requests that have no send attempt that could take effect.
     pub(super) fn fail_unsent(&mut self, error: SubmitError) {
         self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
     }

@@ -21,7 +21,7 @@ use crate::state::payload::BatchHeader;
 use crate::state::requests::RequestStatus;
 use crate::state::sessions::command::is_session;
 
-/// An attempt that this node has accepted as leader.
+/// A forwarded batch that this node has accepted as leader.
 pub(crate) struct ForwardedAttempt {
     pub(super) origin: SubmitterOrigin,
     pub(super) group: GroupId,
@@ -30,7 +30,7 @@ pub(crate) struct ForwardedAttempt {
     pub(in crate::shard::writes) refused: Vec<u32>,
 }
 
-/// A batch whose responses a submitter awaits.
+/// A batch whose state machine responses a forwarding node awaits.
 #[derive(Clone, Copy)]
 pub(crate) struct WatchedBatch {
     origin: SubmitterOrigin,
@@ -47,12 +47,12 @@ impl Group {
 }
 
 impl Writes {
-    /// The verdict on an attempt that is not proposed: a rejection only if no other attempt can take effect.
+    /// The reply to a forwarded batch that is not proposed: a rejection only if no other attempt can take effect.
     pub(crate) fn rejection(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle, groups: &Groups) -> Verdict {
         if self.may_take_effect(group, attempt, groups) { Verdict::Retry } else { Verdict::Rejected(obstacle) }
     }
 
-    /// Reports the outcome of an attempt to its submitter.
+    /// Reports the outcome of a forwarded batch to its sender.
     pub(crate) fn finish_attempt(
         &mut self,
         forwarded: ForwardedAttempt,
@@ -158,7 +158,7 @@ impl Writes {
         Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
     }
 
-    /// Reports the responses to a watched batch, once the state machine has applied it.
+    /// Reports the responses that a forwarding node awaits, once the state machine has applied the batch.
     pub(crate) fn report_responses(
         &mut self,
         group: &Group,
@@ -222,7 +222,7 @@ pub(super) fn obstacle_to_request(
     (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
 }
 
-/// Whether this leader knows that the attempt's session has ended.
+/// Whether this leader knows that the forwarded batch's session has ended.
 fn has_expired(group: GroupId, attempt: Attempt, groups: &Groups) -> bool {
     let idx =
         groups.find(group).filter(|_| is_session(attempt.session) && groups.leader_epoch(group) == Some(attempt.epoch));

@@ -1,5 +1,5 @@
-//! Forwarding's steps that span parts: sending the submitters' attempts, handling peers' messages, and proposing an
-//! attempt on the leader.
+//! Forwarding's steps that span components: sending the submitters' attempts, handling peers' messages, and proposing
+//! an attempt on the leader.
 
 use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
 use super::submitter::Submitter;
@@ -19,7 +19,7 @@ use crate::shard::writes::sessions::SessionRequest;
 use crate::state::requests::RequestStatus;
 
 impl Shard {
-    /// Sends the attempts that are due. Called once per turn.
+    /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
         let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
         for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
@@ -128,7 +128,7 @@ impl Shard {
                 self.writes.forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
             }
             ForwardMessage::Watch { session } => {
-                // A replica of an assigned group may be moving to this node.
+                // A replica of a group placed on specific nodes may be moving to this node.
                 if idx.is_some() || self.groups.assigned_nodes(group).next().is_some() {
                     self.writes.forwarding.watches.insert((group, connection), session);
                 }
@@ -140,7 +140,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Proposes an attempt, or sends its verdict at once.
+    /// Proposes a forwarded batch, or replies to its sender at once.
     fn on_attempt(&mut self, origin: SubmitterOrigin, group: GroupId, attempt: Attempt, entries: Entries) {
         let Self { cx, groups, peers, storage, applier, writes, .. } = self;
         if groups.leader_epoch(group) != Some(attempt.epoch) {

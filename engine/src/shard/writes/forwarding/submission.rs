@@ -31,7 +31,7 @@ impl SubmitReply {
     }
 }
 
-/// The entries of one call, which commit atomically.
+/// The entries of one submit call, which commit atomically.
 pub(crate) struct Submission {
     pub(super) entries: Entries,
     pub(super) id: Option<RequestKey>,

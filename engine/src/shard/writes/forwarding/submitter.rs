@@ -44,11 +44,11 @@ struct SequencedBatch {
     count: u32,
     submissions: Vec<Submission>,
     created_ns: u64,
-    /// The number of the latest attempt; 0 once that has failed.
+    /// The number of the latest send attempt; 0 once that has failed.
     attempt: u64,
-    /// Attempts that may have taken effect, or still may.
+    /// Send attempts that may have taken effect, or still may.
     open_attempts: u32,
-    /// When to retry.
+    /// When to resend the batch.
     due_ns: u64,
     state: BatchState,
 }
@@ -95,7 +95,7 @@ impl SequencedBatch {
 struct SubmitterSession {
     id: u64,
     next_sequence: u64,
-    /// The highest epoch of any attempt in this session.
+    /// The highest leader epoch of any send attempt in this session.
     highest_epoch: u64,
 }
 
@@ -109,20 +109,20 @@ pub(crate) struct Submitter {
     session: Option<SubmitterSession>,
     /// The number of the last attempt to open a session.
     opening: u64,
-    /// The route of the last attempt.
+    /// The route of the last send attempt.
     route: Option<Route>,
     /// No new batch or session is attempted before this time.
     paused_until_ns: u64,
     /// The error to report if a queued submission times out.
     timeout_error: Option<SubmitError>,
-    /// A lower bound on all deadlines.
+    /// A lower bound on the deadlines of all submissions.
     deadline_ns: u64,
     /// The time of the last submission in the session.
     used_ns: u64,
     /// The leader and epoch found by the last lookup, and the earliest time for the next lookup.
     pub(super) located: Option<(NodeId, u64)>,
     pub(super) locate_ns: u64,
-    /// The connections to replicas that watch the session.
+    /// The connections to replicas that report the state machine's responses for the session.
     pub(super) watching: Vec<u64>,
     /// The submissions with request ids, which need no session.
     pub(super) idempotent: IdempotentRequests,
@@ -164,7 +164,7 @@ impl Submitter {
         self.watching.clear();
     }
 
-    /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
+    /// Called after the group migrated. Batches sent from the old shard may still arrive, even after newer ones.
     pub(super) fn on_migrated(&mut self) {
         (self.route, self.opening) = (None, 0);
         self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
@@ -179,7 +179,7 @@ impl Submitter {
         self.idempotent.on_no_route();
     }
 
-    /// The next attempt to send, with its entries. An attempt without a verdict is retried after `timeout_ns`.
+    /// The next batch to send to the leader. A batch without a reply is resent after `timeout_ns`.
     pub(super) fn next_attempt(
         &mut self,
         route: Route,
@@ -256,7 +256,7 @@ impl Submitter {
         Some(self.in_flight.len() - 1)
     }
 
-    /// Handles a leader's verdict. Ignores verdicts on all but a batch's latest attempt.
+    /// Handles the leader's reply to a forwarded batch. Ignores replies to all but the latest send attempt.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
         if attempt == 0 {
             return;
