@@ -151,7 +151,7 @@ pub(crate) fn client_hello(cluster: u128, node: NodeId, group: GroupId, shards: 
     }
 }
 
-/// A duration in the requests' encoding, saturating.
+/// A duration in milliseconds, as requests encode it; saturates.
 fn milliseconds(of: Duration) -> u32 {
     u32::try_from(of.as_millis()).unwrap_or(u32::MAX)
 }

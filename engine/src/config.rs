@@ -79,7 +79,7 @@ pub struct Config {
     /// How WAL writes are performed.
     #[serde(default)]
     pub disk: DiskBackend,
-    /// How a small WAL frame is written when the shard has no other work.
+    /// How a small WAL frame (write batch) is written when the shard has no other work.
     #[serde(default)]
     pub lone_write: LoneWrite,
     /// How long an idle shard busy-polls before it sleeps, in microseconds. Only for shards with a dedicated core.
@@ -157,13 +157,13 @@ pub struct Config {
     /// so the node always catches up.
     #[serde(default = "defaults::learn_mib_per_second")]
     pub learn_mib_per_second: u64,
-    /// This node's failure domain, such as a rack. A [placed](crate::placement) group's replicas span different zones.
+    /// This node's failure domain, such as a rack. [Placement](crate::placement) spreads replicas across zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// This node's relative weight: nodes get placed groups in proportion to it. 100 by default.
+    /// This node's relative weight: placement assigns it replicas in proportion. 100 by default.
     #[serde(default = "defaults::capacity")]
     pub capacity: u16,
-    /// How often to rebalance placed groups, in seconds; 0 means never. Takes effect on nodes that lead a catalog.
+    /// How often to rebalance replicas across nodes, in seconds; 0 means never. Takes effect on catalog leaders.
     #[serde(default)]
     pub balance_seconds: u64,
     /// Reject placement commands, for applications that need every group on every node.

@@ -13,7 +13,7 @@ pub struct Phases {
     pub wal: Histogram<u64>,
     /// From sending the batch until the acknowledgement that, with the leader's own vote, completes a quorum.
     pub remote: Histogram<u64>,
-    /// The WAL write latency reported by the follower that sent that acknowledgement.
+    /// The WAL write latency reported by the follower whose acknowledgement completed the quorum.
     pub remote_wal: Histogram<u64>,
     /// `remote` minus `remote_wal`: the network round trip, plus queueing on both nodes.
     pub network: Histogram<u64>,
@@ -21,7 +21,7 @@ pub struct Phases {
     pub quorum: Histogram<u64>,
     /// From chosen to applied.
     pub apply: Histogram<u64>,
-    /// From applied until the proposer is notified, including the other work of that event loop turn.
+    /// From applied until the proposer is notified, including the other work of that event loop iteration.
     pub complete: Histogram<u64>,
     /// From submitting a proposal until the proposer is notified.
     pub total: Histogram<u64>,

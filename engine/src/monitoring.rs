@@ -85,7 +85,7 @@ pub struct ShardMetrics {
     pub shard: usize,
     /// The latency breakdown of the commits that this shard led.
     pub phases: Phases,
-    /// The time that WAL frames took to become durable.
+    /// The time that WAL writes took to become durable.
     pub log_sync: Histogram<u64>,
     /// Proposed entries that have completed, successfully or not.
     pub proposals: u64,
@@ -116,7 +116,7 @@ pub struct ShardMetrics {
     /// How many groups and catalogs with a voter on this shard have lost their quorum, or would with one more failure.
     /// Groups with [one or two replicas by design](FaultTolerance::FewCopies) count only while a voter is unavailable.
     pub groups_at_risk: u64,
-    /// A description of the first group at risk.
+    /// A description of the first group counted in `groups_at_risk`.
     pub first_risk: Option<String>,
     /// Whether a catalog is catching up, so that groups may be missing on this node.
     #[doc(alias = "catalog_catching_up")]

@@ -637,7 +637,7 @@ impl Shared {
         LocalIdentity { shard, replica: self.directory.log_id(shard), founder }
     }
 
-    /// Converts a peer's handshake for the shard, including how far the peer has seen this node's WAL.
+    /// Converts a peer's handshake for the shard, including the highest sequence number it saw of this node's WAL.
     fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
         let PeerHandshake { boot, log, rules, seen_log, seen } = said;
         let names = ReplicaIds::of_shard((peer.shard, peer.shards), log, rules);
@@ -652,7 +652,7 @@ impl Shared {
         self.members.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Responds to a hello and passes the connection to its shard. Returns whether a peer was accepted.
+    /// Responds to a handshake (hello) and passes the connection to its shard. Returns whether a peer was accepted.
     fn welcome(
         &self,
         hello: &Hello,
@@ -684,7 +684,7 @@ impl Shared {
         let answered = reply(&stream, &answer);
         match met {
             Some(met) => {
-                // The contact is already persisted, even if the reply failed.
+                // The peer's identity is already persisted, even if the reply failed.
                 self.found(shard, met, senders);
                 if answered.is_ok() && !greet {
                     let said = PeerHandshake {
@@ -711,7 +711,7 @@ impl Shared {
         self.refusals.should_log(reason, now_ns())
     }
 
-    /// Validates a hello. Persists the identity of an accepted peer, but not of a client or caller.
+    /// Validates a handshake. Persists the identity of an accepted peer, but not of a client or an RPC caller.
     fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Contact>, Refusal> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
@@ -761,7 +761,7 @@ impl Shared {
         }
     }
 
-    /// Sends a shard its initial members, if this contact was with the last of them.
+    /// Sends a shard the cluster's initial members, if this handshake was with the last one not yet contacted.
     fn found(&self, shard: usize, met: Contact, senders: &[MailSender]) {
         if let Some(genesis) = met.genesis {
             tracing::info!(shard, "all members have met: the shard's groups begin");
@@ -810,7 +810,7 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
     })
 }
 
-/// The fields of a peer's hello or reply that describe its shard.
+/// The fields of a peer's handshake message that describe its shard.
 struct PeerHandshake<'a> {
     boot: u64,
     log: u128,

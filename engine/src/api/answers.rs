@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use self::kept::AnswerCache;
 use crate::api::outcome::Committed;
 
-/// One group's answers, by index. Locked because a state machine may apply a batch on several threads.
+/// One group's state machine results, by log index. Locked because a batch may be applied on several threads.
 #[derive(Debug, Default)]
 pub(crate) struct Answers(Mutex<Wanted>);
 
@@ -43,7 +43,7 @@ impl Answers {
         self.lock().awaited.push_back(Awaited { index, answer: None });
     }
 
-    /// Computes and stores the answer if it is awaited or should be cached.
+    /// Computes and stores an entry's result if a proposer awaits it, or if it should be cached for retries.
     pub(crate) fn store(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         let is_wanted = |wanted: &Wanted| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
         if !is_wanted(&self.lock()) {
@@ -58,7 +58,7 @@ impl Answers {
         }
     }
 
-    /// Removes the waiter for `index` and returns its answer, if any.
+    /// Removes the waiter for the entry at `index` and returns the state machine's result, if any.
     pub(crate) fn take(&self, index: u64) -> Option<Vec<u8>> {
         let all = &mut self.lock().awaited;
         all.remove(find(all, index)?)?.answer
@@ -71,12 +71,12 @@ impl Answers {
         indexes.map(|index| find(all, index).and_then(|at| all.remove(at)?.answer)).collect()
     }
 
-    /// Starts caching the answers to a request that is about to be applied.
+    /// Starts caching the state machine's results for a request that is about to be applied.
     pub(crate) fn keep(&self, first_index: u64, count: usize) {
         self.lock().kept.expect(first_index, count);
     }
 
-    /// The cached answers to the applied request that starts at `first_index`.
+    /// The cached state machine results of the applied request that starts at `first_index`.
     pub(crate) fn cached(&self, first_index: u64) -> Option<Vec<Option<Vec<u8>>>> {
         self.lock().kept.get(first_index).map(<[_]>::to_vec)
     }

@@ -1,4 +1,4 @@
-//! Batches: how entries are laid out in the value of a slot.
+//! Batches: how entries are laid out in the Paxos value of a slot.
 //!
 //! `[count u32][end u32 x count][bytes]`, little-endian. Each end offset is relative to the start of `bytes`. The
 //! overhead is 4 bytes per entry, and an open batch's entries are always copied as one contiguous block.
@@ -102,7 +102,7 @@ impl Entries {
         [scratch, &self.bytes]
     }
 
-    /// Calls `f` with the [`parts`](Self::parts). Does not allocate for a single entry.
+    /// Calls `f` with the [two slices](Self::parts) of the encoded batch. Does not allocate for a single entry.
     pub(crate) fn with_parts<R>(&self, f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match self.ends[..] {
             [end] => f(&[[1, end].map(u32::to_le_bytes).as_flattened(), &self.bytes]),
@@ -157,7 +157,7 @@ impl<'a> Batch<'a> {
         if last == bytes.len() { Ok(batch) } else { Err(MalformedBatch) }
     }
 
-    /// Builds a batch from the two [parts](Entries::parts) of an encoded body.
+    /// Builds a batch from the [two slices](Entries::parts) of its encoding.
     pub(crate) fn of_parts(head: &'a [u8], bytes: &'a [u8]) -> Self {
         Self { ends: &head[4..], bytes }
     }

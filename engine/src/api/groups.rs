@@ -46,7 +46,7 @@ pub(crate) fn name_of(group: GroupId) -> String {
 pub struct MadeGroup {
     /// The group id, which can be reused once the group is dropped.
     pub group: GroupId,
-    /// The group's uid, which is never reused.
+    /// The group's unique id (uid): unlike the group id, it is never reused.
     pub uid: u128,
     /// Whether the group is being dropped: it commits nothing more.
     pub ending: bool,
@@ -65,7 +65,7 @@ pub(crate) fn page_after(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<Mad
 pub(crate) enum GroupChange {
     /// The group and its phase 2 quorum; 0 means a majority.
     Create(GroupId, u16),
-    /// The group and, optionally, the uid that it must have.
+    /// The group id and, optionally, the unique id (uid) that the group must have.
     Drop(GroupId, Option<u128>),
     /// The group and the shard to migrate it to.
     Migrate(GroupId, usize),
@@ -83,7 +83,7 @@ impl GroupChange {
 /// after [`GroupError::Ending`] the group will eventually be dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The node rejected the command: see [`Rejection`]. The leader that it names is the catalog's leader.
+    /// The node rejected the command: see [`Rejection`]. A `NotLeader` rejection names the catalog's leader.
     #[error("{0}")]
     Rejected(#[from] Rejection),
     /// A group with this id already exists.
@@ -92,10 +92,10 @@ pub enum GroupError {
     /// No group has this id.
     #[error("there is no group {0}: see `synod group list`")]
     UnknownGroup(GroupId),
-    /// The group is a static group, defined by the config.
+    /// The group is static: it is defined by the nodes' config, not created at run time.
     #[error("group {0} is one of the `groups` in the config, which always exist: choose a number after them")]
     Configured(GroupId),
-    /// The id is out of range.
+    /// The group id is out of range.
     #[error("{0} cannot be a group's number: choose one below 2^62")]
     BadNumber(GroupId),
     /// There are fewer voters than the phase 2 quorum, or witnesses alone would form that quorum.
@@ -122,7 +122,7 @@ pub enum GroupError {
         /// The number of shards.
         shards: usize,
     },
-    /// The maximum number of static groups has been migrated.
+    /// The maximum number of static groups has been migrated to other shards.
     #[error("{GROUPS_PLACED_MAX} groups have been moved, which is the limit: only those can be moved again")]
     TooManyPlaced,
     /// The shard has no memory left to remember dropped groups.

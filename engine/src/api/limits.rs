@@ -12,11 +12,11 @@ pub const LARGE_ENTRY_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of one part of a large entry; each part takes a slot. A WAL frame with one part, plus some room for
 /// other groups, fits a 256 KiB buffer.
 pub const PART_BYTES_MAX: usize = 240 << 10;
-/// Maximum number of parts of one entry.
+/// Maximum number of parts that a large entry is split into.
 pub const PARTS_MAX: usize = LARGE_ENTRY_BYTES_MAX.div_ceil(PART_BYTES_MAX);
 /// The next part of a large entry is not proposed while its group has this many slots in flight.
 pub const PARTS_IN_FLIGHT_MAX: usize = 4;
-/// Maximum parts per WAL frame; the rest of the frame is left for other groups.
+/// Maximum parts of large entries per WAL frame (write batch); the rest of the frame is left for other groups.
 pub const PARTS_PER_FRAME_MAX: usize = 2;
 /// Maximum large entries per shard that are not yet fully proposed.
 pub const LARGE_ENTRIES_MAX: usize = 16;
@@ -25,7 +25,7 @@ pub const LARGE_BYTES_MAX: usize = 256 << 20;
 /// Maximum large entries that a shard reassembles concurrently, for state machines and readers.
 #[doc(alias = "REASSEMBLIES_MAX")]
 pub const GATHERS_MAX: usize = 2;
-/// Maximum parts reassembled per event loop turn, to bound the latency of other groups.
+/// Maximum parts of large entries reassembled per event loop iteration, to bound the latency of other groups.
 pub const GATHER_PARTS_PER_TURN: usize = 16;
 /// Maximum size of the part of a large entry in one client request.
 pub const APPEND_PART_BYTES_MAX: usize = 1 << 20;
@@ -35,9 +35,9 @@ pub const LARGE_READS_MAX: usize = 64;
 pub const BATCH_ENTRIES_MAX: usize = 1 << 16;
 /// Maximum batch size; a single larger entry gets its own batch.
 pub const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Maximum bytes queued in a group's open batches; further proposals are rejected as overloaded.
+/// Maximum bytes in a group's batches that are not yet proposed; further proposals are rejected as overloaded.
 pub const GROUP_QUEUE_BYTES_MAX: usize = 16 << 20;
-/// Maximum bytes queued in the open batches of all groups of a shard.
+/// Maximum bytes in batches that are not yet proposed, over all groups of a shard.
 pub const SHARD_QUEUE_BYTES_MAX: usize = 128 << 20;
 /// Maximum slots in flight (proposed but not yet chosen) per group.
 pub const WINDOW_SLOTS: u64 = 64;
@@ -45,10 +45,10 @@ pub const WINDOW_SLOTS: u64 = 64;
 pub const WINDOW_BYTES: u64 = 4 << 20;
 /// Maximum bytes proposed but not yet applied, per shard. Bounds the work that a new leader inherits.
 pub const SHARD_WINDOW_BYTES: usize = 32 << 20;
-/// Memory, in addition to the cache, for values not yet applied. When it is full, the shard accepts neither proposals
-/// nor values that extend a log.
+/// Memory, in addition to the cache, for Paxos values not yet applied. When it is full, the shard accepts neither
+/// proposals nor values that extend a log.
 pub const UNAPPLIED_BYTES_MAX: usize = 128 << 20;
-/// Memory, in addition to [`UNAPPLIED_BYTES_MAX`], for values that replace others or are known to be chosen.
+/// Memory, in addition to [`UNAPPLIED_BYTES_MAX`], for Paxos values that replace others or are known to be chosen.
 pub const REPLACED_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes queued for one state machine on an apply thread. Later batches are read back from the WAL.
 pub const APPLY_QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -69,47 +69,47 @@ pub const READ_BYTES_MAX: usize = 1 << 20;
 pub const SESSIONS_MAX: usize = 1024;
 /// Batches per session whose log positions are remembered for retries; also the limit on a session's batches in flight.
 pub const POSITIONS_MAX: usize = 8;
-/// Log positions remembered per group, in addition to each session's latest.
+/// Log positions that a group remembers for session retries, in addition to each session's latest.
 pub const EARLIER_POSITIONS_MAX: usize = 256;
 /// Maximum encoded size of a group's sessions: six integers for a session with one position and three for each earlier
 /// position, at most nine bytes each, plus one byte per session for the position count.
 pub const SESSIONS_BYTES_MAX: usize = SESSIONS_MAX * (6 * 9 + 1) + EARLIER_POSITIONS_MAX * 3 * 9;
 /// Maximum clients whose last [request id](crate::RequestId) a group remembers.
 pub const REQUEST_CLIENTS_MAX: usize = 16 << 10;
-/// Maximum bytes of state machine answers that a replica caches for retries, per group.
+/// Maximum bytes of state machine results that a replica caches for retries, per group.
 pub const KEPT_ANSWERS_BYTES_MAX: usize = 4 << 20;
-/// Bytes that one remembered request id adds to a group's summary record.
+/// Bytes that one remembered request id adds to a group's summary (the WAL record of its state).
 pub(crate) const REQUEST_BYTES: u64 = 32;
-/// Size of the summary record of a group with three voters and no sessions, rounded up.
+/// Size of the summary (the WAL record of a group's state) with three voters and no sessions, rounded up.
 pub(crate) const SUMMARY_BYTES: u64 = 320;
-/// Typical bytes that a session adds to a summary record, rounded up.
+/// Typical bytes that a session adds to a group's summary (the WAL record of its state), rounded up.
 pub(crate) const SESSION_BYTES: u64 = 12;
-/// A group's next summary is written once the WAL has grown by this multiple of the size of all summaries.
+/// A group's next summary record is written once the WAL has grown by this multiple of the size of all summaries.
 pub(crate) const SUMMARY_SPACING: u64 = 8;
-/// A shard's summaries may take `wal_mib_max` divided by this: the WAL must hold several generations of them.
+/// A shard's group summary records may take `wal_mib_max` divided by this: the WAL must hold several generations.
 pub(crate) const SUMMARIES_DIVISOR: u64 = 5;
 /// Maximum dynamic groups with a replica on every node, per [catalog](crate::directory_group). There is one catalog for
 /// each shard that the cluster began with.
 #[doc(alias = "DYNAMIC_GROUPS_MAX")]
 pub const GROUPS_MADE_MAX: usize = 1024;
-/// Maximum static groups migrated away from their home shard, per catalog.
+/// Maximum static groups migrated away from their default shard, per catalog.
 #[doc(alias = "MIGRATED_GROUPS_MAX")]
 pub const GROUPS_PLACED_MAX: usize = 1024;
-/// A catalog of this size [places](crate::placement) no more groups. A group with three replicas takes about 35 bytes.
+/// A catalog of this size [places](crate::placement) no more groups on nodes. Three replicas take about 35 bytes.
 #[doc(alias = "CATALOG_BYTES_MAX")]
 pub const DIRECTORY_BYTES_MAX: usize = 768 << 10;
 /// Maximum length of a zone name.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Maximum groups dropped on a shard since startup; each retains some memory. At this limit, creating groups fails.
 pub const GROUPS_DROPPED_MAX: usize = 1 << 16;
-/// Maximum create and drop commands in progress per shard.
+/// Maximum commands to create or drop a group that are in progress per shard.
 #[doc(alias = "GROUP_COMMANDS_MAX")]
 pub const GROUP_ORDERS_MAX: usize = 256;
 /// Maximum messages in a shard's mailbox.
 pub const MAILBOX_MAX: usize = 64 << 10;
 /// Maximum bytes of proposals in a shard's mailbox, not counting large entries and very small ones.
 pub const MAILBOX_BYTES_MAX: usize = 64 << 20;
-/// Proposals up to this size are not counted: even a mailbox full of them stays within [`MAILBOX_BYTES_MAX`].
+/// Proposals up to this size do not count against [`MAILBOX_BYTES_MAX`]: a mailbox full of them stays within it.
 pub const MAIL_BYTES_UNCOUNTED: usize = MAILBOX_BYTES_MAX / MAILBOX_MAX;
 /// Maximum reads per shard that wait for a read index from the leader, or for an index to be applied.
 #[doc(alias = "READ_INDEX_REQUESTS_MAX")]

@@ -27,7 +27,7 @@ pub struct CommittedBatch<'a> {
 }
 
 impl<'a> CommittedBatch<'a> {
-    /// Creates a batch whose answers are discarded.
+    /// Creates a batch that discards the results passed to [`CommittedBatch::answer`].
     pub fn new(slot: u64, first_index: u64, entries: Batch<'a>) -> Self {
         Self { slot, first_index, entries, answers: None }
     }
@@ -36,7 +36,7 @@ impl<'a> CommittedBatch<'a> {
         Self { answers: Some(answers), ..self }
     }
 
-    /// The same batch with different entries, to pass to a nested state machine. Answers still reach the proposers.
+    /// The same batch with different entries, to pass to a nested state machine. Results still reach the proposers.
     #[must_use]
     pub fn with_entries<'b>(&'b self, first_index: u64, entries: Batch<'b>) -> CommittedBatch<'b> {
         CommittedBatch { slot: self.slot, first_index, entries, answers: self.answers }

@@ -64,13 +64,13 @@ pub enum MembershipError {
     /// The node is already a voter.
     #[error("node {0} is already a voter")]
     VotesAlready(NodeId),
-    /// The node is a witness.
+    /// The node is a witness (it stores no entries), but the change is for a full replica.
     #[error("node {0} is a witness, which keeps no entries: add it as one (`synod member add --witness`)")]
     IsWitness(NodeId),
-    /// The node is not a witness.
+    /// The change is for a witness, but the node is not one.
     #[error("node {0} is not a witness: neither the leader's config nor its registration says so")]
     NoWitness(NodeId),
-    /// One of the two nodes is a witness and the other is not.
+    /// Of the old and the new voter, one is a witness and the other is not.
     #[error("only one of nodes {0} and {1} is a witness: add and remove them separately")]
     OtherKind(NodeId, NodeId),
     /// Witnesses alone would form a phase 2 quorum, so a chosen value might be stored nowhere.

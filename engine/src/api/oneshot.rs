@@ -15,7 +15,7 @@ pub(crate) struct Completer<T>(Option<Arc<Mutex<Shared<T>>>>);
 
 pub(crate) struct Receiver<T>(Arc<Mutex<Shared<T>>>);
 
-/// The receiver gets `lost` if the completer is dropped without a value.
+/// Creates a channel. The receiver gets the fallback value `lost` if the sender is dropped without sending.
 pub(crate) fn oneshot<T>(lost: T) -> (Completer<T>, Receiver<T>) {
     let shared = Arc::new(Mutex::new(Shared { value: Some(lost), is_final: false, waker: None }));
     (Completer(Some(Arc::clone(&shared))), Receiver(shared))

@@ -106,7 +106,7 @@ impl Overload {
     /// The default retry delay, used when no measurement is available.
     pub(crate) fn retry_after_ms(self) -> u32 {
         match self {
-            // The next tick.
+            // The shard's next clock tick.
             Self::Shard | Self::Group | Self::Memory | Self::Wait | Self::Session => 5,
             Self::Large => 100,
             Self::Log | Self::Index | Self::Machine => 500,

@@ -63,7 +63,7 @@ pub enum Policy {
     Free,
     /// A replica stays in its zone.
     Zones,
-    /// A replica moves only if its node is drained.
+    /// A replica moves only if its node is drained (marked to host no replicas).
     Pinned,
 }
 
@@ -94,7 +94,7 @@ pub enum Order {
     Move(Move),
     /// Marks a node as drained, or clears the mark. A drained node gets no new replicas, and a [`Plan`] empties it.
     Drain {
-        /// The catalog. Send the command to each one: see [`Layout::directories`].
+        /// The catalog's number. Send the command to each catalog: see [`Layout::directories`].
         directory: u64,
         /// The node.
         node: NodeId,
@@ -104,7 +104,7 @@ pub enum Order {
     /// Drains a node only if all drained nodes are listed in `drained`. Of two concurrent drains, the second is thus
     /// rejected until its plan accounts for the first. Send this to catalog 0, then [`Order::Drain`] to the others.
     DrainBeside {
-        /// The catalog.
+        /// The catalog's number.
         directory: u64,
         /// The node.
         node: NodeId,
@@ -138,7 +138,7 @@ pub struct Move {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
-    /// The node rejected the command. The leader that it names is the leader of the group's catalog.
+    /// The node rejected the command. A `NotLeader` rejection names the leader of the group's catalog.
     #[error("{0}")]
     Rejected(#[from] Rejection),
     /// The command cannot be satisfied; the text explains why and suggests an alternative.
@@ -194,13 +194,13 @@ pub struct GroupLayout {
     pub group: GroupId,
     /// Increases with each placement command for the group.
     pub version: u64,
-    /// `None` if the group was never placed: every node then has a replica.
+    /// `None` if the group was never placed on specific nodes: every node then has a replica.
     pub policy: Option<Policy>,
-    /// The assigned nodes; empty if the group is dropped. For a group that was never placed: its voters, if known.
+    /// The assigned nodes; empty if the group is dropped. If no nodes were ever assigned: its voters, if known.
     pub nodes: Vec<NodeId>,
     /// Previously assigned nodes, which keep their replicas until the move completes.
     pub leaving: Vec<NodeId>,
-    /// Whether the last command is still in progress.
+    /// Whether the group's last placement command is still in progress.
     pub moving: bool,
 }
 

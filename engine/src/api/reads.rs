@@ -39,7 +39,7 @@ pub struct CommittedEntries {
     pub entries: Entries,
     /// The index that the next committed entry of the group will get on this node.
     pub next_index: u64,
-    /// If the first entry is large and must be fetched separately, its number of parts; otherwise 0.
+    /// If the first entry is so large that it must be fetched in parts, their number; otherwise 0.
     pub(crate) parts: u32,
 }
 

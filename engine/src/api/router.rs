@@ -11,16 +11,16 @@ use crate::api::batch::{Batch, Entries};
 use crate::api::formats::{Format, Formats};
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
-/// Size of the entry prefix.
+/// Size of the entry prefix that holds a state machine's number.
 const NUMBER_BYTES: usize = 4;
-/// Maximum chunk size within a checkpoint section.
+/// Maximum chunk size within one state machine's section of a checkpoint.
 const CHUNK_BYTES: usize = 64 << 10;
 
 struct Routed {
     machine: Box<dyn StateMachine>,
     /// The index up to which the state machine is up to date: entries up to here are not delivered again.
     applied: u64,
-    /// The index of the last entry delivered to it.
+    /// The index of the last entry delivered to this state machine.
     last_delivered: u64,
 }
 
@@ -196,7 +196,7 @@ impl StateMachine for Router {
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
         let mut sections = Vec::new();
         for (number, routed) in &mut self.machines {
-            // A state machine may be ahead of the router; its section records its own index.
+            // A state machine may be ahead of the router, so its checkpoint section records its own index.
             let index = routed.applied.max(self.applied);
             sections.push(Section { number: *number, index, view: routed.machine.checkpoint()? });
         }
@@ -219,7 +219,7 @@ impl StateMachine for Router {
                 routed.machine.restore(applied, &mut section)?;
                 (routed.applied, routed.last_delivered) = (applied, applied);
             }
-            // A state machine need not read its section to the end.
+            // A state machine need not read its checkpoint section to the end.
             io::copy(&mut section, &mut io::sink())?;
         }
         if let Some((number, _)) = own.next() {

@@ -20,7 +20,7 @@ use synod_transport::hello::ReplicaRule;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
 
-/// Maps groups to their home shards.
+/// Maps groups to their home (default) shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ShardMap {
     /// The number of static groups.
@@ -46,18 +46,18 @@ impl ShardMap {
         group % self.first_shards
     }
 
-    /// The home shard of a group.
+    /// A group's home shard: where it runs unless it was migrated.
     pub(crate) fn shard(&self, group: GroupId) -> usize {
         self.shard_of(self.home(group))
     }
 
-    /// Whether a group's home shard also hosts its catalog. Only such a group can be placed on nodes.
+    /// Whether a group's default shard also hosts its catalog. Only such a group can be placed on specific nodes.
     pub(crate) fn is_with_catalog(&self, group: GroupId) -> bool {
         self.shard(group) == self.shard_of(self.catalog(group))
     }
 
-    /// Fails if this shard count would separate a placed group from its catalog. Only the catalog's log says whether
-    /// the node has a replica, so both must share a WAL.
+    /// Fails if this shard count would separate a group placed on specific nodes from its catalog. Only the catalog's
+    /// log says whether the node has a replica, so both must share a WAL.
     pub(crate) fn check_with_catalog(&self, group: GroupId) -> Result<(), String> {
         if self.is_with_catalog(group) {
             return Ok(());
@@ -69,7 +69,7 @@ impl ShardMap {
         ))
     }
 
-    /// The shard that a home maps to.
+    /// The shard that a sharding key (`home`) maps to.
     pub(crate) fn shard_of(&self, home: u64) -> usize {
         // Hot path, called several times per slot: avoid the division if possible.
         (if self.shards.is_power_of_two() { home & (self.shards - 1) } else { home % self.shards }) as usize
@@ -91,13 +91,13 @@ pub(crate) struct ShardOf {
 }
 
 impl ShardOf {
-    /// Whether some home maps to both shards.
+    /// Whether the two shards can have groups in common: some sharding key maps to both.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         let step = self.step(other.shards);
         self.shard % step == other.shard % step
     }
 
-    /// The shards that overlap this one on a node with `shards` shards, in order.
+    /// The shards of a node with `shards` shards that can have groups in common with this one, in order.
     pub(crate) fn counterparts(self, shards: usize) -> impl ExactSizeIterator<Item = Self> {
         let step = self.step(shards);
         (self.shard % step..shards).step_by(step).map(move |shard| Self { shard, shards })
@@ -108,7 +108,7 @@ impl ShardOf {
     }
 }
 
-/// A group that has migrated away from its home shard.
+/// A group that has migrated away from its default shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MigratedTo {
     /// The catalog slot that created the group; 0 for a static group.
@@ -121,14 +121,14 @@ pub(crate) struct MigratedTo {
 #[derive(Debug)]
 pub(crate) struct Placement {
     shard_map: ShardMap,
-    /// The migrated groups.
+    /// The groups that have migrated away from their default shards.
     away: RwLock<BTreeMap<GroupId, MigratedTo>>,
     /// Whether `away` may be non-empty: lets lookups skip the lock.
     is_any_away: AtomicBool,
 }
 
 impl Placement {
-    /// All groups are on their home shards, except those in `away`.
+    /// All groups are on their default shards, except those in `away`.
     pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
         let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();
         Self { shard_map, is_any_away: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
@@ -139,12 +139,12 @@ impl Placement {
         self.away(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
     }
 
-    /// The group's location, if it has migrated.
+    /// The group's location, if it has migrated away from its default shard.
     pub(crate) fn away(&self, group: GroupId) -> Option<MigratedTo> {
         self.is_any_away.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
     }
 
-    /// The dynamic groups that have migrated.
+    /// The dynamic groups that have migrated to another shard.
     pub(crate) fn migrated_dynamic_groups(&self) -> Vec<(GroupId, MigratedTo)> {
         let made = |(group, away): (&GroupId, &MigratedTo)| (away.created_slot > Slot::ZERO).then_some((*group, *away));
         self.migrated().iter().filter_map(made).collect()
@@ -196,7 +196,7 @@ impl Placement {
     }
 }
 
-/// Whether a rule matches a home.
+/// Whether a replica id rule matches a sharding key (`home`).
 fn matches_home(rule: &ReplicaRule, home: u64) -> bool {
     home % u64::from(rule.shards) == u64::from(rule.shard)
 }
@@ -205,9 +205,9 @@ fn matches_home(rule: &ReplicaRule, home: u64) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReplicaIds {
     rules: Vec<ReplicaRule>,
-    /// The replica id, if the rules give all groups the same one.
+    /// The replica id, if all groups of the shard have the same one.
     only: Option<u128>,
-    /// Overrides of the rules, by group uid, for groups that are or were migrated.
+    /// Replica ids by group uid, for groups that are or were migrated. They override the shard's rules.
     named: BTreeMap<u128, u128>,
 }
 
@@ -217,7 +217,7 @@ impl ReplicaIds {
         Self { rules: Vec::new(), only: Some(replica), named: BTreeMap::new() }
     }
 
-    /// Adds overrides, as (group uid, replica id).
+    /// Overrides the replica ids of individual groups, given as (group uid, replica id).
     pub(crate) fn with(mut self, named: impl IntoIterator<Item = (u128, u128)>) -> Self {
         self.named.extend(named);
         self
@@ -228,22 +228,22 @@ impl ReplicaIds {
         self.named.insert(uid, replica);
     }
 
-    /// The overrides, as (group uid, replica id).
+    /// The groups whose replica id is overridden, as (group uid, replica id).
     pub(crate) fn named(&self) -> impl Iterator<Item = (u128, u128)> + '_ {
         self.named.iter().map(|(uid, replica)| (*uid, *replica))
     }
 
-    /// The number of overrides.
+    /// The number of groups whose replica id is overridden.
     pub(crate) fn override_count(&self) -> usize {
         self.named.len()
     }
 
-    /// Removes a group's override.
+    /// Removes the override of a group's replica id.
     pub(crate) fn forget(&mut self, uid: u128) {
         self.named.remove(&uid);
     }
 
-    /// A group's override, if any.
+    /// A group's replica id, if it is overridden.
     pub(crate) fn override_of(&self, uid: u128) -> Option<u128> {
         self.named.get(&uid).copied()
     }
@@ -254,23 +254,23 @@ impl ReplicaIds {
         Self { rules: rules.to_vec(), only: matches_shard(last, shard).then_some(last.replica), named: BTreeMap::new() }
     }
 
-    /// The replica id that the rules assign to a home on this shard; 0 (invalid) if no rule matches.
+    /// The replica id for groups with the sharding key `home` on this shard; 0 (invalid) if no rule matches.
     pub(crate) fn of(&self, home: u64) -> u128 {
         self.only.unwrap_or_else(|| named(&self.rules, home))
     }
 }
 
-/// The replica id of the last matching rule; 0 if none matches.
+/// The replica id of the last rule that matches the sharding key `home`; 0 if none does.
 pub(crate) fn named(rules: &[ReplicaRule], home: u64) -> u128 {
     rules.iter().rev().find(|rule| matches_home(rule, home)).map_or(0, |rule| rule.replica)
 }
 
-/// Whether a rule matches all homes on a shard.
+/// Whether a replica id rule matches all sharding keys of a shard.
 fn matches_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
     (shards as u64).is_multiple_of(u64::from(rule.shards)) && matches_home(rule, shard as u64)
 }
 
-/// The rules that apply to the homes on a shard.
+/// The replica id rules that apply to a shard's groups.
 pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<ReplicaRule> {
     let own = ShardOf { shard: of.0, shards: of.1 };
     let meets =
@@ -279,7 +279,7 @@ pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<R
     rules[from..].iter().filter(meets).copied().collect()
 }
 
-/// Appends a rule, and removes the rules that it shadows.
+/// Appends a replica id rule, and removes the rules that it shadows.
 pub(crate) fn add_rule(rules: &mut Vec<ReplicaRule>, new: ReplicaRule) {
     rules.retain(|old| !(old.shards.is_multiple_of(new.shards) && matches_home(&new, u64::from(old.shard))));
     rules.push(new);

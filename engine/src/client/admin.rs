@@ -155,7 +155,7 @@ impl Client {
         })
     }
 
-    /// The same, with a closure that sends the command to one node, given the remaining time.
+    /// Like `catalog_command`, with a closure that sends the command to one node, given the remaining time.
     fn catalog_command_with(
         &mut self,
         group: GroupId,
@@ -182,17 +182,17 @@ impl Client {
     }
 }
 
-/// The state of a drop command across retries.
+/// The state of a command to drop a group, across retries.
 struct Dropping {
     group: GroupId,
-    /// 0 until the catalog's leader has reported it.
+    /// The group's uid; 0 until the catalog's leader has reported it.
     uid: u128,
-    /// Whether a command with that uid may have taken effect.
+    /// Whether a drop command that carried the group's uid may have taken effect.
     may_be_done: bool,
 }
 
 impl Dropping {
-    /// Sends the command to one node. A response that lists a group means that the group is dropped.
+    /// Sends the drop command to one node. A response that lists a group means that the group is dropped.
     fn send(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
         let (group, uid) = (self.group, self.uid);
         let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
@@ -202,7 +202,7 @@ impl Dropping {
             Ok(response) => ReplyV1::Failed { text: unexpected(node, &response).to_string() },
             Err(error) if error.is_older_release() => {
                 let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
-                // A command without a uid is not retried after an unknown outcome.
+                // A drop command without the group's uid is not retried after an unknown outcome.
                 self.may_be_done &= matches!(reply, Ok(ReplyV1::Rejected { .. }));
                 return reply;
             }

@@ -26,7 +26,7 @@ use crate::api::outcome::{Committed, GroupId, NodeId};
 const WINDOW_BYTES: usize = 512 << 10;
 const WINDOW_BYTES_MAX: usize = POSITIONS_MAX * BATCH_BYTES_MAX;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
-/// A slower response indicates congestion in the network or the cluster.
+/// A response slower than this indicates congestion in the network or the cluster.
 const SLOW: Duration = Duration::from_secs(1);
 /// The response timeout: a base value, plus `PER_MIB` for each MiB in flight.
 const RESPONSE_TIMEOUT_BASE: Duration = Duration::from_secs(5);
@@ -68,11 +68,11 @@ pub struct Appender {
     next: u64,
     /// The unacknowledged batches, in order.
     batches: VecDeque<Batch>,
-    /// How many batches, from the front, were sent in this round.
+    /// How many batches, from the front, were sent in this go-back-N round.
     sent: usize,
-    /// The first sequence number of this round.
+    /// The first sequence number of this go-back-N round.
     head: u64,
-    /// Set once this round has ended.
+    /// Set once this go-back-N round has stopped sending.
     ended: Option<Ended>,
     search: Search,
     link: Option<(NodeId, NodeClient)>,
@@ -95,13 +95,13 @@ pub struct Appender {
 struct Batch {
     sequence: u64,
     entries: Entries,
-    /// The number of entries from each call: an earlier run of the session may have committed some of the calls.
+    /// The number of entries from each `append` call: an earlier run of the session may have committed some calls.
     calls: Vec<u32>,
     /// Whether the batch has been sent, and so accepts no more entries.
     closed: bool,
     /// The id and send time of the request in flight.
     request: Option<(u64, Duration)>,
-    /// Whether an attempt may have taken effect, or still may.
+    /// Whether an attempt to send this batch may have taken effect, or still may.
     may_take_effect: bool,
     settled: Option<Appended>,
 }
@@ -319,7 +319,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Begins the next round, unless its retry delay exceeds `limit`.
+    /// Begins the next go-back-N round, unless its retry delay exceeds `limit`.
     fn begin_round(&mut self, limit: Duration) -> Result<bool, ClientError> {
         let now = self.clock.now();
         let Some(ended) = &mut self.ended else { return Ok(true) };
@@ -344,14 +344,14 @@ impl Appender {
         Ok(true)
     }
 
-    /// Halves the window, at most once per round.
+    /// Halves the window of bytes in flight, at most once per go-back-N round.
     fn shrink_window(&mut self) {
         if self.ended.is_none() {
             self.window = (self.window / 2).max(WINDOW_BYTES_MIN);
         }
     }
 
-    /// Ends the round. If called repeatedly, keeps the first error and the longest delay.
+    /// Ends the go-back-N round. If called repeatedly, keeps the first error and the longest retry delay.
     fn end_round(&mut self, pause: Duration, error: Option<ClientError>) {
         let next_at = self.clock.now() + pause;
         let ended = self.ended.get_or_insert(Ended { next_at, error: None });
@@ -361,7 +361,7 @@ impl Appender {
         }
     }
 
-    /// Sends this round's remaining batches, as far as the window allows.
+    /// Sends the batches not yet sent in this go-back-N round, as far as the window allows.
     fn send(&mut self) {
         while self.ended.is_none()
             && let Some(batch) = self.batches.get(self.sent)
@@ -372,7 +372,7 @@ impl Appender {
             }
             let (in_flight, bytes) =
                 self.in_flight().fold((0, 0), |(n, sum), of| (n + 1, sum + of.entries.bytes.len()));
-            // The group remembers only `POSITIONS_MAX` positions, so stay that close to the first unacknowledged batch.
+            // A group remembers the log positions of only `POSITIONS_MAX` batches, so send no further ahead.
             let fits =
                 self.sent < POSITIONS_MAX && bytes + batch.entries.bytes.len() <= self.window && !batch.is_large();
             let is_last = self.sent + 1 == self.batches.len();

@@ -24,7 +24,7 @@ pub enum ErrorKind {
     Overloaded,
     /// The request may or may not take effect.
     OutcomeUnknown,
-    /// The entries are committed, but the state machine's answer is not available.
+    /// The entries are committed, but the state machine's result is not available.
     AnswerLost,
     /// The request id was already used for different entries.
     IdReused,

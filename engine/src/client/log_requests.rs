@@ -31,7 +31,7 @@ const PLACE: u8 = 107;
 const LAYOUT: u8 = 108;
 const DROP_GROUP: u8 = 109;
 const HOLD: u8 = 110;
-// 111 and 112 are in `submissions`, as are the kinds 8 to 14.
+// Operations 111 and 112, and response kinds 8 to 14, are defined in `submissions`.
 const ADMIN: u8 = 120;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
@@ -88,7 +88,7 @@ pub enum LogRequest {
     Readers {
         /// The group, or [`SHARDS`] plus the shard's number.
         group: GroupId,
-        /// As in [`LogRequest::Logs`].
+        /// The pagination cursor, as in [`LogRequest::Logs`].
         after: GroupId,
     },
     /// Store a reader's cursor, and retain the node's log from there on. The response is [`LogReply::Done`] once the
@@ -136,7 +136,7 @@ pub enum LogRequest {
     DropGroup {
         /// The group.
         group: GroupId,
-        /// The expected uid, or 0 to only query it.
+        /// The group's expected uid, or 0 to only query it.
         uid: u128,
         /// The node-side timeout.
         wait_ms: u32,
@@ -146,18 +146,18 @@ pub enum LogRequest {
     Hold {
         /// The group.
         group: GroupId,
-        /// Chosen at random by the client. A later request with the same id replaces this one.
+        /// The id of this hold (temporary pin), chosen at random. A later request with the same id replaces this one.
         id: u64,
         /// The first index to retain.
         index: u64,
-        /// The hold's duration; 0 releases it.
+        /// How long to retain the log; 0 releases it.
         lease_ms: u32,
     },
     /// A step of an admin command. The response is [`LogReply::Admin`].
     Admin {
         /// The id of a group or catalog, or [`SHARDS`] plus the shard's number.
         group: GroupId,
-        /// The step.
+        /// The step of the admin command.
         request: AdminRequest,
     },
 }
@@ -246,7 +246,7 @@ impl LogRequest {
 pub struct LogInfo {
     /// The group.
     pub group: GroupId,
-    /// The group's uid, which is never reused.
+    /// The group's unique id (uid): unlike the group id, it is never reused.
     pub uid: u128,
     /// The retention policy; `None` if only a later release knows it.
     pub keep: Option<Keep>,
@@ -271,7 +271,7 @@ impl LogInfo {
     fn numbers(&self) -> [u64; 14] {
         let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Keep::number);
-        // The variant's position plus 1; 0 means none.
+        // The position of the `Overload` variant plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
         let (machine, reservation) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
         let flags = optional(self.health.map(|health| u64::from(health.catching_up) | u64::from(health.stopping) << 1));
@@ -319,7 +319,7 @@ impl LogInfo {
 pub struct ReaderPlace {
     /// The group.
     pub group: GroupId,
-    /// The group's uid, which is never reused.
+    /// The group's unique id (uid): unlike the group id, it is never reused.
     pub uid: u128,
     /// The reader's name.
     pub name: String,
@@ -401,7 +401,7 @@ pub enum LogReply {
     },
     /// The node's health.
     Health {
-        /// The report.
+        /// The health report.
         health: NodeHealth,
     },
     /// Group placement.

@@ -118,7 +118,7 @@ impl Client {
     /// the disk is full.
     ///
     /// # Errors
-    /// If the node does not respond, runs an older release, or has no room for the hold.
+    /// If the node does not respond, runs an older release, or has no room to retain the log.
     pub fn hold_log(
         &mut self,
         node: NodeId,

@@ -53,7 +53,7 @@ impl NodeClient {
     /// Clones the connection for another thread. One handle must do all the receiving, and one all the sending.
     ///
     /// # Errors
-    /// If the handle cannot be duplicated.
+    /// If the socket cannot be duplicated.
     pub fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.clone();
         Ok(Self { member: self.member, stream, decoder: Decoder::new(), next_request: self.next_request })

@@ -111,7 +111,7 @@ impl Client {
         })
     }
 
-    /// A layout with only the nodes, from a node's replica of a catalog.
+    /// A layout that lists nodes but no groups, from `node`'s replica of the catalog numbered `directory`.
     pub(super) fn nodes_known_to(&mut self, node: NodeId, directory: u64) -> Result<Layout, ClientError> {
         self.fetch_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIMEOUT)
     }

@@ -65,22 +65,22 @@ pub enum Request {
     AppendPart {
         /// The group.
         group: GroupId,
-        /// As in [`Request::Append`].
+        /// The session id and sequence number, as in [`Request::Append`].
         session: Option<(u64, u64)>,
         /// The size of the whole entry, in bytes.
         total: u32,
-        /// This part's offset in the entry.
+        /// This part's offset in the large entry.
         offset: u32,
-        /// The part, of 1 MiB at most.
+        /// This part of the large entry, at most 1 MiB.
         bytes: Vec<u8>,
     },
-    /// Read one part of an entry, after a [`ReplyV1::InParts`] response.
+    /// Read one part of a large entry, after a [`ReplyV1::InParts`] response.
     ReadPart {
         /// The group.
         group: GroupId,
         /// The entry's index.
         index: u64,
-        /// The part number, from 0.
+        /// Which part of the large entry to read, from 0.
         part: u32,
     },
     /// Read committed entries.
@@ -187,13 +187,13 @@ pub enum Request {
     Groups {
         /// [`SHARDS`] plus the shard's number.
         group: GroupId,
-        /// As in [`Request::Info`].
+        /// The pagination cursor, as in [`Request::Info`].
         behind: GroupId,
     },
     /// Register a node; the receiver propagates the registration to the others. The response is
     /// [`ReplyV1::Introduced`], with the registration now in effect.
     Introduce {
-        /// Any value.
+        /// Any value: the request concerns no group.
         group: GroupId,
         /// The new node and its address.
         member: Member,
@@ -202,7 +202,7 @@ pub enum Request {
     },
     /// List the nodes registered at run time. The response is [`ReplyV1::Introduced`].
     Introductions {
-        /// Any value.
+        /// Any value: the request concerns no group.
         group: GroupId,
     },
 }
@@ -507,7 +507,7 @@ pub struct GroupInfoV1 {
     pub group: u64,
     /// The leader, or 0 if unknown.
     pub leader: u64,
-    /// The epoch number if this node is the leader and accepts proposals, otherwise 0.
+    /// The epoch (like a Raft term) if this node is the leader and accepts proposals, otherwise 0.
     pub epoch: u64,
     /// The end of the contiguous prefix of chosen slots: the commit index, in slots.
     pub chosen_slot: u64,
@@ -517,7 +517,7 @@ pub struct GroupInfoV1 {
     pub next_index: u64,
     /// The first index that can be read.
     pub first_index: u64,
-    /// The chained checksum at `applied_slot`.
+    /// The running checksum of the log up to `applied_slot`.
     pub chain: u32,
     /// Elections won here since the node started.
     pub elections: u64,
@@ -536,11 +536,11 @@ pub struct GroupInfoV1 {
     pub lease: bool,
     /// The last index that this node's newest checkpoint covers; 0: there is none.
     pub checkpoint_index: u64,
-    /// The lowest index that a reader has pinned here; 0: there is no pin.
+    /// The lowest index that a reader has pinned against trimming on this node; 0 if there is no pin.
     pub pinned_index: u64,
-    /// The number of readers that have pinned the group's log on this node.
+    /// The number of readers that have pinned the group's log against trimming on this node.
     pub pins: u64,
-    /// Seconds until the oldest pin expires, unless it is renewed.
+    /// Seconds until the oldest reader's pin on the log expires, unless it is renewed.
     pub pin_seconds: u64,
     /// The size of the shard's WAL, in bytes.
     pub log_bytes: u64,
@@ -606,7 +606,7 @@ pub enum ReplyV1 {
     },
     /// A group's membership.
     Membership {
-        /// Incremented by each change.
+        /// The membership version, incremented by each change.
         version: u64,
         /// The phase 1 quorum: the number of voters needed to elect a leader.
         phase_1: u32,
@@ -639,24 +639,24 @@ pub enum ReplyV1 {
     Done,
     /// The entry at this index is so large that it must be read in parts, with [`Request::ReadPart`].
     InParts {
-        /// The index.
+        /// The entry's index.
         index: u64,
-        /// The number of parts.
+        /// The number of parts that the entry is split into.
         parts: u32,
         /// The index that the next committed entry gets.
         next_index: u64,
     },
-    /// One part of an entry.
+    /// One part of a large entry.
     Part {
         /// The entry's index.
         index: u64,
-        /// The part number, from 0.
+        /// Which part of the large entry this is, from 0.
         part: u32,
-        /// The number of parts.
+        /// The number of parts that the entry is split into.
         parts: u32,
         /// The index that the next committed entry gets.
         next_index: u64,
-        /// The part's bytes.
+        /// The bytes of this part of the entry.
         bytes: Vec<u8>,
     },
     /// The group that a command affected, or a page of a shard's dynamic groups.
@@ -671,7 +671,7 @@ pub enum ReplyV1 {
     },
 }
 
-/// An [`Introduction`] on the wire.
+/// A node's registration ([`Introduction`]) on the wire.
 #[doc(alias = "NodeRegistrationV1")]
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct IntroductionV1 {
@@ -725,7 +725,7 @@ impl From<IntroduceOutcome> for ReplyV1 {
 pub struct MadeGroupV1 {
     /// The group id.
     pub group: u64,
-    /// The group's uid.
+    /// The group's unique id (uid): unlike the group id, it is never reused.
     pub uid: u128,
     /// Whether the group is dropped or being dropped.
     pub ending: bool,

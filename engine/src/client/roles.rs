@@ -35,7 +35,7 @@ impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
-            // A hold expires, and is released before the WAL is full.
+            // A hold (temporary pin on the log) expires, and is released before the WAL is full.
             Self::Hold { .. } => Access::Read,
             // A reader's cursor prevents trimming, so it can fill the disk.
             Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,

@@ -18,16 +18,16 @@ const ID_REUSED: u64 = 12;
 const ID_OUTDATED: u64 = 13;
 const PART: u64 = 14;
 
-/// Maximum total size of the state machine's answers to one batch.
+/// Maximum total size of the state machine's results for one batch.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
-/// Maximum response size: the answers, their lengths, and a header.
+/// Maximum response size: the state machine's results, their lengths, and a header.
 pub(crate) const RESPONSE_BYTES_MAX: usize = ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64;
 /// A longer response is sent in parts of this size.
 const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
-    /// Requests the node's [`Terms`]. The group only selects the shard.
+    /// Requests the node's clock and retry window ([`Terms`]). The group only selects the shard.
     Terms { group: GroupId },
     /// The deadline is absolute, on the node's clock. A relative timeout would restart at a node that resumes from a
     /// pause with the request in its socket, possibly after the group has forgotten the request id.
@@ -42,11 +42,11 @@ pub(crate) struct Terms {
     pub(crate) repeat_ns: u64,
 }
 
-/// A state machine's answer to one entry.
+/// A state machine's result for one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Answer {
     None,
-    /// The answer did not fit into the response.
+    /// The result did not fit into the response.
     Omitted,
     Bytes(Vec<u8>),
 }
@@ -55,7 +55,7 @@ pub(crate) enum Answer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SubmitResponse {
     Terms(Terms),
-    /// One answer for each entry.
+    /// The log position, and the state machine's result for each entry.
     Executed(Committed, Vec<Answer>),
     AnswersLost(Option<Committed>),
     NeedsUpgrade(NodeId),
@@ -132,7 +132,7 @@ impl SubmitResponse {
         parts.map(|(number, bytes)| Self::Part { is_last: number == count, bytes: bytes.to_vec() }.encode()).collect()
     }
 
-    /// Omits the largest answers until the others fit into `bytes_max`.
+    /// Omits the largest state machine results until the others fit into `bytes_max`.
     pub(crate) fn limit_answers(&mut self, bytes_max: usize) {
         let mut total = self.answers_bytes();
         let Self::Executed(_, answers) = self else { return };

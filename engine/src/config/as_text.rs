@@ -24,7 +24,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAd
     }
 }
 
-/// The same for an optional address.
+/// Serde adapter for an optional socket address that may be a host name.
 pub(super) mod optional {
     use super::{Deserializer, Serializer, SocketAddr};
 

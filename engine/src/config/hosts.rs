@@ -18,7 +18,7 @@ use crate::config::Member;
 const NAMED: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
 /// The minimum time that a lookup is cached: all shards dial at about the same time.
 const CACHE_TTL_MIN: Duration = Duration::from_secs(1);
-/// The maximum length of a host name, and of one label.
+/// The maximum length of a host name, and of one dot-separated label.
 const HOST_BYTES_MAX: usize = 253;
 const PART_BYTES_MAX: usize = 63;
 

@@ -19,9 +19,9 @@ use crate::api::outcome::{NodeId, Rejection};
 use crate::config::hosts;
 use crate::config::{Config, Member};
 
-/// The version of a tombstone.
+/// The version of a tombstone: the registration that marks a node as permanently removed.
 const FORGOTTEN: u64 = u64::MAX;
-/// A tombstone's address if the node's host name was never resolved: a discard-only address (RFC 6666).
+/// The address in a removed node's tombstone if its host name was never resolved: discard-only (RFC 6666).
 const NOWHERE: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
 /// A node's registration in a running cluster.
@@ -98,7 +98,7 @@ pub enum IntroduceError {
 pub type IntroduceOutcome = Result<Introduction, IntroduceError>;
 
 impl Introduction {
-    /// Marks a node as forgotten. Keeps the node's address and kind, so that older releases see no change.
+    /// Marks a node as permanently removed. Keeps its address and witness flag, so that older releases see no change.
     pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
         let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
         let address = hosts::known(address).filter(is_valid).map_or(NOWHERE, canonical);
@@ -200,7 +200,7 @@ impl Introductions {
         self.list.binary_search_by_key(&node, |of| of.node).is_ok_and(|at| self.list[at].is_tombstone())
     }
 
-    /// All members, including this node: the configured ones, then the registered ones, without forgotten peers.
+    /// All members, including this node: the configured ones, then the registered ones, without removed peers.
     pub(crate) fn members(&self, config: &Config) -> impl Iterator<Item = Member> {
         let counts = |of: &&Introduction| config.members.iter().all(|member| member.node != of.node);
         let usable = |of: &&Introduction| config.allows(of.address);

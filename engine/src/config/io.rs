@@ -52,7 +52,7 @@ impl IoDriver {
         }
     }
 
-    /// Earlier releases reject a file with this key, so the default is not serialized.
+    /// Earlier releases reject a file with the `io` key, so the default is not serialized.
     pub(super) fn is_auto(&self) -> bool {
         *self == Self::Auto
     }
@@ -90,16 +90,16 @@ pub enum DiskBackend {
     Blocking,
 }
 
-/// How a small WAL frame is written when the shard has no other work.
+/// How a small WAL frame (write batch) is written when the shard has no other work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LoneWrite {
-    /// By a blocking call while such writes average less than 2 ms, otherwise asynchronously.
+    /// Small WAL writes block while they average less than 2 ms, and are otherwise asynchronous.
     #[default]
     Auto,
-    /// By a blocking call, which saves two wake-ups.
+    /// Small WAL writes block the shard's thread, which saves two wake-ups.
     Blocking,
-    /// Asynchronously, like every other write, so the shard keeps serving reads.
+    /// Small WAL writes are asynchronous, like all others, so the shard keeps serving reads.
     Ring,
 }

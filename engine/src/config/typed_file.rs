@@ -74,7 +74,7 @@ fn quote_measure(line: &str) -> String {
     if is_measure { format!("{key}={}", rest.replacen(value, &format!("\"{value}\""), 1)) } else { line.to_owned() }
 }
 
-/// Replacements by byte range, and an error at a byte range.
+/// Text replacements, each with the byte range that it replaces.
 type Replacements = Vec<(Range<usize>, String)>;
 type SpanError = (Range<usize>, String);
 
@@ -161,7 +161,7 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     if before.is_empty() || before.len() > 18 || after.len() > 6 {
         return Err(no_measure());
     }
-    // In millionths.
+    // In millionths of the given unit.
     let number: u128 = format!("{before}{after:0<6}").parse().map_err(|_| no_measure())?;
     let (number, one) = (number * per, one * 1_000_000);
     if !number.is_multiple_of(one) {

@@ -1,4 +1,4 @@
-//! Group uids, derived from the cluster id.
+//! Group uids: 128-bit unique ids that, unlike group ids, are never reused. They are derived from the cluster id.
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
@@ -57,7 +57,7 @@ impl Config {
         (uid ^ cluster.rotate_left(64)).wrapping_mul(inverse_factor)
     }
 
-    /// Maps a cluster-local name to a uid, one to one.
+    /// Maps a group's number within this cluster to its globally unique uid, one to one.
     fn uid_of(&self, name: u128) -> u128 {
         let cluster = self.cluster_id().expect("validated");
         cluster.rotate_left(64) ^ SCATTER.wrapping_mul(name)

@@ -172,7 +172,7 @@ fn check_differ<T: Ord + fmt::Display>(key: &str, mut values: Vec<T>) -> Result<
     twice.map_or(Ok(()), |pair| Err(ConfigError::Invalid(format!("two members have the same `{key}`, {}", pair[0]))))
 }
 
-/// Rejects a table whose Cargo feature, of the same name, is disabled.
+/// Rejects a TOML table whose Cargo feature, of the same name, is disabled.
 fn check_feature(name: &str, is_built: bool) -> Result<(), ConfigError> {
     check(
         is_built,

@@ -4,7 +4,7 @@ use super::history::{SPAN, Step};
 
 const HEIGHT: f64 = 100.0;
 
-/// A bar for each step that has a value.
+/// Draws a bar for each sampling interval that has a value.
 pub(super) fn chart(
     title: &str,
     steps: impl Iterator<Item = Step>,

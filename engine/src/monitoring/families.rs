@@ -72,7 +72,7 @@ impl Buckets {
     }
 }
 
-/// For the status page.
+/// Histogram arithmetic for the status page.
 #[cfg(any(test, feature = "metrics"))]
 impl Buckets {
     /// The observations added since `earlier`.

@@ -16,7 +16,7 @@ pub(super) struct History(VecDeque<(Instant, [Buckets; PHASES.len()])>);
 
 /// The commits between two samples.
 pub(super) struct Step {
-    /// The time from the end of this step to the newest sample.
+    /// The time from the end of this sampling interval to the newest sample.
     pub(super) ago: Duration,
     pub(super) length: Duration,
     pub(super) times: Buckets,
@@ -32,7 +32,7 @@ impl History {
         self.0.retain(|(at, _)| now - *at <= SPAN);
     }
 
-    /// A phase's histogram over the whole history.
+    /// A commit phase's latency histogram over all retained samples.
     pub(super) fn total(&self, phase: usize) -> Buckets {
         self.0.back().zip(self.0.front()).map(|(last, first)| last.1[phase].since(&first.1[phase])).unwrap_or_default()
     }

@@ -20,7 +20,7 @@ impl FaultTolerance {
     /// Classifies a configuration by its `version`, its number of `voters`, and the larger of its two quorums.
     ///
     /// `learners` lists the running nodes with a non-voting replica, each with whether it was registered at run time. A
-    /// placed group has none: it has exactly the requested replicas.
+    /// group placed on specific nodes has none: it has exactly the requested replicas.
     pub fn of(version: u64, voters: usize, quorum: usize, learners: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
         // Witnesses need no special case: they never form a phase 2 quorum alone.
         if voters > quorum {

@@ -42,7 +42,7 @@ fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
         return Ok(());
     }
     let mut layout = handle.layout()?;
-    // Skip groups that an operator has never placed.
+    // Skip groups that an operator has never placed on specific nodes.
     layout.groups.retain(|of| of.policy.is_some());
     // A move that is blocked on a down node does not count against the limit.
     let is_up = |node: &_| layout.node(*node).is_some_and(|of| of.up);

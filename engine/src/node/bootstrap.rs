@@ -150,7 +150,7 @@ impl<'a> Survey<'a> {
         for (member, reply) in members.iter().zip(replies) {
             let name = format!("node {} at {}", member.node, hosts::show(member.address));
             if member.node == *node {
-                // A replacement would evict the running node.
+                // A replacement data directory would evict the process that still runs as this node.
                 if reply.is_ok_and(|reply| reply.status == HelloStatus::Duplicate && reply.incarnation != 0) {
                     return Err(format!("{name} is running already: stop it, or give this node another id"));
                 }

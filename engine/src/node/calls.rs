@@ -31,7 +31,7 @@ const KIND_RESPONSE: u8 = KIND_PART + 3;
 const KIND_NO_RESPONSE: u8 = KIND_PART + 4;
 const KIND_NO_HANDLER: u8 = KIND_PART + 5;
 
-/// An end that has been idle this long sends a ping.
+/// Either end of a connection sends a ping after being idle this long.
 const PING_PERIOD: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// After a failed dial, calls fail with the same error for this long.
@@ -47,7 +47,7 @@ pub(crate) trait Network: Send + Sync {
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool;
 }
 
-/// A node's calls, in both directions.
+/// A node's RPC calls, incoming and outgoing.
 #[derive(Default)]
 pub(crate) struct Calls {
     network: OnceLock<Weak<dyn Network>>,
@@ -121,7 +121,7 @@ impl Calls {
         deadline_ns: u64,
         caller: Completer<CallOutcome>,
     ) {
-        // Register under the lock, so that a closing link sees all of its calls.
+        // Register the call under the lock, so that a closing connection sees all of its calls.
         let mut links = self.links();
         let outbox = match self.link_to(node, &mut links) {
             Ok(outbox) => outbox,

@@ -12,7 +12,7 @@ use crate::node::shard_pairs::Pair;
 pub(crate) enum DialerEvent {
     /// This pair of shards is connected, whichever side dialed.
     Connected(Pair),
-    /// This pair lost its connection, for this reason.
+    /// This pair of shards lost its connection, for this reason.
     Broken(Pair, String),
     /// Whether this shard needs a connection. Initially every shard does.
     Needed(usize, bool),

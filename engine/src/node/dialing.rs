@@ -52,7 +52,7 @@ struct Links {
     /// When to dial the first missing connection.
     dial_ns: u64,
     backoff: Backoff,
-    /// The peer is expected to dial.
+    /// This node waits for the peer to dial first.
     yields: bool,
 }
 
@@ -77,7 +77,7 @@ impl Links {
         self.dial_ns = from_ns + 1000 * self.backoff.next_pause_us();
     }
 
-    /// The first pair that needs a connection and has none.
+    /// The first pair of a local and a peer shard that needs a connection and has none.
     fn down(&self) -> Option<Pair> {
         Pair::all(self.needed.len(), self.shards).find(|pair| self.needed[pair.own] && !self.up_ns.contains_key(pair))
     }
@@ -139,7 +139,7 @@ impl Shared {
                         match self.connect(node, address, pair, senders) {
                             Ok(()) => links.connected(pair, now_ns()),
                             Err(DialFailure::ShardCountDiffers(shards)) => {
-                                // Avoid a tight loop if the peer reports a different count each time.
+                                // Avoid a tight loop if the peer reports a different shard count each time.
                                 links.backoff.reset();
                                 links.pause(now_ns());
                                 links.shards = shards;
@@ -315,7 +315,7 @@ impl Shared {
                     return Err(error.into());
                 }
             };
-            // The first release ignores the requested shard.
+            // Synod's first release ignores the requested shard.
             if answer.shard_count as usize != pair.peer.shards {
                 return Err(DialFailure::ShardCountDiffers(senders.len()));
             }

@@ -82,9 +82,9 @@ fn run(rx: &Receiver<Message>) {
     }
 }
 
-/// How often the same rejection is logged again.
+/// The interval at which the same reason for rejecting a connection is logged again.
 const REFUSED_AGAIN_NS: u64 = 3600 * 1_000_000_000;
-/// The most distinct rejections logged in that time, so that nobody who can reach the port can fill the disk.
+/// The most distinct rejections logged per hour, so that nobody who can reach the port can fill the disk.
 const REFUSALS_MAX: usize = 64;
 
 /// Deduplicates log lines by reason, because a rejected peer keeps redialing.

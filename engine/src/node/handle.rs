@@ -96,7 +96,7 @@ impl Handle {
         &self.senders[self.placement.shard(group)]
     }
 
-    /// Posts a request to a shard. If the shard drops the request, as it does when it stops, the response is `lost`.
+    /// Posts a request to a shard. If the shard drops it, as when it stops, the response is the fallback value `lost`.
     fn request<T: Send + 'static>(
         &self,
         target: Target,
@@ -129,7 +129,7 @@ impl Handle {
         self.request(target, Err(lost), request).unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
-    /// Like [`Self::request`], but a rejected request also gets the response `lost`.
+    /// Like [`Self::request`], but a rejected request also resolves to the fallback value `lost`.
     fn request_or<T: Clone + Send + 'static>(
         &self,
         group: GroupId,
@@ -188,7 +188,7 @@ fn callback<T: Send + 'static>(completer: Completer<T>) -> Callback<T> {
     Box::new(|answer| completer.complete(answer))
 }
 
-/// Adapts a callback that takes `None` for a lost request.
+/// Adapts a callback that takes `None` for a request that the shard dropped.
 fn some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
     Box::new(|answer| reply(Some(answer)))
 }

@@ -11,10 +11,10 @@ use crate::api::outcome::{GroupId, NodeId};
 
 /// How long to wait for other groups after the first one has changed its leader.
 const COALESCE_NS: u64 = 2_000_000_000;
-/// The minimum interval between two lines.
+/// The minimum interval between two log messages about leader changes.
 const LINE_EVERY_NS: u64 = 5_000_000_000;
 
-/// What to log.
+/// A log message about leader changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Line {
     /// One group's leader changed; `None` means no leader.
@@ -46,12 +46,12 @@ impl LeaderChanges {
         self.logged.remove(&group);
     }
 
-    /// When the next line is due.
+    /// When the next log message is due.
     pub(crate) fn due_ns(&self) -> Option<u64> {
         self.due_ns
     }
 
-    /// The line to log now, if any.
+    /// The message to log now, if any.
     pub(crate) fn line(&mut self, now_ns: u64) -> Option<Line> {
         self.due_ns.take_if(|due_ns| *due_ns <= now_ns)?;
         let (mut leaders, mut one) = (BTreeMap::new(), None);

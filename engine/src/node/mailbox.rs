@@ -39,7 +39,7 @@ use crate::shard::requests::producers::LocalShard;
 /// A message to a shard.
 pub(crate) enum Mail {
     Request(Target, ShardRequest),
-    /// The complete list of the node's durable registrations.
+    /// The complete list of nodes registered at run time, as persisted by this node.
     Registrations(Vec<Introduction>),
     /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
@@ -72,7 +72,7 @@ pub(crate) enum Mail {
     },
     /// All of the shard's initial members have been contacted.
     Genesis(usize, Genesis),
-    /// A migration message from another shard of this node.
+    /// A message about a group's migration, from another shard of this node.
     Migration(Box<MigrationMessage>),
     /// Certificates may have been revoked: close their connections.
     Revoked,
@@ -82,7 +82,7 @@ pub(crate) enum Mail {
     Stop,
 }
 
-/// The element of the channel.
+/// The element type of the mailbox's channel.
 enum Posted {
     Mail(Mail),
     /// Converted to `Mail` on the shard's thread, so that no buffer is allocated on one core and freed on another.
@@ -92,7 +92,7 @@ enum Posted {
 // Each proposal moves this many bytes between cores, so larger messages are boxed.
 const _: () = assert!(size_of::<Posted>() <= 192);
 
-/// The largest entry that fits into an element of the channel.
+/// The largest entry that is stored inline in the mailbox's channel.
 const INLINE_BYTES_MAX: usize = 152;
 
 /// The proposal of one short entry, outside any session.
@@ -142,7 +142,7 @@ impl Mail {
     fn wakes_from(&self) -> u8 {
         match self {
             Self::Request(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
-            // It may have to be forwarded at once, for another node's round.
+            // A submission may have to be forwarded at once, for another node's replication round.
             Self::Request(_, ShardRequest::Submit(_)) => ASLEEP_BATCHING,
             _ => ASLEEP_COUNTING,
         }
@@ -164,16 +164,16 @@ struct Shared {
     /// Drained by the shard or, after it has stopped, by any sender.
     mail: Receiver<Posted>,
     signal: Signal,
-    /// The shard's sleep state, which decides which messages raise the signal.
+    /// The shard's sleep state, which decides which messages wake it.
     sleep: AtomicU8,
     /// In the state [`ASLEEP_COUNTING`]: how many more proposals wake the shard.
     awaited: AtomicU32,
-    /// Wakes the shard's task in the executor, without the signal.
+    /// Wakes the shard's task through the executor, bypassing the mailbox's wake-up signal.
     waker: Mutex<Option<Waker>>,
     closed: AtomicBool,
     /// Bytes of proposals that wait in the mailbox.
     bytes: AtomicUsize,
-    /// Incremented when the thread yields to the executor's other tasks, and when it resumes. Odd while they run.
+    /// Incremented when the shard yields to the executor's other tasks, and when it resumes. Odd while they run.
     lent: AtomicU64,
 }
 
@@ -297,7 +297,7 @@ impl MailSender {
         self.send(mail).map_err(|_| self.refusal())
     }
 
-    /// Why a message was returned: the shard has stopped, or its mailbox is full.
+    /// Why a message could not be posted: the shard has stopped, or its mailbox is full.
     pub(crate) fn refusal(&self) -> Rejection {
         if self.is_closed() { Rejection::Stopping } else { Overload::Shard.rejection() }
     }
@@ -385,7 +385,7 @@ impl Mailbox {
         empty
     }
 
-    /// Turns the signal off until the next [`Mailbox::may_sleep`].
+    /// Stops senders from signalling the shard until the next [`Mailbox::may_sleep`].
     pub(crate) fn stay_awake(&self) {
         self.shared.sleep.store(AWAKE, Ordering::Relaxed);
     }

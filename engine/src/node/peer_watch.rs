@@ -9,7 +9,7 @@
 const SECOND_NS: u64 = 1_000_000_000;
 /// How long a peer must be down after a failed dial before it is logged. A restart takes less.
 const AWAY_NS: u64 = SECOND_NS;
-/// The same delay if the peer has not been dialed yet.
+/// How long a peer that has not been dialed yet must be down before it is logged.
 const AWAY_UNKNOWN_NS: u64 = 6 * SECOND_NS;
 /// How often to repeat that a peer is down.
 const AGAIN_NS: u64 = 3600 * SECOND_NS;
@@ -40,16 +40,16 @@ pub(crate) struct Watch {
     reason: String,
     /// How long the peer must be down before it is logged. Longer until a dial has failed.
     delay_ns: u64,
-    /// If the last line reported the peer as down: the reason, the time of the line, and the start of the outage.
+    /// If the last log message reported the peer as down: the reason, the message's time, and the outage's start.
     logged: Option<(String, u64, u64)>,
-    /// The number of disconnections since the last line, and the time of the latest.
+    /// The number of disconnections since the last log message, and the time of the latest.
     breaks: (u32, u64),
-    /// Rate limiter state: the lines so far have used up the budget until this time.
+    /// Rate limiter state: the log messages so far have used up the budget until this time.
     budget_used_ns: u64,
 }
 
 impl Watch {
-    /// For a peer that is not connected yet.
+    /// The state of a peer that is not connected yet.
     pub(crate) fn new(now_ns: u64) -> Self {
         let reason = "no contact yet".into();
         let (logged, breaks) = (None, (0, 0));
@@ -87,7 +87,7 @@ impl Watch {
         (self.away_ns, self.met) = (None, true);
     }
 
-    /// The line to log now, if any.
+    /// The message to log now, if any.
     pub(crate) fn line(&mut self, now_ns: u64) -> Option<Line> {
         if self.due_ns()? > now_ns {
             return None;
@@ -104,7 +104,7 @@ impl Watch {
         })
     }
 
-    /// When the next line is due if the state does not change.
+    /// When the next log message is due if the peer's state does not change.
     pub(crate) fn due_ns(&self) -> Option<u64> {
         let due_ns = match (self.away_ns, &self.logged) {
             (Some(since_ns), None) => since_ns + self.delay_ns,

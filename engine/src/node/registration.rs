@@ -34,9 +34,9 @@ pub(crate) enum RegistrarMessage {
 
 /// A status query about the whole node.
 pub(crate) enum StatusQuery {
-    /// The state of its peer connections.
+    /// The state of the node's peer connections.
     Peers,
-    /// Its health. The shard that received the query adds its `lone_write` mode.
+    /// The node's health. The shard that received the query adds its mode for small WAL writes (`lone_write`).
     Health { lone_write: &'static str },
 }
 

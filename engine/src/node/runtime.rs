@@ -66,7 +66,7 @@ pub(crate) type PersistOpened = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 pub(crate) struct Setup {
     /// Builds the shard and its disk, on the shard's thread.
     pub(crate) build: Box<dyn FnOnce() -> Result<Built, String> + Send>,
-    /// Called before the first WAL frame is written, and so before any vote.
+    /// Called before the first WAL write, and so before any vote.
     pub(crate) opened: PersistOpened,
     /// Called when the WAL turns out to have lost votes.
     pub(crate) suspect: PersistSuspect,
@@ -248,12 +248,12 @@ struct Driver {
     registrar: Registrar,
     pins: Arc<Pins>,
     ready: Cell<Option<mpsc::Sender<Result<(), String>>>>,
-    /// Queued migration messages, each with its destination shard.
+    /// Queued messages about group migrations, each with its destination shard.
     migration_messages: RefCell<VecDeque<(usize, MigrationMessage)>>,
 }
 
 impl Driver {
-    /// Feeds an event to the shard and requests a turn.
+    /// Feeds an event to the shard and requests a turn of its event loop.
     fn event<R>(&self, event: impl FnOnce(&mut Shard) -> R) -> R {
         let mut shard = self.shard.borrow_mut();
         shard.cx.now_ns = now_ns();

@@ -8,7 +8,7 @@ use crate::config::SHARDS_MAX;
 /// The most connections between two nodes. They need the least common multiple of their shard counts.
 const PAIRS_MAX: usize = SHARDS_MAX;
 
-/// The two ends of a connection.
+/// The two shards at the ends of a peer connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Pair {
     /// This node's shard.
@@ -21,7 +21,7 @@ fn refusal(text: String) -> Refusal {
 }
 
 impl Pair {
-    /// All pairs between a node with `shards` shards and a peer with `theirs`.
+    /// All pairs of shards to connect between a node with `shards` shards and a peer with `theirs`.
     pub(super) fn all(shards: usize, theirs: usize) -> impl Iterator<Item = Self> {
         (0..shards).flat_map(move |own| {
             ShardOf { shard: own, shards }.counterparts(theirs).map(move |peer| Self { own, peer })
@@ -39,13 +39,13 @@ impl Pair {
         )))
     }
 
-    /// The pair that a hello requests from a node with `shards` shards. For a client, only `own` matters.
+    /// The shards that a handshake asks to connect, on a node with `shards` shards. For a client, only `own` matters.
     pub(super) fn requested(hello: &Hello, target: Option<(u32, u32)>, shards: usize) -> Self {
         let peer = ShardOf { shard: hello.shard as usize, shards: hello.shard_count as usize };
         Self { own: target.map_or(peer.shard, |(shard, _)| shard as usize) % shards, peer }
     }
 
-    /// Fails unless the dialer has this node's shard count right, and requests one of its own shard's counterparts.
+    /// Fails unless the dialer has this node's shard count right, and the two shards can have groups in common.
     pub(super) fn check(self, target: Option<(u32, u32)>, shards: usize) -> Result<(), Refusal> {
         let theirs = self.peer.shards;
         Self::check_counts(shards, theirs)?;

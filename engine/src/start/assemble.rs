@@ -45,10 +45,10 @@ pub(crate) struct ShardSpec {
     pub(crate) placement: Arc<Placement>,
     /// The static groups on this shard, sorted.
     pub(crate) groups: Vec<GroupId>,
-    /// All migrated groups of the node.
+    /// All groups of the node that have migrated between shards.
     pub(crate) moved: Vec<MigratedGroup>,
     pub(crate) segment_bytes: u64,
-    /// The memory budget for values.
+    /// The memory budget for Paxos values.
     pub(crate) memory: MemoryLimits,
     /// How large entries are split.
     pub(crate) split_limits: SplitLimits,
@@ -176,7 +176,7 @@ pub(crate) fn assemble(
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
-        // If the WAL was replaced by an empty one, it has no record of the group's arrival.
+        // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
         let may_lack_it = moved.is_some_and(|moved| moved.renewed) && recovered.migration == 0;
         if recovered.migration != number && !may_lack_it && stay == 0 {
             return Err(AssembleError::Damaged(format!(
@@ -236,7 +236,7 @@ pub(crate) fn assemble(
     // Any remaining records belong to dropped groups.
     recoverer.discard_unfinished();
     let known: HashSet<u128> = groups.iter().map(|group| group.ids.uid).collect();
-    // Resharding adopts whole checkpoint packs, so checkpoints of other shards' groups can be here.
+    // Resharding links whole checkpoint files (packs), so other shards' groups can have checkpoints here.
     let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
     let is_over = |uid| !known.contains(&uid) && (config.is_dynamic_uid(uid) || elsewhere.contains(&uid));
     store.remove_groups(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;

@@ -35,7 +35,7 @@ pub struct Inspector {
 pub struct LogSurvey {
     /// The shard.
     pub shard: usize,
-    /// The sequence number of the last non-empty WAL frame that was read.
+    /// The sequence number of the last non-empty WAL frame (write batch) that was read.
     pub last_frame: u64,
     /// Usage by record kind.
     pub kinds: BTreeMap<&'static str, Usage>,
@@ -148,7 +148,7 @@ impl Inspector {
         LogSurvey { damage: None, note: Some(note.into()), ..furthest }
     }
 
-    /// Also returns the location at which reading failed, if it did.
+    /// Scans a shard's WAL once. Also returns the location at which reading failed, if it did.
     fn survey_once(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> (LogSurvey, Option<String>) {
         let (mut survey, mut recoverer, mut bytes) =
             (LogSurvey { shard, ..LogSurvey::default() }, Recoverer::default(), 0);

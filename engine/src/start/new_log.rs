@@ -18,7 +18,7 @@ pub(crate) struct NewLog {
     writer: Writer,
     frame: Rc<SharedFrame>,
     rolled: bool,
-    /// The record bytes written so far, and the total at which the next summaries are due.
+    /// The record bytes written so far, and the total at which the next group summary records are due.
     bytes: u64,
     summaries_from: u64,
 }
@@ -74,8 +74,8 @@ impl NewLog {
         self.frame.fits(body_bytes)
     }
 
-    /// Flushes. If that starts a new segment, writes `summaries` at its start, with the same spacing as a running
-    /// shard.
+    /// Flushes. If that starts a new segment, writes the groups' summary records at its start, as often as a running
+    /// shard would.
     pub(crate) fn flush_and_summarize(
         &mut self,
         summaries: impl Iterator<Item = (RecordHeader, Vec<u8>)>,

@@ -49,7 +49,7 @@ use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
 use survey::{SourceGroup, Survivor};
 
-/// A marker file in a data directory that a repair is still creating. It identifies the source.
+/// A marker file in a data directory that a repair is still creating. Its content identifies the repair.
 const UNFINISHED: &str = "repairing";
 
 /// Why a repair is not possible.
@@ -64,7 +64,7 @@ pub enum RepairError {
     /// A WAL is damaged, or must not vote for another reason.
     #[error("{0}. Prefer an undamaged survivor; if there is none, `damaged_too` uses the data before the damage")]
     Damaged(String),
-    /// The survivors cannot be used for a repair.
+    /// The surviving data directories cannot be used for a repair.
     #[error("{0}")]
     Refused(String),
     /// A file system operation failed.
@@ -77,10 +77,10 @@ pub enum RepairError {
     },
 }
 
-/// What to examine.
+/// Which data directories, WALs and groups a repair examines.
 #[derive(Clone, Debug, Default)]
 pub struct RepairOptions {
-    /// The data directories of other survivors, or copies of them, to use as additional sources.
+    /// The data directories of other surviving nodes, or copies of them, to use as additional sources.
     pub with: Vec<PathBuf>,
     /// Use the intact part of damaged WALs.
     pub damaged_too: bool,
@@ -98,7 +98,7 @@ pub struct RepairNote {
     pub command: String,
 }
 
-/// The survivors' state of a group, and the repair's plan for it.
+/// A group's state on the surviving nodes, and the repair's plan for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupFinding {
     /// The group or catalog: see [`crate::directory_group`].
@@ -107,42 +107,42 @@ pub struct GroupFinding {
     pub ending: bool,
     /// The version of the configuration that was in force.
     pub version: u64,
-    /// The voters of that configuration.
+    /// The voters of the configuration that was in force.
     pub voters: Vec<NodeId>,
-    /// Whether this node was a voter; with replica placement, whether any survivor was.
+    /// Whether this node was a voter; for a group placed on specific nodes, whether any surviving node was.
     pub votes: bool,
-    /// Whether the survivors still form a quorum.
+    /// Whether the surviving nodes still form a quorum.
     pub quorum: bool,
-    /// Whether the survivors form a phase-1 quorum, so that together they hold every acknowledged entry.
+    /// Whether the surviving nodes form a phase-1 quorum, so that together they hold every acknowledged entry.
     pub whole: bool,
     /// The node whose log is used.
     pub from: NodeId,
-    /// The last slot trimmed from that log. Only the effects of trimmed slots are known.
+    /// The last slot trimmed from the log that is used. Only the effects of trimmed slots are known.
     pub gone: u64,
     /// The last slot known to be chosen.
     pub chosen: u64,
     /// The last index known to be committed.
     pub index: u64,
-    /// The highest slot in which a survivor has accepted a value.
+    /// The highest slot in which a surviving node has accepted a value.
     pub accepted: u64,
-    /// The highest ballot that a survivor has promised, as round and member.
+    /// The highest ballot that a surviving node has promised, as round and member.
     pub promised: String,
     /// How many accepted values, not known to be chosen, are treated as chosen.
     pub kept: usize,
-    /// How many entries these values contain.
+    /// How many entries are in the values that `kept` counts.
     pub kept_entries: u64,
     /// How many votes are dropped in favor of values with a higher ballot.
     pub dropped: usize,
-    /// How many slots are lost: known to be chosen, but held by no survivor.
+    /// How many slots are lost: known to be chosen, but held by no surviving node.
     pub lost: u64,
     /// The version of the configuration that the repair creates.
     pub new_version: u64,
-    /// The ballot of that configuration, as round and member.
+    /// The ballot of the configuration that the repair creates, as round and member.
     pub new_ballot: String,
 }
 
 impl GroupFinding {
-    /// `group 3`, or `directory 0`.
+    /// The name of the group or catalog in messages: `group 3`, or `directory 0`.
     pub fn name(&self) -> String {
         name_of(self.group)
     }
@@ -324,7 +324,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Identifies this repair in the marker file.
+    /// The content of the marker file that identifies this repair while it is unfinished.
     fn mark(&self, into: &Config) -> String {
         format!("{:032x} into {}\n", self.survivors[0].meta.incarnation, into.cluster)
     }
@@ -520,7 +520,7 @@ fn real(path: &Path) -> PathBuf {
     })
 }
 
-/// A group's plan, its finding, and its apply state after the adopted slots.
+/// A group's repair plan, its report, and its apply state after the slots that the plan treats as chosen.
 fn plan_group(
     survivors: &[Survivor],
     config: &Config,

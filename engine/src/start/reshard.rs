@@ -58,9 +58,9 @@ struct Resharding<'a> {
     directory: &'a DataDir,
     now: MetaV8,
     next: MetaV8,
-    /// The home of every existing group, by uid.
+    /// The sharding key (home) of every existing group, by group uid.
     home_of: HashMap<u128, u64>,
-    /// The state digest of each group that has records, by uid.
+    /// The state digest of each group that has records, by group uid.
     digests: HashMap<u128, GroupDigest>,
     logs: &'a dyn LogStore,
 }
@@ -137,7 +137,7 @@ fn reshard_on(
         return Err(failed(reason));
     }
     if let Some(commit) = commit.first() {
-        // On failure keep both eras, which are complete: `meta` may name either.
+        // On failure keep both the old and the new WALs, which are complete: `meta` may name either set.
         let unknown = |reason| {
             let reason =
                 format!("{reason}. The switch may have happened anyway: start the node again, with either number");
@@ -273,7 +273,7 @@ impl<'a> Resharding<'a> {
                 }
             }
             for number in contents.packs() {
-                // Each shard ignores the pack's groups that belong to other shards.
+                // A checkpoint file (pack) holds several groups; each shard ignores those of other shards.
                 let shards: BTreeSet<usize> = contents.members(number).filter_map(|(uid, _)| shard_of(&uid)).collect();
                 for shard in shards {
                     let to = dir_of(&new, shard).join(pack_name(next_packs[shard]));
@@ -325,7 +325,7 @@ impl<'a> Resharding<'a> {
         Ok(())
     }
 
-    /// The commit point: switches the data directory to the new era.
+    /// The commit point: switches the data directory to the new WALs.
     fn commit(&self) -> Result<(), String> {
         self.directory.begin_era(&self.next).map_err(|error| error.to_string())
     }
@@ -338,7 +338,7 @@ fn damaged(what: &str, shards: usize) -> String {
     )
 }
 
-/// The location of a WAL in an era. It always syncs, whatever the config says, because no other node has this copy.
+/// The location and settings of an old or new WAL. It syncs whatever the config says: no other node has this copy.
 fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
     let (directory, segment_bytes) = (meta::log_dir(logs, shard), config.segment_mib * MIB);
     LogPlace {
@@ -405,7 +405,7 @@ fn elsewhere(config: &Config, now: &MetaV8, shard: usize) -> HashSet<u128> {
     configured.chain(made.map(|moved| moved.uid(config))).collect()
 }
 
-/// The homes of all existing groups, by uid.
+/// The sharding keys (homes) of all existing groups, by group uid.
 fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u128, u64>, String> {
     let shard_map = config.shard_map();
     let mut by_uid: HashMap<u128, u64> =

@@ -1,11 +1,11 @@
-//! Caches answers for requests that clients may retry. Evicts the oldest when over the memory limit.
+//! Caches state machine results (answers) for client retries. Evicts the oldest when over the memory limit.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::api::limits::{ENTRY_BYTES_MAX, KEPT_ANSWERS_BYTES_MAX};
 
-/// Approximate memory overhead per answer.
+/// Approximate memory overhead per cached result.
 const OVERHEAD_BYTES: usize = 64;
 
 type OfRequest = Vec<Option<Vec<u8>>>;
@@ -14,7 +14,7 @@ fn size(answers: &OfRequest) -> usize {
     OVERHEAD_BYTES * answers.len() + answers.iter().flatten().map(Vec::len).sum::<usize>()
 }
 
-/// Keyed by the index of a request's first entry.
+/// State machine results, keyed by the log index of a request's first entry.
 #[derive(Debug, Default)]
 pub(super) struct AnswerCache {
     requests: BTreeMap<u64, OfRequest>,

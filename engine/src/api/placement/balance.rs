@@ -13,7 +13,7 @@ use crate::api::outcome::GroupId;
 const TOLERANCE: f64 = 1.1;
 /// Below these per-node means (bytes, commits per second), an imbalance is not worth a move.
 const NEGLIGIBLE: [f64; 2] = [64.0 * 1024.0 * 1024.0, 100.0];
-/// The minimum reduction of the sum of squares that justifies a swap, with the mean load normalized to 1.
+/// The minimum reduction of the sum of squared node loads that justifies swapping two replicas; the mean load is 1.
 const GAIN_MIN: f64 = 1e-3;
 /// How many of a node's lightest groups are candidates for a swap with a heavy one.
 const LIGHTEST: usize = 8;
@@ -81,7 +81,7 @@ struct Planned<'a> {
 struct Planner<'a> {
     nodes: &'a [NodeLayout],
     groups: Vec<Planned<'a>>,
-    /// Each node's groups; `weights` has their total weight.
+    /// The groups on each node; `weights` has their total load.
     hosted: Vec<BTreeSet<usize>>,
     weights: Vec<Weight>,
     /// Each node's capacity relative to the mean.
@@ -258,7 +258,7 @@ impl<'a> Planner<'a> {
         moved
     }
 
-    /// The best swap with the least loaded node that has one.
+    /// The best replica swap between the node `from` and the least loaded node that allows one.
     fn best_swap(&self, from: usize, kind: usize) -> Option<(usize, usize, usize)> {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|to| self.load(*to, kind) < 1.0).collect();
         others.sort_by(|one, other| self.load(*one, kind).total_cmp(&self.load(*other, kind)));

@@ -14,7 +14,7 @@ use crate::api::outcome::NodeId;
 pub(crate) struct Counts(BTreeMap<NodeId, (usize, usize)>);
 
 impl Counts {
-    /// Counts a group with these nodes.
+    /// Adds a group that has replicas on these nodes to the counts.
     pub(crate) fn add(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for (at, node) in nodes.into_iter().enumerate() {
             let (replicas, leaders) = self.0.entry(node).or_default();

@@ -18,7 +18,7 @@ use crate::random::random_u128;
 
 /// The result of creating a group.
 pub(in crate::client) struct Created {
-    /// `None` if the group was placed by a catalog leader of an older release.
+    /// The group's uid; `None` if a catalog leader of an older release created the group on specific nodes.
     uid: Option<u128>,
     pub(in crate::client) version: u64,
 }
@@ -79,7 +79,7 @@ impl Client {
         replicas: Option<&Replicas>,
     ) -> Result<Created, ClientError> {
         let token = random_u128() as u64;
-        // Whether an earlier attempt may have taken effect, and whether such an attempt had no token.
+        // Whether an earlier attempt may have taken effect, and whether such an attempt had no idempotency token.
         let (mut lost, mut lost_without_token) = (false, false);
         let unknown = || ClientError::Failed(GroupError::Unknown.to_string());
         let transient = |lost, obstacle: String| match lost {
@@ -125,7 +125,7 @@ impl Client {
         })
     }
 
-    /// One attempt at a leader of an older release. The uid is 0 if the leader does not report it.
+    /// One attempt to create a group at a leader of an older release. The group's uid is 0 if it is not reported.
     fn create_without_token(
         &mut self,
         leader: NodeId,

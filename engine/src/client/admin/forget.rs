@@ -18,12 +18,12 @@ use crate::random::random_u128;
 /// The maximum number of groups listed in an error.
 const NAMED_MAX: usize = 8;
 
-/// One attempt to forget a node.
+/// One attempt to permanently remove ("forget") a node.
 struct Forgetting {
     node: NodeId,
     token: u64,
     deadline: Deadline,
-    /// The nodes that were sent a fence request, with their shard counts.
+    /// The nodes that were asked to fence the node being removed, with their shard counts.
     fenced: BTreeMap<NodeId, u64>,
 }
 
@@ -31,8 +31,8 @@ impl Client {
     /// Permanently removes a node, running or not, from the cluster. The other nodes stop dialing it, reject it and its
     /// certificate, and no longer report it as missing. Its id cannot be reused. The call is idempotent.
     ///
-    /// The node must not vote in any group or catalog, nor host a replica of a placed group. Returns the nodes that are
-    /// down or have not persisted the removal yet; they learn of it from the others.
+    /// The node must not vote in any group or catalog, nor be assigned a replica by placement. Returns the nodes that
+    /// are down or have not persisted the removal yet; they learn of it from the others.
     ///
     /// # Errors
     /// If the node still has a vote or a replica, a group has no leader to confirm that it has none, or a node runs an
@@ -60,7 +60,7 @@ impl Client {
         Ok(others.into_iter().filter(|other| !stored.contains(other)).collect())
     }
 
-    /// Lists the [forgotten](Client::forget) nodes that `node` knows, sorted by id.
+    /// Lists the [permanently removed](Client::forget) nodes that `node` knows, sorted by id.
     ///
     /// # Errors
     /// If the node does not respond, or runs an older release.
@@ -71,14 +71,14 @@ impl Client {
         }
     }
 
-    /// The nodes in `others` that do not confirm having forgotten `node`.
+    /// The nodes in `others` that do not confirm the permanent removal of `node`.
     fn unaware_of(&mut self, node: NodeId, others: &[NodeId]) -> Vec<NodeId> {
         let is_unaware =
             |other: &NodeId| !self.forgotten(*other, CONNECT_TIMEOUT).is_ok_and(|nodes| nodes.contains(&node));
         others.iter().copied().filter(is_unaware).collect()
     }
 
-    /// Returns the nodes that have stored the tombstone.
+    /// Returns the nodes that have stored the removed node's tombstone.
     fn fence_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|of| of.node != node) {
@@ -112,7 +112,7 @@ impl Client {
         }
     }
 
-    /// Fences the node on all shards of `other`, unless `other` is down.
+    /// Tells all shards of `other`, unless it is down, to give the node being removed no vote or replica.
     fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         let hold_ms = milliseconds(self.timeout.saturating_add(RESPONSE_TIMEOUT));
@@ -156,7 +156,7 @@ impl Client {
         }
     }
 
-    /// Fails if a node has a vote, or a replica of a placed group.
+    /// Fails if a node has a vote, or is assigned a replica by placement.
     fn check_unused(&mut self, node: NodeId, deadline: Deadline) -> Result<(), ClientError> {
         let uses = deadline.retry(|_| match self.uses_of(node) {
             // A leader changed, or a group is being created or dropped.
@@ -170,7 +170,7 @@ impl Client {
         }))
     }
 
-    /// Describes each remaining use of a node, with the command that ends it.
+    /// Describes each vote or replica that a node still has, with the command that removes it.
     fn uses_of(&mut self, node: NodeId) -> Result<Vec<String>, ClientError> {
         let mut directories = Vec::new();
         // Check the catalogs before listing the groups: a new group inherits its catalog's voters.

@@ -31,9 +31,9 @@ const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 const PENDING_BYTES_MAX: usize = 64 << 20;
 /// Approximate memory overhead per call.
 const OVERHEAD_BYTES: usize = 256;
-/// The lower bound of the answer size estimate.
+/// The lower bound of the estimated size of a state machine's result.
 const ANSWER_BYTES_MIN: usize = 2 << 10;
-/// Limits the estimated total size of a batch's answers. A node has room for many times as much.
+/// Limits the estimated total size of a batch's state machine results. A node has room for many times as much.
 const EXPECTED_ANSWERS_BYTES_MAX: usize = 1 << 20;
 /// The queues of idle groups are evicted once there are this many queues.
 const GROUPS_MAX: usize = 1 << 16;
@@ -42,7 +42,7 @@ pub(super) struct Batcher {
     router: Arc<Router>,
     queues: Mutex<HashMap<GroupId, Queue>>,
     memory: Arc<Semaphore>,
-    /// A random base for the senders' client ids, which differ from it in the low bits.
+    /// A random base for client ids: each of a group's sender tasks changes the low bits.
     client: u128,
     /// Generates call numbers and batch sequence numbers.
     counter: AtomicU64,
@@ -52,7 +52,7 @@ struct Queue {
     /// The calls not yet in a batch, by number.
     calls: BTreeMap<u64, Call>,
     is_sending: [bool; SENDERS_MAX],
-    /// The answer size estimate: a decaying maximum. Limits the number of entries per batch.
+    /// The estimated size of a state machine result: a decaying maximum. Limits the number of entries per batch.
     answer_bytes: usize,
 }
 
@@ -115,7 +115,7 @@ impl Batcher {
         let outcome = match timeout(deadline.left(), &mut outcome).await {
             Ok(outcome) => outcome.ok(),
             Err(_) if queued.withdraw() => return Err(CallError::timed_out(group)),
-            // The sender is about to time out too, and knows whether the batch may have taken effect.
+            // The sender task is about to time out too, and knows whether the batch may have taken effect.
             Err(_) => timeout(2 * GRACE, outcome).await.ok().and_then(Result::ok),
         };
         outcome.unwrap_or_else(|| Err(CallError::outcome_unknown(&CallError::timed_out(group))))
@@ -183,7 +183,7 @@ impl Batcher {
         Vec::new()
     }
 
-    /// Sequence numbers increase per sender. When they wrap, the sender switches to a new client id.
+    /// Sequence numbers increase per sender task. When they wrap, the task switches to a new client id.
     fn next_id(&self, sender: usize) -> RequestId {
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
         let variant = (number >> 32) * SENDERS_MAX as u64 + sender as u64;
@@ -196,7 +196,7 @@ impl Queue {
         Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: UNKNOWN_ANSWER_BYTES }
     }
 
-    /// Takes a sender's next batch. If there are no calls, marks the sender as stopped.
+    /// Takes a sender task's next batch. If no calls are queued, marks the task as stopped.
     fn take_batch(&mut self, sender: usize) -> Option<Vec<Call>> {
         let (mut calls, mut count, mut bytes) = (Vec::new(), 0, 0);
         while let Some(next) = self.calls.first_entry() {

@@ -34,11 +34,11 @@ const WINDOW_BYTES: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
 const OVERHEAD_BYTES: usize = 256;
 /// The time between pings.
 const TICK: Duration = Duration::from_millis(500);
-/// A node that is silent for this many ticks is considered failed. No ticks pass while this process is paused.
+/// A node that is silent for this many ping intervals is considered failed. None pass while this process is paused.
 const SILENT_TICKS_MAX: usize = 4;
-/// A ping queues behind earlier requests, so the node gets an extra tick per this many request bytes, up to 1 MiB.
+/// A ping queues behind earlier requests, so the node gets an extra interval per this many request bytes, up to 1 MiB.
 const BYTES_PER_TICK: usize = 128 << 10;
-/// An idle connection is closed after this many ticks.
+/// An idle connection is closed after this many ping intervals.
 const IDLE_TICKS_MAX: usize = 120;
 
 /// Submissions use separate connections, so that they do not queue behind long reads, and reads are unaffected when an
@@ -65,7 +65,7 @@ impl From<Lost> for CallError {
 #[derive(Clone)]
 enum State {
     Connecting,
-    /// For submissions, holds the node's latest terms and the local time of their arrival.
+    /// For submissions, holds the node's last reported clock and retry window, and the local time of the report.
     Open(Option<(Terms, u64)>),
     Closed(CallError, Instant),
 }
@@ -84,7 +84,7 @@ struct Waiter {
     _reservation: Reservation,
 }
 
-/// A reservation in a connection's window.
+/// A reservation in a connection's flow control window.
 pub(super) struct Reservation {
     _permit: OwnedSemaphorePermit,
 }
@@ -136,7 +136,7 @@ impl Connection {
         if is_open { Ok(Reservation { _permit: permit }) } else { Err(self.failure()) }
     }
 
-    /// The node's terms; `clock_ns` is a lower bound on the node's current clock.
+    /// The node's retry window, and in `clock_ns` a lower bound on its current clock.
     pub(super) fn terms(&self) -> Result<Terms, CallError> {
         let State::Open(Some((terms, received_ns))) = *self.state.borrow() else { return Err(self.failure()) };
         Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - received_ns), ..terms })
@@ -193,10 +193,10 @@ async fn dial(
     }
 }
 
-/// The tag of all pings.
+/// The request id of all pings.
 const PING: u64 = 0;
 
-/// The task's end of a [`Connection`].
+/// The socket task's end of a [`Connection`].
 struct Callers {
     queue: mpsc::UnboundedReceiver<Outgoing>,
     in_flight: HashMap<u64, Waiter>,

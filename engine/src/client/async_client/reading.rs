@@ -117,7 +117,7 @@ async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> At
     Ok(CommittedEntries { first_index: from_index, entries: entries.ok_or_else(malformed)?, next_index, parts: 0 })
 }
 
-/// Fetches a large entry; `None` if the parts exceed the entry size limit.
+/// Fetches a large entry part by part; `None` if the parts add up to more than the entry size limit.
 async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
     let fetch = |part| query(connection, Request::ReadPart { group, index, part }, PART_BYTES_MAX, Duration::ZERO);
     let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_IN_FLIGHT), Vec::new());

@@ -206,7 +206,7 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     let layout = match connection.query(request.encode(), NODES_BYTES, Duration::ZERO).await {
         Ok(Response::Log(LogReply::Layout { layout })) => layout,
         Ok(response) => return Err(connection.unexpected(&response)),
-        // The first release has every group on every node.
+        // In Synod's first release, every node has a replica of every group.
         Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::Missing { catalog_leader: None }),
         Err(error) => return Err(error),
     };

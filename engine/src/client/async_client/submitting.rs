@@ -20,10 +20,10 @@ use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 
-/// The size estimate for an answer when none has been observed.
+/// The estimated size of a state machine's result when none has been observed.
 pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;
 
-/// Committed entries, each with its answer.
+/// Committed entries, each with the state machine's result.
 pub(super) struct Answered {
     pub(super) committed: Committed,
     pub(super) answers: Vec<Answer>,
@@ -33,7 +33,7 @@ pub(super) struct Submission {
     group: GroupId,
     id: RequestId,
     entries: Entries,
-    /// The expected size of each answer.
+    /// The expected size of the state machine's result for each entry.
     answer_bytes: usize,
     /// Survives the cancellation of an attempt.
     progress: Mutex<Progress>,
@@ -58,7 +58,7 @@ impl Submission {
         let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
         outcome.map_err(|error| match *lock(&self.progress) {
             Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
-            // The id was used for other entries, so no attempt with these entries took effect.
+            // The request id was used for other entries, so no attempt with these entries took effect.
             _ if error.kind() == ErrorKind::IdReused => error,
             Progress { open_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
             Progress { open_since_ns: None, .. } => error,
@@ -99,7 +99,7 @@ impl Submission {
             }
             Response::Submit(SubmitResponse::AnswersLost(committed)) => {
                 let earlier = lock(&self.progress).committed.replace(committed);
-                // A stopping node has no answers, so try a second node.
+                // A stopping node returns no state machine results, so try a second node.
                 let error = CallError::answer_lost(committed);
                 if earlier.is_some() { failure(error) } else { Failure::transient(error) }
             }

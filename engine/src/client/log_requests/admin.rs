@@ -12,7 +12,7 @@ use crate::api::placement::Replicas;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AdminRequest {
-    /// Create a group, unless a request with the same token already has. Send it to the leader of the group's catalog.
+    /// Create a group, unless a retry of this request already has. Send it to the leader of the group's catalog.
     Create {
         /// The group.
         group: GroupId,
@@ -27,7 +27,7 @@ pub enum AdminRequest {
     },
     /// Set a group's retention policy, only if the group has this uid. Send it to the group's leader.
     Keep {
-        /// The expected uid.
+        /// The group's expected uid.
         uid: u128,
         /// The retention policy.
         keep: Keep,
@@ -38,14 +38,14 @@ pub enum AdminRequest {
         node: NodeId,
         /// A random number that distinguishes this fence from those of other commands.
         token: u64,
-        /// The fence's duration; 0 lifts it.
+        /// How long the node stays fenced off from votes and replicas; 0 lifts the fence.
         hold_ms: u32,
     },
     /// Permanently remove a node that is fenced with this token. Send it to shard 0.
     Forget {
         /// The node.
         node: NodeId,
-        /// The fence's token.
+        /// The token of the earlier [`AdminRequest::Fence`].
         token: u64,
     },
     /// List the forgotten (permanently removed) nodes.
@@ -65,7 +65,7 @@ pub enum AdminReply {
     },
     /// The request was proposed, and its outcome is unknown.
     Unknown,
-    /// A request with this token has created the group.
+    /// A request with the same idempotency token has created the group.
     Created {
         /// The group's uid.
         uid: u128,
@@ -74,7 +74,7 @@ pub enum AdminReply {
     },
     /// The group exists already.
     Exists {
-        /// Whether the node is certain that the group was not created with this token.
+        /// Whether the node is certain that the group was not created with this request's idempotency token.
         is_foreign: bool,
     },
     /// The requested list of nodes.

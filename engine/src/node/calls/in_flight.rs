@@ -21,7 +21,7 @@ pub(super) struct InFlight {
 #[derive(Default)]
 struct State {
     last_tag: u64,
-    /// By tag: the node, the deadline, and the caller.
+    /// By call id (tag): the called node, the deadline, and the waiting caller.
     calls: HashMap<u64, (NodeId, u64, Completer<CallOutcome>)>,
     deadlines: BTreeSet<(u64, u64)>,
     /// The timer thread's next deadline.
@@ -34,7 +34,7 @@ impl InFlight {
         self.state.lock().expect("no holder panics")
     }
 
-    /// Returns the call's tag.
+    /// Registers a call and returns its id (tag).
     pub(super) fn add(&self, node: NodeId, deadline_ns: u64, caller: Completer<CallOutcome>) -> u64 {
         let mut state = self.state();
         state.last_tag += 1;

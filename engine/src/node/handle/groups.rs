@@ -22,9 +22,9 @@ impl Handle {
         self.change_groups(GroupChange::Create(group, phase_2), timeout)
     }
 
-    /// Drops a dynamic or [placed](crate::placement) group. The group stops accepting proposals, its last slot is
-    /// chosen, and then every node deletes its replica. The id can be reused once this resolves to `Ok`. Call it on the
-    /// same node as [`Handle::create_group`].
+    /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
+    /// its last slot is chosen, and then every node deletes its replica. The id can be reused once this resolves to
+    /// `Ok`. Call it on the leader of the group's catalog.
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Drop(group, None), timeout)
     }

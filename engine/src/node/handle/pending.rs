@@ -16,7 +16,7 @@ pub struct Pending<T> {
     shard: Option<ShardId>,
 }
 
-/// If the completer is dropped without a response, the response is `lost`.
+/// If the completer is dropped without a response, the future resolves to the fallback value `lost`.
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
     let (completer, answer) = oneshot(lost);
     (completer, Pending { answer, shard: None })

@@ -11,7 +11,7 @@ use crate::shard::request::ShardRequest;
 impl Handle {
     /// Runs a placement command: creates a group on a subset of the nodes, moves its replicas, or drains a node. See
     /// [`placement`](crate::placement). `Ok` means that the command is committed; the cluster then carries it out. Call
-    /// it on the same node as [`Handle::create_group`].
+    /// it on the leader of the group's catalog.
     #[doc(alias = "place_replicas")]
     pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));

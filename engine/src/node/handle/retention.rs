@@ -39,7 +39,7 @@ impl Handle {
             .map_err(|error| format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
     }
 
-    /// Removes a reader's pin.
+    /// Removes a reader's [pin](Handle::pin), so that it no longer blocks trimming.
     ///
     /// # Errors
     /// When there is no such group, the node is stopping, or the change cannot be persisted; in the last case the pin
@@ -111,7 +111,7 @@ impl Handle {
         pending
     }
 
-    /// Persists cursor updates in batches, until the node stops.
+    /// Persists updates of readers' cursors in batches, until the node stops.
     pub(crate) fn run_cursor_writer(&self) {
         self.delete_stale_cursors();
         while let Some(placings) = self.pins.next_updates() {
@@ -140,7 +140,7 @@ impl Handle {
         self.request_blocking(group, |reply| ShardRequest::PlaceReader { name, step, reply })
     }
 
-    /// Deletes the cursors of dropped groups, which are harmless but would accumulate.
+    /// Deletes the readers' cursors in dropped groups, which are harmless but would accumulate.
     fn delete_stale_cursors(&self) {
         let mut places = self.pins.all();
         places.retain(|pin| {

@@ -151,7 +151,7 @@ impl Session {
     /// original position, and does not take effect again.
     pub fn retry(&mut self) -> Vec<Pending<Outcome>> {
         let again = |batch: &mut Buffered| {
-            // The open attempt prevents reuse of the batch's sequence numbers.
+            // Counting the attempt as in flight prevents reuse of the batch's sequence numbers.
             batch.open += 1;
             (batch.sequence, batch.entries.clone())
         };
@@ -172,7 +172,7 @@ impl Session {
         self.handle.session_request(self.group, SessionRequest::Close(self.id), |_| ())
     }
 
-    /// Proposes a batch whose new attempt is already counted.
+    /// Proposes a batch. The caller has already counted this attempt as in flight.
     fn send(&self, sequence: u64, entries: Entries) -> Pending<Outcome> {
         self.try_send(sequence, entries).unwrap_or_else(|rejection| {
             self.unacked().on_outcome(sequence, &Err(rejection.into()));

@@ -8,7 +8,7 @@ use super::{Handle, POLL_PAUSE};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, ReadError};
 
-/// The long-poll timeout of a stream's reads. A dropped stream leaves its read on the shard for this long.
+/// The long-poll timeout of a subscription stream's reads. A dropped stream leaves its read on the shard this long.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
 impl Handle {

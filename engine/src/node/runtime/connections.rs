@@ -179,7 +179,7 @@ impl Driver {
             if link.closed.get() {
                 return;
             }
-            // Await one chunk; then the turn resumes vectored sends.
+            // Await sending one chunk; then the event loop resumes vectored sends.
             let piece = self.shard.borrow_mut().outbox(id).map(|outbox| outbox.copy_pinned(64 << 10));
             if let Some(piece) = piece.filter(|piece| !piece.is_empty()) {
                 match link.connection.write_some(&piece).await {

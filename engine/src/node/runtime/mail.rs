@@ -9,7 +9,7 @@ use crate::node::shard_stream;
 use crate::shard::Shard;
 use crate::shard::requests::producers::LocalShard;
 
-/// The most messages to handle before the next turn may run.
+/// The most mailbox messages to handle before the shard's event loop may run again.
 const MAIL_PER_TURN: usize = 4096;
 
 impl Driver {
@@ -53,7 +53,7 @@ impl Driver {
     }
 }
 
-/// Delivers a message that needs only the shard.
+/// Delivers a mailbox message that the shard handles without the I/O driver.
 ///
 /// # Panics
 /// On a message that the driver handles itself.

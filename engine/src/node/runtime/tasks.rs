@@ -95,7 +95,7 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// `sender` is the sender for this thread's mailbox.
+    /// `sender` posts to this thread's own mailbox, to wake the thread.
     pub(super) fn new(reactor: Rc<Reactor>, sender: MailSender, spin: Duration) -> Self {
         let woken = Arc::new(Woken { is_woken: AtomicBool::new(false), sender });
         Self { running: FuturesUnordered::new(), waker: Waker::from(Arc::clone(&woken)), woken, reactor, spin }

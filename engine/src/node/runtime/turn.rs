@@ -20,7 +20,7 @@ impl Driver {
         loop {
             self.turn.wait().await;
             if self.streams.get() > 0 && self.complete_early() {
-                // Once for the tasks that got responses, and once for the tasks that they wake.
+                // Yield once for the tasks that got responses, and once for the tasks that they wake.
                 yield_now().await;
                 yield_now().await;
             }
@@ -36,12 +36,12 @@ impl Driver {
         }
     }
 
-    /// Runs the first half of a turn early, and returns whether that completed any proposals. Their tasks on this
-    /// thread would otherwise wait for the second half, which may block on a write.
+    /// Runs the first half of an event loop turn early, and returns whether that completed any proposals. Their tasks
+    /// on this thread would otherwise wait for the second half, which may block on a write.
     fn complete_early(&self) -> bool {
         let mut shard = self.shard.borrow_mut();
         shard.cx.now_ns = now_ns();
-        // The turn itself will report any failure.
+        // The full event loop turn will report any failure.
         shard.complete().is_ok() && shard.writes.has_completed()
     }
 
@@ -111,7 +111,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Dispatches apply jobs. Called before the second half of a turn, which may block on a write.
+    /// Sends jobs to the apply threads. Called before the part of an event loop turn that may block on a write.
     fn send_jobs(&self, shard: &mut Shard) {
         if let Some(jobs) = &*self.jobs.borrow() {
             let number = shard.cx.shard;

@@ -60,7 +60,7 @@ impl Driver {
         }
     }
 
-    /// Receives datagrams. Those from unknown senders do not trigger a turn.
+    /// Receives heartbeat datagrams. Those from unknown senders do not trigger the event loop.
     pub(super) async fn receive_datagrams(self: Rc<Self>, udp: Rc<HeartbeatSocket>) {
         // The extra byte detects oversized datagrams, which would otherwise be truncated silently.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];

@@ -36,17 +36,17 @@ pub(super) fn kind_name(header: &RecordHeader) -> &'static str {
 }
 
 impl Record<'_> {
-    /// The uid of its group.
+    /// The unique id (uid) of the record's group.
     pub fn uid(&self) -> u128 {
         self.header.uid
     }
 
-    /// The slot, if it holds a value.
+    /// The record's slot, if the record holds a Paxos value.
     pub fn slot(&self) -> Option<u64> {
         matches!(self.header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT).then_some(self.header.numbers[0])
     }
 
-    /// The entries, if its value is a batch of them.
+    /// The entries, if the record's Paxos value is a batch of them.
     pub fn entries(&self) -> Option<Batch<'_>> {
         self.slot().filter(|_| self.header.flags == BATCH && has_user_entries(BATCH, self.header.numbers[5]))?;
         Batch::decode(self.body).ok()

@@ -38,7 +38,7 @@ fn reset() -> Payload {
     )
 }
 
-/// A group that was written, or is being written.
+/// A group that was written to the repaired WAL, or is being written.
 struct Written {
     uid: u128,
     promised: Ballot,
@@ -61,7 +61,7 @@ impl ShardWriter {
     /// Appends a record of the current group.
     pub(crate) fn push(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(), RepairError> {
         if !self.log.has_room(body.len()) {
-            // Summaries cover only the preceding records, so they exclude this one.
+            // Group summaries cover only the preceding records, so they exclude the record being appended.
             let summary = |Written { uid, promised, state }: &Written| {
                 let (promised, chosen, apply) = (*promised, state.slot, state.at_entry_boundary());
                 Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
@@ -116,7 +116,7 @@ impl ShardWriter {
         };
         let (gone, base) = (found.evidence.gone, &found.base);
         if base.slot > gone {
-            // Use the layout of a migrated group: its readable values follow its summary.
+            // Use the WAL layout of a migrated group: its summary record, then the values that are still readable.
             self.push(&arrival_header(uid, 0), &[])?;
         }
         if base.slot > Slot::ZERO {

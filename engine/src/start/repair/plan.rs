@@ -10,11 +10,11 @@
 
 use synod_core::{Ballot, Body, Configuration, MemberId, ReplicaId, Slot, Value, Voter};
 
-/// The gap in rounds. The lost voters may have promised higher ballots than the survivors know, and users identify
-/// epochs by their ballots.
+/// How many rounds the repair's ballot skips. The lost voters may have promised higher ballots than the surviving nodes
+/// know, and users identify epochs by their ballots.
 const ROUNDS_SKIPPED: u64 = 1 << 20;
 
-/// One survivor's Paxos state for a group.
+/// One surviving node's Paxos state for a group.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaState<P> {
     pub(crate) replica: ReplicaId,
@@ -47,9 +47,9 @@ impl<P> ReplicaState<P> {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan<P> {
-    /// The survivor whose log is used up to its chosen prefix.
+    /// The surviving node whose log is used up to its chosen prefix.
     pub(crate) base: usize,
-    /// The values after that prefix that are treated as chosen, one per slot.
+    /// The Paxos values after the chosen prefix of `base` that are treated as chosen, one per slot.
     pub(crate) kept: Vec<Value<P>>,
     /// How many votes are dropped, because they are for other values or for slots after a configuration.
     pub(crate) dropped: usize,
@@ -61,7 +61,7 @@ pub(crate) struct Plan<P> {
     pub(crate) forced: Configuration,
     /// The ballot of `forced`, and the promise of its voter.
     pub(crate) ballot: Ballot,
-    /// Whether the first survivor, whose node becomes the only voter, was a voter before.
+    /// Whether the first surviving node, which becomes the only voter, was a voter before.
     pub(crate) voted: bool,
     /// Whether the survivors can still elect a leader and choose values, so that the group needs no repair.
     pub(crate) quorum: bool,

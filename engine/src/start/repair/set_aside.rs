@@ -46,12 +46,12 @@ pub struct SetAsideFinding {
     pub entries: Result<u64, String>,
 }
 
-/// A WAL that can be restored.
+/// A quarantined WAL that can be restored.
 struct Returning {
     shard: usize,
     path: PathBuf,
     log: u128,
-    /// The id of the WAL that replaced it.
+    /// The id of the WAL that replaced the quarantined one.
     replacement: u128,
     /// The replica id of the shard's groups; `None` if they still follow the data directory's earlier replica rules.
     renewed: Option<u128>,

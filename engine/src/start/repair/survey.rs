@@ -50,7 +50,7 @@ pub(crate) struct ShardLog {
     /// Where a torn tail was cut off, if there was one.
     pub(crate) torn: Option<String>,
     pub(crate) index: Index,
-    /// By uid.
+    /// Keyed by the group's uid.
     pub(crate) groups: BTreeMap<u128, FoundGroup>,
     /// The initial members of each of the cluster's original shards, if known.
     founders: Vec<Configuration>,
@@ -109,11 +109,11 @@ pub(crate) struct FoundGroup {
     pub(crate) evidence: ReplicaState<Payload>,
     /// The apply state after the trimmed slots; for a migrated group, after the slots that migrated with it.
     pub(crate) base: ApplyState,
-    /// The readable entries among the migrated slots: first slot, slot count, first index.
+    /// The still readable ranges of the slots that migrated with the group: first slot, slot count, first index.
     pub(crate) readable: Vec<(Slot, u64, u64)>,
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
-    /// The slots of its intact checkpoints, newest first.
+    /// The slots of the group's intact checkpoints, newest first.
     pub(crate) checkpoints: Vec<Slot>,
 }
 
@@ -153,7 +153,7 @@ impl Survivor {
         self.log_of(uid).group(uid)
     }
 
-    /// Adds an empty entry for a group that only other survivors know.
+    /// Adds an empty entry for a group that only other surviving nodes know.
     pub(crate) fn meet(&mut self, config: &Config, subject: &SourceGroup) {
         let (uid, home) = (subject.uid(config), subject.home(config));
         if self.shards.iter().all(|log| !log.groups.contains_key(&uid)) {
@@ -208,7 +208,7 @@ impl ShardLog {
         let mut checkpoints = look_at_checkpoints(dir, meta.cluster)?;
         let mut recoverer = Recoverer::default();
         let mut bases: HashMap<u128, ApplyState> = HashMap::new();
-        // The base states of logs that start with compacted copies.
+        // The initial apply states of group logs that start with records copied by compaction.
         let mut begins: HashMap<(u128, Slot), ApplyState> = HashMap::new();
         let mut arriving = HashSet::new();
         let mut torn = None;

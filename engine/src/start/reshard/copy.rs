@@ -24,7 +24,7 @@ struct Target {
 /// Writes all new WALs in one pass.
 pub(super) struct Copier<'a> {
     shard_map: ShardMap,
-    /// By uid. Records of groups that no longer exist are skipped.
+    /// Each group's sharding key, by group uid. Records of groups that no longer exist are skipped.
     home_of: &'a HashMap<u128, u64>,
     targets: Vec<Target>,
     /// The state recovered from the records copied so far.
@@ -47,7 +47,7 @@ impl<'a> Copier<'a> {
         let Some(home) = self.home_of.get(&header.uid) else { return Ok(()) };
         let Target { log, uids } = &mut self.targets[self.shard_map.shard_of(*home)];
         if !log.has_room(body.len()) {
-            // Summaries cover only the preceding records, so they exclude this one.
+            // Group summaries cover only the preceding records, so they exclude the record being copied.
             let summary = |uid: &u128| self.so_far.group(*uid).expect("it has records").summary().encode(*uid);
             log.flush_and_summarize(uids.iter().map(summary))?;
         }
