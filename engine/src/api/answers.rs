@@ -14,10 +14,10 @@ use crate::api::outcome::Committed;
 
 /// One group's state machine results, by log index. Locked because a batch may be applied on several threads.
 #[derive(Debug, Default)]
-pub(crate) struct Answers(Mutex<Wanted>);
+pub(crate) struct Answers(Mutex<AnswerState>);
 
 #[derive(Debug, Default)]
-struct Wanted {
+struct AnswerState {
     awaited: VecDeque<Awaited>,
     kept: AnswerCache,
 }
@@ -45,7 +45,7 @@ impl Answers {
 
     /// Computes and stores an entry's result if a proposer awaits it, or if it should be cached for retries.
     pub(crate) fn store(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
-        let is_wanted = |wanted: &Wanted| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
+        let is_wanted = |wanted: &AnswerState| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
         if !is_wanted(&self.lock()) {
             return;
         }
@@ -87,7 +87,7 @@ impl Answers {
     }
 
     /// Ignores poisoning: each update is a single step, so a panic leaves the answers consistent.
-    fn lock(&self) -> MutexGuard<'_, Wanted> {
+    fn lock(&self) -> MutexGuard<'_, AnswerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

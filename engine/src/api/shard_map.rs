@@ -124,14 +124,14 @@ pub(crate) struct Placement {
     /// The groups that have migrated away from their default shards.
     away: RwLock<BTreeMap<GroupId, MigratedTo>>,
     /// Whether `away` may be non-empty: lets lookups skip the lock.
-    is_any_away: AtomicBool,
+    has_migrated_groups: AtomicBool,
 }
 
 impl Placement {
     /// All groups are on their default shards, except those in `away`.
     pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
         let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();
-        Self { shard_map, is_any_away: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
+        Self { shard_map, has_migrated_groups: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
     }
 
     /// The shard that a group is on now.
@@ -141,7 +141,7 @@ impl Placement {
 
     /// The group's location, if it has migrated away from its default shard.
     pub(crate) fn away(&self, group: GroupId) -> Option<MigratedTo> {
-        self.is_any_away.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
+        self.has_migrated_groups.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
     }
 
     /// The dynamic groups that have migrated to another shard.
@@ -187,7 +187,7 @@ impl Placement {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<GroupId, MigratedTo>)) {
         let mut away = self.away.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut away);
-        self.is_any_away.store(!away.is_empty(), Ordering::Release);
+        self.has_migrated_groups.store(!away.is_empty(), Ordering::Release);
     }
 
     fn migrated(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, MigratedTo>> {

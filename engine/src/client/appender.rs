@@ -27,10 +27,10 @@ const WINDOW_BYTES: usize = 512 << 10;
 const WINDOW_BYTES_MAX: usize = POSITIONS_MAX * BATCH_BYTES_MAX;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 /// A response slower than this indicates congestion in the network or the cluster.
-const SLOW: Duration = Duration::from_secs(1);
-/// The response timeout: a base value, plus `PER_MIB` for each MiB in flight.
+const SLOW_RESPONSE: Duration = Duration::from_secs(1);
+/// The response timeout: a base value, plus `RESPONSE_TIMEOUT_PER_MIB` for each MiB in flight.
 const RESPONSE_TIMEOUT_BASE: Duration = Duration::from_secs(5);
-const PER_MIB: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 /// The delay before retrying after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The longest time that a batch collects entries while others are in flight.
@@ -521,8 +521,8 @@ impl Appender {
         if !batch.is_large() {
             self.rtt = (3 * self.rtt + took) / 4;
             self.window = match took {
-                took if took < SLOW => (self.window + batch.entries.bytes.len()).min(WINDOW_BYTES_MAX),
-                took if took < 2 * SLOW => self.window,
+                took if took < SLOW_RESPONSE => (self.window + batch.entries.bytes.len()).min(WINDOW_BYTES_MAX),
+                took if took < 2 * SLOW_RESPONSE => self.window,
                 _ => (self.window / 2).max(WINDOW_BYTES_MIN),
             };
         }
@@ -569,7 +569,7 @@ impl Clock {
 
 /// The response timeout with this many bytes in flight.
 pub(super) fn response_timeout(bytes: usize) -> Duration {
-    RESPONSE_TIMEOUT_BASE + PER_MIB * (bytes >> 20) as u32
+    RESPONSE_TIMEOUT_BASE + RESPONSE_TIMEOUT_PER_MIB * (bytes >> 20) as u32
 }
 
 #[cfg(test)]

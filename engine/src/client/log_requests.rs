@@ -37,12 +37,12 @@ const ADMIN: u8 = 120;
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
 const FAILED: u64 = 2;
-const OF_LOGS: u64 = 3;
-const OF_READERS: u64 = 4;
-const OF_PEERS: u64 = 5;
-const OF_HEALTH: u64 = 6;
-const OF_LAYOUT: u64 = 7;
-const OF_ADMIN: u64 = 20;
+const REPLY_LOGS: u64 = 3;
+const REPLY_READERS: u64 = 4;
+const REPLY_PEERS: u64 = 5;
+const REPLY_HEALTH: u64 = 6;
+const REPLY_LAYOUT: u64 = 7;
+const REPLY_ADMIN: u64 = 20;
 
 /// The maximum length of a reader's name.
 pub const READER_NAME_BYTES_MAX: usize = 256;
@@ -419,12 +419,12 @@ impl LogReply {
         let kind = match self {
             Self::Done => DONE,
             Self::Failed { .. } => FAILED,
-            Self::Logs { .. } => OF_LOGS,
-            Self::Readers { .. } => OF_READERS,
-            Self::Peers { .. } => OF_PEERS,
-            Self::Health { .. } => OF_HEALTH,
-            Self::Layout { .. } => OF_LAYOUT,
-            Self::Admin(_) => OF_ADMIN,
+            Self::Logs { .. } => REPLY_LOGS,
+            Self::Readers { .. } => REPLY_READERS,
+            Self::Peers { .. } => REPLY_PEERS,
+            Self::Health { .. } => REPLY_HEALTH,
+            Self::Layout { .. } => REPLY_LAYOUT,
+            Self::Admin(_) => REPLY_ADMIN,
         };
         let mut out = MAGIC.to_vec();
         put(&mut out, &[kind]);
@@ -476,17 +476,17 @@ impl LogReply {
         let mut rest = body.strip_prefix(&MAGIC)?;
         let reply = match take(&mut rest)? {
             DONE => Self::Done,
-            OF_ADMIN => Self::Admin(compact::decode(std::mem::take(&mut rest))?),
-            OF_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
+            REPLY_ADMIN => Self::Admin(compact::decode(std::mem::take(&mut rest))?),
+            REPLY_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
             FAILED => Self::Failed { text: take_text(&mut rest)? },
-            OF_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
-            OF_READERS => Self::Readers {
+            REPLY_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
+            REPLY_READERS => Self::Readers {
                 readers: take_all(&mut rest, |rest| {
                     let [group, index, next_index, low, high] = take_list(rest)?;
                     Some(ReaderPlace { group, uid: join_u128(low, high), name: take_counted(rest)?, index, next_index })
                 })?,
             },
-            OF_HEALTH => {
+            REPLY_HEALTH => {
                 let [not_after, ready, ready_for_reads, disk_free, portable] = take_list(&mut rest)?;
                 let health = NodeHealth {
                     certificate_not_after: (not_after > 0).then_some(not_after),
@@ -501,7 +501,7 @@ impl LogReply {
                 };
                 Self::Health { health }
             }
-            OF_PEERS => Self::Peers {
+            REPLY_PEERS => Self::Peers {
                 peers: take_all(&mut rest, |rest| {
                     let [node, waited_for, away, seconds] = take_list(rest)?;
                     let (address, why) = (take_counted(rest)?, take_counted(rest)?);
@@ -673,7 +673,7 @@ mod tests {
     fn numbers_of_a_later_release_are_passed_over_and_missing_ones_are_0() {
         let reply = |numbers: &[u64]| {
             let mut bytes = MAGIC.to_vec();
-            put(&mut bytes, &[OF_LOGS, 2]);
+            put(&mut bytes, &[REPLY_LOGS, 2]);
             put_list(&mut bytes, numbers);
             put_list(&mut bytes, &log().numbers());
             LogReply::decode(&bytes)

@@ -10,7 +10,7 @@ use crate::api::submit::RequestId;
 const TERMS: u64 = 111;
 const SUBMIT: u64 = 112;
 
-const OF_TERMS: u64 = 8;
+const REPLY_TERMS: u64 = 8;
 const EXECUTED: u64 = 9;
 const ANSWERS_LOST: u64 = 10;
 const NEEDS_UPGRADE: u64 = 11;
@@ -150,7 +150,7 @@ impl SubmitResponse {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         match self {
-            Self::Terms(Terms { clock_ns, repeat_ns }) => put(&mut out, &[OF_TERMS, *clock_ns, *repeat_ns]),
+            Self::Terms(Terms { clock_ns, repeat_ns }) => put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns]),
             Self::Executed(committed, answers) => {
                 put(&mut out, &[EXECUTED, committed.slot, committed.first_index, answers.len() as u64]);
                 for answer in answers {
@@ -179,7 +179,7 @@ impl SubmitResponse {
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let rest = &mut body.strip_prefix(&MAGIC)?;
         let response = match take(rest)? {
-            OF_TERMS => Self::Terms(Terms { clock_ns: take(rest)?, repeat_ns: take(rest)? }),
+            REPLY_TERMS => Self::Terms(Terms { clock_ns: take(rest)?, repeat_ns: take(rest)? }),
             EXECUTED => {
                 let committed = take_position(rest)?;
                 Self::Executed(committed, (0..committed.count).map(|_| take_answer(rest)).collect::<Option<_>>()?)

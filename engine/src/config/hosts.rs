@@ -15,12 +15,12 @@ use synod_transport::net::listen::DialError;
 use crate::config::Member;
 
 /// The prefix of placeholder addresses; the low bits are the name's index in `HOSTS`.
-const NAMED: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
+const PLACEHOLDER_PREFIX: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
 /// The minimum time that a lookup is cached: all shards dial at about the same time.
 const CACHE_TTL_MIN: Duration = Duration::from_secs(1);
 /// The maximum length of a host name, and of one dot-separated label.
 const HOST_BYTES_MAX: usize = 253;
-const PART_BYTES_MAX: usize = 63;
+const LABEL_BYTES_MAX: usize = 63;
 
 static HOSTS: Mutex<Vec<Arc<Host>>> = Mutex::new(Vec::new());
 
@@ -65,7 +65,7 @@ pub fn parse(text: &str) -> Result<SocketAddr, String> {
     let mut parts = host.strip_suffix('.').unwrap_or(host).split('.');
     let is_part = |part: &str| {
         let plain = part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-        plain && (1..=PART_BYTES_MAX).contains(&part.len()) && !part.starts_with('-') && !part.ends_with('-')
+        plain && (1..=LABEL_BYTES_MAX).contains(&part.len()) && !part.starts_with('-') && !part.ends_with('-')
     };
     if host.len() > HOST_BYTES_MAX || !parts.clone().all(is_part) {
         return wrong("the name of a host has letters, digits and hyphens, with dots between its parts");
@@ -84,7 +84,7 @@ fn named(name: &str, port: u16) -> SocketAddr {
         hosts.push(Arc::new(Host { name: name.to_owned(), known: Mutex::default(), found: Condvar::new() }));
         hosts.len() - 1
     });
-    SocketAddrV6::new(Ipv6Addr::from_bits(NAMED | index as u128), port, 0, 0).into()
+    SocketAddrV6::new(Ipv6Addr::from_bits(PLACEHOLDER_PREFIX | index as u128), port, 0, 0).into()
 }
 
 fn hosts() -> MutexGuard<'static, Vec<Arc<Host>>> {
@@ -95,7 +95,7 @@ fn hosts() -> MutexGuard<'static, Vec<Arc<Host>>> {
 /// The host that a placeholder address stands for.
 fn host(address: SocketAddr) -> Option<Arc<Host>> {
     let IpAddr::V6(ip) = address.ip() else { return None };
-    let index = u32::try_from(ip.to_bits() ^ NAMED).ok()?;
+    let index = u32::try_from(ip.to_bits() ^ PLACEHOLDER_PREFIX).ok()?;
     hosts().get(index as usize).cloned()
 }
 

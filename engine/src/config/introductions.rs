@@ -22,7 +22,8 @@ use crate::config::{Config, Member};
 /// The version of a tombstone: the registration that marks a node as permanently removed.
 const FORGOTTEN: u64 = u64::MAX;
 /// The address in a removed node's tombstone if its host name was never resolved: discard-only (RFC 6666).
-const NOWHERE: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
+const DISCARD_ADDRESS: SocketAddr =
+    SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
 /// A node's registration in a running cluster.
 #[doc(alias = "NodeRegistration")]
@@ -101,7 +102,7 @@ impl Introduction {
     /// Marks a node as permanently removed. Keeps its address and witness flag, so that older releases see no change.
     pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
         let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
-        let address = hosts::known(address).filter(is_valid).map_or(NOWHERE, canonical);
+        let address = hosts::known(address).filter(is_valid).map_or(DISCARD_ADDRESS, canonical);
         Self { node, address, witness, version: FORGOTTEN }
     }
 

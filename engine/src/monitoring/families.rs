@@ -6,7 +6,7 @@ use super::{GroupMetrics, GroupState, Metrics, ShardMetrics};
 use crate::config::IoDriver;
 
 /// The first bucket's upper bound, in nanoseconds. Each further bound doubles it, up to 10 s.
-const FIRST_NS: u64 = 10_000;
+const FIRST_BUCKET_NS: u64 = 10_000;
 const BUCKETS: usize = 21;
 /// The commit phases that are exported.
 pub(super) const PHASES: [&str; 8] = ["queue", "batch", "wal", "remote", "network", "quorum", "apply", "total"];
@@ -50,7 +50,7 @@ impl Buckets {
         let mut buckets = Self::default();
         for recorded in histograms.into_iter().flat_map(Histogram::iter_recorded) {
             let (ns, count) = (recorded.value_iterated_to(), recorded.count_at_value());
-            buckets.counts[(0..BUCKETS).find(|at| ns <= FIRST_NS << at).unwrap_or(BUCKETS)] += count;
+            buckets.counts[(0..BUCKETS).find(|at| ns <= FIRST_BUCKET_NS << at).unwrap_or(BUCKETS)] += count;
             buckets.sum += ns as f64 / 1e9 * count as f64;
         }
         buckets
@@ -58,7 +58,7 @@ impl Buckets {
 
     /// Each bucket's upper bound in seconds, and its non-cumulative count. The last bound is infinite.
     pub fn iter(&self) -> impl Iterator<Item = (f64, u64)> {
-        (0..BUCKETS).map(|at| (FIRST_NS << at) as f64 / 1e9).chain([f64::INFINITY]).zip(self.counts)
+        (0..BUCKETS).map(|at| (FIRST_BUCKET_NS << at) as f64 / 1e9).chain([f64::INFINITY]).zip(self.counts)
     }
 
     /// The number of observations.

@@ -26,7 +26,7 @@ const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Threads that query the shards and build responses.
 const THREADS_MAX: usize = 4;
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Serves until it is dropped.
@@ -81,7 +81,7 @@ async fn bind(address: SocketAddr) -> TcpListener {
             }
             Err(_) => {}
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -105,7 +105,7 @@ impl Site {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 // Most likely the process is out of file descriptors.
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             open.retain(|task| !task.is_finished());

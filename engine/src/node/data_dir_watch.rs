@@ -14,7 +14,7 @@ use crate::platform::vm_restore;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the shards get to stop before the process exits.
-const STOP: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 const RESTORED: &str = "this host was restored from a snapshot, or cloned, while the node ran, so the node may have forgotten votes. \
      Start it again: its peers know how far it has voted. Never run both a clone and its original";
@@ -64,7 +64,7 @@ fn watch(watched: &[WatchedPath], senders: &[MailSender], on_fatal: Option<&OnFa
             continue;
         };
         senders.iter().for_each(|sender| sender.send_wait(Mail::Stop));
-        let end = Instant::now() + STOP;
+        let end = Instant::now() + STOP_TIMEOUT;
         while !senders.iter().all(MailSender::is_closed) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(10));
         }

@@ -39,7 +39,7 @@ use crate::shard::peers::peer::PeerHello;
 const HANDSHAKES_MAX: usize = 3;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node waits for a peer with a higher id to dial before it dials itself.
-const YIELD_NS: u64 = 3_000_000_000;
+const PEER_DIAL_WAIT_NS: u64 = 3_000_000_000;
 
 /// The connections of all shards to one peer.
 struct Links {
@@ -68,7 +68,7 @@ impl Links {
         if !waits {
             // Back off from a peer that accepts connections and drops them at once.
             self.backoff.lived((now_ns - since_ns) / 1000);
-            self.pause(now_ns + if self.yields { YIELD_NS } else { 0 });
+            self.pause(now_ns + if self.yields { PEER_DIAL_WAIT_NS } else { 0 });
         }
     }
 
@@ -92,7 +92,7 @@ impl Shared {
             shards: senders.len(),
             up_ns: BTreeMap::new(),
             needed: vec![true; senders.len()],
-            dial_ns: now_ns() + if yields { YIELD_NS } else { 0 },
+            dial_ns: now_ns() + if yields { PEER_DIAL_WAIT_NS } else { 0 },
             backoff: Backoff::new(self.config.node << 32 | node),
             yields,
         };
@@ -124,7 +124,7 @@ impl Shared {
                     let was_complete = links.down().is_none();
                     links.needed[shard] = needed;
                     if was_complete && links.down().is_some() {
-                        links.dial_ns = now_ns() + if yields { YIELD_NS } else { 0 };
+                        links.dial_ns = now_ns() + if yields { PEER_DIAL_WAIT_NS } else { 0 };
                         watch.needed(now_ns());
                     }
                 }

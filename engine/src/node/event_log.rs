@@ -83,7 +83,7 @@ fn run(rx: &Receiver<Message>) {
 }
 
 /// The interval at which the same reason for rejecting a connection is logged again.
-const REFUSED_AGAIN_NS: u64 = 3600 * 1_000_000_000;
+const REPEAT_INTERVAL_NS: u64 = 3600 * 1_000_000_000;
 /// The most distinct rejections logged per hour, so that nobody who can reach the port can fill the disk.
 const REFUSALS_MAX: usize = 64;
 
@@ -95,7 +95,7 @@ impl LogDedup {
     /// Whether a rejected connection should be logged.
     pub(super) fn should_log(&self, reason: &str, now_ns: u64) -> bool {
         let mut logged = self.0.lock().expect("no holder panics");
-        logged.retain(|_, logged_ns| now_ns < *logged_ns + REFUSED_AGAIN_NS);
+        logged.retain(|_, logged_ns| now_ns < *logged_ns + REPEAT_INTERVAL_NS);
         let is_new = logged.len() < REFUSALS_MAX && !logged.contains_key(reason);
         if is_new {
             logged.insert(reason.to_owned(), now_ns);
@@ -114,7 +114,7 @@ mod tests {
         let logged =
             |now_ns| (0..1000).filter(|n| refusals.should_log(&format!("cluster {}", n % 100), now_ns)).count();
         assert_eq!(
-            [logged(1), logged(REFUSED_AGAIN_NS), logged(REFUSED_AGAIN_NS + 1)],
+            [logged(1), logged(REPEAT_INTERVAL_NS), logged(REPEAT_INTERVAL_NS + 1)],
             [REFUSALS_MAX, 0, REFUSALS_MAX]
         );
     }

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::OnFatal;
 
 /// The exit status after a fatal error.
-const STATUS: i32 = 1;
+const EXIT_STATUS: i32 = 1;
 
 /// Why a node cannot continue.
 pub(super) enum Fatal {
@@ -35,5 +35,5 @@ pub(super) fn end(fatal: Fatal, on_fatal: Option<&OnFatal>) {
 #[allow(unsafe_code)]
 fn exit() -> ! {
     // SAFETY: `_exit` takes a plain integer and does not return.
-    unsafe { libc::_exit(STATUS) }
+    unsafe { libc::_exit(EXIT_STATUS) }
 }

@@ -12,7 +12,7 @@ use crate::api::outcome::{GroupId, NodeId};
 /// How long to wait for other groups after the first one has changed its leader.
 const COALESCE_NS: u64 = 2_000_000_000;
 /// The minimum interval between two log messages about leader changes.
-const LINE_EVERY_NS: u64 = 5_000_000_000;
+const LOG_INTERVAL_NS: u64 = 5_000_000_000;
 
 /// A log message about leader changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +36,7 @@ impl LeaderChanges {
     /// Records that a group has a new leader, or none.
     pub(crate) fn moved(&mut self, now_ns: u64, group: GroupId, leader: Option<NodeId>) {
         self.moved.insert(group, leader);
-        let earliest_ns = self.last_ns.map_or(0, |last_ns| last_ns + LINE_EVERY_NS);
+        let earliest_ns = self.last_ns.map_or(0, |last_ns| last_ns + LOG_INTERVAL_NS);
         self.due_ns.get_or_insert((now_ns + COALESCE_NS).max(earliest_ns));
     }
 
@@ -99,7 +99,7 @@ mod tests {
             changes.moved(COALESCE_NS + group, group, Some(if group <= 100 { 1 } else { 3 }));
         }
         changes.moved(COALESCE_NS + 400, 300, None);
-        let due_ns = COALESCE_NS + LINE_EVERY_NS;
+        let due_ns = COALESCE_NS + LOG_INTERVAL_NS;
         assert_eq!((changes.due_ns(), changes.line(due_ns - 1)), (Some(due_ns), None));
         let Some(Line::Many { groups: 299, leaders }) = changes.line(due_ns) else { panic!("group 300 had no leader") };
         assert_eq!(format_counts(&leaders), "node 1 leads 100, node 3 leads 199");
@@ -110,10 +110,10 @@ mod tests {
         let mut changes = LeaderChanges::default();
         changes.moved(0, 1, Some(1));
         assert!(changes.line(COALESCE_NS).is_some());
-        changes.moved(LINE_EVERY_NS, 1, None);
-        changes.moved(LINE_EVERY_NS, 1, Some(1));
+        changes.moved(LOG_INTERVAL_NS, 1, None);
+        changes.moved(LOG_INTERVAL_NS, 1, Some(1));
         assert_eq!(changes.line(u64::MAX), None);
-        changes.moved(2 * LINE_EVERY_NS, 1, None);
+        changes.moved(2 * LOG_INTERVAL_NS, 1, None);
         changes.forget(1);
         assert_eq!(changes.line(u64::MAX), None);
     }

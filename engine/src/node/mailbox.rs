@@ -228,19 +228,19 @@ pub(crate) struct ShardId(usize);
 
 thread_local! {
     /// The shard that this thread runs.
-    static RUNS: Cell<Option<ShardId>> = const { Cell::new(None) };
+    static CURRENT_SHARD: Cell<Option<ShardId>> = const { Cell::new(None) };
 }
 
 impl ShardId {
     pub(crate) fn claim_this_thread(self) {
-        RUNS.set(Some(self));
+        CURRENT_SHARD.set(Some(self));
     }
 
     /// # Panics
     /// On the shard's own thread.
     pub(crate) fn assert_not_own_thread(self) {
         assert!(
-            RUNS.get() != Some(self),
+            CURRENT_SHARD.get() != Some(self),
             "a blocking call on a shard's thread waits for that same shard: await it, or call it from another thread"
         );
     }

@@ -3,20 +3,20 @@
 //! Invariants:
 //! - A disconnected peer is logged once, again when the reason changes, then hourly, and once more when it reconnects.
 //! - Brief disconnections are logged only if they recur.
-//! - Each peer gets a burst of [`LINES_AT_ONCE`] lines, then one per [`LINE_EVERY_NS`]. Suppressed lines are replaced
+//! - Each peer gets a burst of [`LOG_BURST`] lines, then one per [`LOG_INTERVAL_NS`]. Suppressed lines are replaced
 //!   by one that gives the current state.
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// How long a peer must be down after a failed dial before it is logged. A restart takes less.
-const AWAY_NS: u64 = SECOND_NS;
+const DOWN_DELAY_NS: u64 = SECOND_NS;
 /// How long a peer that has not been dialed yet must be down before it is logged.
-const AWAY_UNKNOWN_NS: u64 = 6 * SECOND_NS;
+const UNDIALED_DELAY_NS: u64 = 6 * SECOND_NS;
 /// How often to repeat that a peer is down.
-const AGAIN_NS: u64 = 3600 * SECOND_NS;
-const LINES_AT_ONCE: u64 = 6;
-const LINE_EVERY_NS: u64 = 600 * SECOND_NS;
-/// How many brief interruptions, each within [`LINE_EVERY_NS`] of the last, are needed before they are logged.
-const BREAKS: u32 = 5;
+const REMINDER_NS: u64 = 3600 * SECOND_NS;
+const LOG_BURST: u64 = 6;
+const LOG_INTERVAL_NS: u64 = 600 * SECOND_NS;
+/// How many brief interruptions, each within [`LOG_INTERVAL_NS`] of the last, are needed before they are logged.
+const FLAPS_MIN: u32 = 5;
 
 /// What to log about a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ impl Watch {
     pub(crate) fn new(now_ns: u64) -> Self {
         let reason = "no contact yet".into();
         let (logged, breaks) = (None, (0, 0));
-        let delay_ns = AWAY_UNKNOWN_NS;
+        let delay_ns = UNDIALED_DELAY_NS;
         Self { away_ns: Some(now_ns), met: false, reason, delay_ns, logged, breaks, budget_used_ns: 0 }
     }
 
@@ -65,16 +65,16 @@ impl Watch {
     /// One of the peer's connections broke.
     pub(crate) fn lost(&mut self, now_ns: u64, reason: String) {
         if self.away_ns.is_none() {
-            let recent = now_ns < self.breaks.1 + LINE_EVERY_NS;
+            let recent = now_ns < self.breaks.1 + LOG_INTERVAL_NS;
             self.breaks = (if recent { self.breaks.0 + 1 } else { 1 }, now_ns);
-            (self.away_ns, self.delay_ns) = (Some(now_ns), AWAY_UNKNOWN_NS);
+            (self.away_ns, self.delay_ns) = (Some(now_ns), UNDIALED_DELAY_NS);
             self.reason = reason;
         }
     }
 
     /// A dial failed. `permanent`: retrying will not help.
     pub(crate) fn failed(&mut self, reason: String, permanent: bool) {
-        (self.reason, self.delay_ns) = (reason, if permanent { 0 } else { AWAY_NS });
+        (self.reason, self.delay_ns) = (reason, if permanent { 0 } else { DOWN_DELAY_NS });
     }
 
     /// The peer has no connection, and none was needed until now.
@@ -92,7 +92,7 @@ impl Watch {
         if self.due_ns()? > now_ns {
             return None;
         }
-        self.budget_used_ns = self.budget_used_ns.max(now_ns) + LINE_EVERY_NS;
+        self.budget_used_ns = self.budget_used_ns.max(now_ns) + LOG_INTERVAL_NS;
         let (times, _) = std::mem::take(&mut self.breaks);
         Some(match (self.away_ns, self.logged.take()) {
             (Some(since_ns), _) => {
@@ -108,14 +108,14 @@ impl Watch {
     pub(crate) fn due_ns(&self) -> Option<u64> {
         let due_ns = match (self.away_ns, &self.logged) {
             (Some(since_ns), None) => since_ns + self.delay_ns,
-            (Some(_), Some((reason, logged_ns, _))) if self.delay_ns == AWAY_UNKNOWN_NS || *reason == self.reason => {
-                logged_ns + AGAIN_NS
+            (Some(_), Some((reason, logged_ns, _))) if self.delay_ns == UNDIALED_DELAY_NS || *reason == self.reason => {
+                logged_ns + REMINDER_NS
             }
             (Some(_), Some(_)) | (None, Some(_)) => 0,
-            (None, None) if self.breaks.0 >= BREAKS => 0,
+            (None, None) if self.breaks.0 >= FLAPS_MIN => 0,
             (None, None) => return None,
         };
-        Some(due_ns.max(self.budget_used_ns.saturating_sub((LINES_AT_ONCE - 1) * LINE_EVERY_NS)))
+        Some(due_ns.max(self.budget_used_ns.saturating_sub((LOG_BURST - 1) * LOG_INTERVAL_NS)))
     }
 }
 
@@ -143,14 +143,14 @@ mod tests {
         assert_eq!(until(&mut watch, 0, 100 * SECOND_NS), [(1, away(false, "refused", 1))]);
         watch.failed("refused".into(), false);
         watch.failed("timed out".into(), false);
-        let hours = 3 * AGAIN_NS;
+        let hours = 3 * REMINDER_NS;
         let times = [100, 3700, 7300].map(|seconds| (seconds, away(false, "timed out", seconds)));
         assert_eq!(until(&mut watch, 100 * SECOND_NS, hours), times);
         watch.found();
         assert_eq!(until(&mut watch, hours, u64::MAX), [(hours / SECOND_NS, Line::Back { after_ns: hours })]);
         watch.lost(2 * hours, "it closed the connection".into());
         // No one dials it.
-        let logged = until(&mut watch, 2 * hours, 2 * hours + AGAIN_NS);
+        let logged = until(&mut watch, 2 * hours, 2 * hours + REMINDER_NS);
         assert_eq!(logged, [(2 * hours / SECOND_NS + 6, away(true, "it closed the connection", 6))]);
     }
 
@@ -158,7 +158,7 @@ mod tests {
     fn a_moment_is_not_told_unless_it_comes_again_and_again() {
         let mut watch = Watch::new(0);
         watch.found();
-        for at in 1..BREAKS as u64 {
+        for at in 1..FLAPS_MIN as u64 {
             watch.lost(at * SECOND_NS, "reset".into());
             assert_eq!(watch.line(at * SECOND_NS), None);
             watch.found();
@@ -166,11 +166,11 @@ mod tests {
         }
         watch.lost(9 * SECOND_NS, "reset".into());
         watch.found();
-        let unsteady = Line::Flapping { times: BREAKS, reason: "reset".into() };
+        let unsteady = Line::Flapping { times: FLAPS_MIN, reason: "reset".into() };
         assert_eq!(until(&mut watch, 9 * SECOND_NS, u64::MAX), [(9, unsteady)]);
         // An interruption now and then is not logged.
         for at in 1..50 {
-            watch.lost(at * 2 * LINE_EVERY_NS, "reset".into());
+            watch.lost(at * 2 * LOG_INTERVAL_NS, "reset".into());
             watch.found();
         }
         assert_eq!(watch.due_ns(), None);
@@ -180,7 +180,7 @@ mod tests {
     fn a_peer_that_comes_and_goes_is_no_flood() {
         let mut watch = Watch::new(0);
         let mut lines = Vec::new();
-        let day = 24 * AGAIN_NS / SECOND_NS;
+        let day = 24 * REMINDER_NS / SECOND_NS;
         for at in (0..day).step_by(10) {
             watch.lost(at * SECOND_NS, "it closed the connection".into());
             watch.failed(format!("reason {}", at % 3), false);
@@ -188,7 +188,7 @@ mod tests {
             watch.found();
             lines.extend(until(&mut watch, (at + 5) * SECOND_NS, (at + 10) * SECOND_NS));
         }
-        let most = LINES_AT_ONCE + day * SECOND_NS / LINE_EVERY_NS;
+        let most = LOG_BURST + day * SECOND_NS / LOG_INTERVAL_NS;
         assert!((most - 2..=most).contains(&(lines.len() as u64)), "{} lines, {most} are allowed", lines.len());
     }
 }

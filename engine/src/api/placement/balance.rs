@@ -14,9 +14,9 @@ const TOLERANCE: f64 = 1.1;
 /// Below these per-node means (bytes, commits per second), an imbalance is not worth a move.
 const NEGLIGIBLE: [f64; 2] = [64.0 * 1024.0 * 1024.0, 100.0];
 /// The minimum reduction of the sum of squared node loads that justifies swapping two replicas; the mean load is 1.
-const GAIN_MIN: f64 = 1e-3;
+const SWAP_GAIN_MIN: f64 = 1e-3;
 /// How many of a node's lightest groups are candidates for a swap with a heavy one.
-const LIGHTEST: usize = 8;
+const SWAP_CANDIDATES_MAX: usize = 8;
 
 /// The load that a group puts on each of its nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -267,7 +267,7 @@ impl<'a> Planner<'a> {
             heavy.retain(|at| self.allows(*at, Some(from), to));
             light.retain(|at| self.allows(*at, Some(to), from));
             light.sort_by(|one, other| self.groups[*one].weight[kind].total_cmp(&self.groups[*other].weight[kind]));
-            light.truncate(LIGHTEST);
+            light.truncate(SWAP_CANDIDATES_MAX);
             let gain = |&(heavy, _, light): &(usize, usize, usize)| -> f64 {
                 let of_kind = |kind: usize| {
                     let shifted = self.groups[heavy].weight[kind] - self.groups[light].weight[kind];
@@ -277,7 +277,7 @@ impl<'a> Planner<'a> {
                 of_kind(0) + of_kind(1)
             };
             let swaps = heavy.iter().flat_map(|heavy| light.iter().map(|light| (*heavy, to, *light)));
-            swaps.max_by(|one, other| gain(one).total_cmp(&gain(other))).filter(|best| gain(best) > GAIN_MIN)
+            swaps.max_by(|one, other| gain(one).total_cmp(&gain(other))).filter(|best| gain(best) > SWAP_GAIN_MIN)
         })
     }
 

@@ -16,7 +16,7 @@ use crate::client::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT, mill
 use crate::random::random_u128;
 
 /// The maximum number of groups listed in an error.
-const NAMED_MAX: usize = 8;
+const GROUPS_LISTED_MAX: usize = 8;
 
 /// One attempt to permanently remove ("forget") a node.
 struct Forgetting {
@@ -227,7 +227,7 @@ impl Client {
 }
 
 fn named([one, many]: [&str; 2], numbers: &[u64]) -> String {
-    let (first, more) = numbers.split_at(numbers.len().min(NAMED_MAX));
+    let (first, more) = numbers.split_at(numbers.len().min(GROUPS_LISTED_MAX));
     let first: Vec<String> = first.iter().map(u64::to_string).collect();
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
     format!("{} {}{more}", if numbers.len() == 1 { one } else { many }, first.join(", "))

@@ -33,13 +33,13 @@ const WINDOW_BYTES: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
 /// Covers a wire frame's header and a short response.
 const OVERHEAD_BYTES: usize = 256;
 /// The time between pings.
-const TICK: Duration = Duration::from_millis(500);
+const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that is silent for this many ping intervals is considered failed. None pass while this process is paused.
-const SILENT_TICKS_MAX: usize = 4;
+const SILENT_INTERVALS_MAX: usize = 4;
 /// A ping queues behind earlier requests, so the node gets an extra interval per this many request bytes, up to 1 MiB.
-const BYTES_PER_TICK: usize = 128 << 10;
+const BYTES_PER_INTERVAL: usize = 128 << 10;
 /// An idle connection is closed after this many ping intervals.
-const IDLE_TICKS_MAX: usize = 120;
+const IDLE_INTERVALS_MAX: usize = 120;
 
 /// Submissions use separate connections, so that they do not queue behind long reads, and reads are unaffected when an
 /// older node closes the connection on an unknown request.
@@ -247,7 +247,7 @@ impl<'a> Task<'a> {
             // Open only after the first pong, so that no submission is in flight if an older node disconnects.
             Purpose::Submissions => SubmitRequest::Terms { group }.encode(),
         };
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(PING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             member,
@@ -280,7 +280,7 @@ impl<'a> Task<'a> {
             self.callers.in_flight.insert(self.last_tag, waiter);
         }
         self.transmit(context)?;
-        if self.idle_ticks > IDLE_TICKS_MAX { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if self.idle_ticks > IDLE_INTERVALS_MAX { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn failed(&self, reason: impl ToString) -> CallError {
@@ -359,7 +359,7 @@ impl<'a> Task<'a> {
     fn tick(&mut self) -> Result<(), CallError> {
         let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
         let (now, is_silent) =
-            (Instant::now(), self.silent_ticks >= SILENT_TICKS_MAX + bytes.min(1 << 20) / BYTES_PER_TICK);
+            (Instant::now(), self.silent_ticks >= SILENT_INTERVALS_MAX + bytes.min(1 << 20) / BYTES_PER_INTERVAL);
         if is_silent || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
             return Err(self.failed("does not answer"));
         }

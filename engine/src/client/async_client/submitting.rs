@@ -42,7 +42,7 @@ pub(super) struct Submission {
 #[derive(Clone, Copy, Default)]
 struct Progress {
     /// The send time of the first attempt that may have taken effect.
-    open_since_ns: Option<u64>,
+    in_doubt_since_ns: Option<u64>,
     /// Set once a node reports the entries as committed, with their position if known.
     committed: Option<Option<Committed>>,
 }
@@ -60,13 +60,13 @@ impl Submission {
             Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
             // The request id was used for other entries, so no attempt with these entries took effect.
             _ if error.kind() == ErrorKind::IdReused => error,
-            Progress { open_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
-            Progress { open_since_ns: None, .. } => error,
+            Progress { in_doubt_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
+            Progress { in_doubt_since_ns: None, .. } => error,
         })
     }
 
     pub(super) fn may_have_taken_effect(&self) -> bool {
-        lock(&self.progress).open_since_ns.is_some()
+        lock(&self.progress).in_doubt_since_ns.is_some()
     }
 
     async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
@@ -75,7 +75,7 @@ impl Submission {
             connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;
-        let (sent_ns, earlier) = (now_ns(), lock(&self.progress).open_since_ns);
+        let (sent_ns, earlier) = (now_ns(), lock(&self.progress).in_doubt_since_ns);
         let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
             let text = "no node has given the outcome within half of `request_id_seconds`";
             return Err(CallError::new(ErrorKind::Unavailable, text).into());
@@ -85,10 +85,10 @@ impl Submission {
         let request =
             SubmitRequest::Submit { group: self.group, id: self.id, deadline_ns, entries: self.entries.clone() };
 
-        lock(&self.progress).open_since_ns = earlier.or(Some(sent_ns));
+        lock(&self.progress).in_doubt_since_ns = earlier.or(Some(sent_ns));
         let response = connection.send(reservation, request.encode(), wait).await;
         if has_no_effect(&response) {
-            lock(&self.progress).open_since_ns = earlier;
+            lock(&self.progress).in_doubt_since_ns = earlier;
         }
         // If the node waited before failing, the cause may be temporary.
         let has_waited = Duration::from_nanos(now_ns() - sent_ns) > wait / 2;

@@ -7,7 +7,7 @@
 use super::Leadership;
 use crate::codec::wire::Heartbeat;
 use crate::shard::context::Context;
-use crate::shard::peers::grants::SUPPORT_NS;
+use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::shard::peers::{PEER_LOST_NS, Peers};
 
 /// The heartbeat interval. A lease grant spans several intervals, so a late or retransmitted heartbeat costs neither a
@@ -16,7 +16,7 @@ pub(crate) const HEARTBEAT_NS: u64 = 100_000_000;
 /// The interval of the maintenance tick, which announces commit indexes and reclaims WAL space.
 pub(crate) const MAINTENANCE_TICK_NS: u64 = 20_000_000;
 
-const _: () = assert!(4 * HEARTBEAT_NS < SUPPORT_NS && 5 * HEARTBEAT_NS < PEER_LOST_NS);
+const _: () = assert!(4 * HEARTBEAT_NS < LEASE_GRANT_NS && 5 * HEARTBEAT_NS < PEER_LOST_NS);
 
 impl Leadership {
     /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.

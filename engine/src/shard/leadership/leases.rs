@@ -1,6 +1,6 @@
 //! Leader leases: how long a voter refuses to elect anyone else, and when the leader may therefore read locally.
 //!
-//! *Support* is a lease grant between two shards: each heartbeat received grants its sender [`SUPPORT_NS`]. A grant has
+//! *Support* is a lease grant between two shards: each heartbeat gives its sender [`LEASE_GRANT_NS`]. A grant has
 //! an epoch, which changes when the grant expires on the voter's clock or either end restarts. Within an epoch, a voter
 //! makes a per-group *lease promise* if the leader requests one for exactly the voter's promised ballot. While the
 //! lease promise and the grant both hold, the voter neither campaigns nor responds to other candidates.
@@ -22,7 +22,7 @@ use super::Leadership;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::peers::grants::SUPPORT_NS;
+use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::shard::peers::{PEER_LOST_NS, Peers};
 use crate::shard::storage::Storage;
 use crate::state::payload::Payload;
@@ -31,7 +31,7 @@ use crate::state::payload::Payload;
 /// delay failover, even if the voters never hear that the leader stepped down.
 const LEASE_PROMISE_NS: u64 = 2_000_000_000;
 
-const _: () = assert!(SUPPORT_NS < PEER_LOST_NS && SUPPORT_NS < LEASE_PROMISE_NS);
+const _: () = assert!(LEASE_GRANT_NS < PEER_LOST_NS && LEASE_GRANT_NS < LEASE_PROMISE_NS);
 
 /// The maximum difference in rate between two clocks.
 #[derive(Clone, Copy, Debug)]
@@ -140,7 +140,7 @@ impl Leadership {
             if confirmed.epoch == 0 || confirmed.epoch != grant.epoch {
                 return 0;
             }
-            let grant_end_ns = grant.sent_ns + self.drift.shortened(SUPPORT_NS);
+            let grant_end_ns = grant.sent_ns + self.drift.shortened(LEASE_GRANT_NS);
             grant_end_ns.min(confirmed.requested_ns + self.drift.shortened(LEASE_PROMISE_NS))
         })
     }
@@ -178,7 +178,7 @@ impl Leadership {
     pub(crate) fn wait_before_promising(&mut self, cx: &Context, peers: &Peers, storage: &Storage) {
         // An empty WAL has cast no votes.
         if storage.recovered_end() > 0 && !peers.is_empty() {
-            self.promises_from_ns = cx.now_ns + self.drift.stretched(SUPPORT_NS);
+            self.promises_from_ns = cx.now_ns + self.drift.stretched(LEASE_GRANT_NS);
         }
     }
 

@@ -7,7 +7,7 @@ use super::Peers;
 use crate::shard::context::Context;
 
 /// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
-pub(crate) const SUPPORT_NS: u64 = 500_000_000;
+pub(crate) const LEASE_GRANT_NS: u64 = 500_000_000;
 
 /// The lease grant that this shard has issued to a peer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +27,7 @@ impl IssuedGrant {
         if now_ns >= self.until_ns {
             self.revoke();
         }
-        self.until_ns = now_ns + SUPPORT_NS;
+        self.until_ns = now_ns + LEASE_GRANT_NS;
         self.epoch
     }
 

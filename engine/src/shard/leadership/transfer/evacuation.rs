@@ -13,7 +13,7 @@ use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
 use crate::shard::leadership::heartbeats::HEARTBEAT_NS;
 use crate::shard::peers::Peers;
-use crate::shard::peers::grants::SUPPORT_NS;
+use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::state::group_idx::GroupIdx;
 
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
@@ -105,7 +105,8 @@ impl Leadership {
             let peer = &peers[*peer_idx];
             // A node that has just started refuses to campaign. After a failed transfer, `healthy_since_ns` is
             // in the future.
-            let penalty_ns = if now_ns < peer.healthy_since_ns + 2 * SUPPORT_NS { peer.healthy_since_ns } else { 0 };
+            let penalty_ns =
+                if now_ns < peer.healthy_since_ns + 2 * LEASE_GRANT_NS { peer.healthy_since_ns } else { 0 };
             let is_quiet = now_ns > peer.acked_ns + 3 * HEARTBEAT_NS;
             let is_slow = peer.fitness.disk() == DiskSpeed::Slow;
             // Spreads the groups over peers that are equally good.
