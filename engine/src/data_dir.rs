@@ -1,4 +1,4 @@
-//! The files of a data directory other than the WALs: the node's identity, its known peers, and its readers' pins.
+//! The files of a data directory other than the WALs: the node's identity, its known peers, and log readers' pins.
 
 pub(crate) mod bootstrap;
 pub(crate) mod error;

@@ -78,7 +78,7 @@ use crate::platform::uring;
 pub struct LogPlace {
     /// The WAL's id: random, and never reused.
     pub log: u128,
-    /// The shard.
+    /// The shard that owns the WAL.
     pub shard: usize,
     /// Where the built-in store keeps this WAL. The directory exists when [`LogStore::open`] is called, and is
     /// exclusive to this process.

@@ -17,21 +17,21 @@ synod_core::marks!(
         PeerLost,
         /// A peer stops responding to UDP heartbeats.
         LaneFellSilent,
-        /// A datagram is reordered or duplicated.
+        /// A UDP heartbeat is reordered or duplicated.
         DatagramStale,
-        /// A datagram has an unknown token, or is invalid.
+        /// A UDP heartbeat has an unknown token, or is invalid.
         DatagramRefused,
-        /// A timer is postponed, for example because the WAL is stalled.
+        /// A group's timer is postponed, for example because the WAL is stalled.
         TimerPutOff,
         /// A node withholds heartbeats because its WAL is stalled.
         LogStuck,
-        /// Chosen values are sent from memory.
+        /// A catch-up request is served from memory.
         LearnFromMemory,
-        /// Chosen values are sent from the WAL.
+        /// A catch-up request is served from the WAL.
         LearnFromLog,
         /// A catch-up request is rate-limited.
         LearnWaits,
-        /// A catch-up request bypasses the rate limit, because the leader may need this vote.
+        /// A catch-up request bypasses the rate limit, because the leader may need the requester's vote.
         LearnHurries,
         /// At startup, a lagging state machine is replayed from the WAL.
         MachineFromLog,
@@ -39,7 +39,7 @@ synod_core::marks!(
         MachineFromMemory,
         /// A large entry is split into parts.
         LargeEntry,
-        /// Proposals wait until the round in flight is chosen.
+        /// Proposals wait until the group's slots in flight are chosen.
         RoundAwaited,
         /// A part of a large entry waits, to leave room for other groups.
         PartWaits,
@@ -47,7 +47,7 @@ synod_core::marks!(
         LargeCutShort,
         /// The last part of a large entry never arrived.
         LargeUnfinished,
-        /// The apply state is saved without the parts of an unfinished large entry.
+        /// A group's apply state is saved as it was before a partly applied large entry.
         SettledState,
         /// Parts of a large entry are read back, to be reassembled.
         LargeFromLog,
@@ -55,39 +55,39 @@ synod_core::marks!(
         LargeRead,
         /// A large entry is delivered to a state machine.
         LargeHandedOver,
-        /// An outcome is deferred until the state machine has applied the entry.
+        /// A proposal's outcome is deferred until the state machine has applied the entry.
         OutcomeHeld,
-        /// Values are evicted from the cache.
+        /// Chosen values are evicted from the in-memory log cache.
         CacheReleased,
-        /// A segment can be reclaimed.
+        /// A WAL segment can be reclaimed.
         SegmentReleased,
         /// Compaction copies the oldest segment's live records to the WAL's tail.
         SegmentCleaned,
-        /// A full WAL rewrites its group summaries.
+        /// A full WAL rewrites the summaries of its groups' states.
         SummariesRenewed,
         /// A proposal is rejected because its `Proposer` is closed.
         HandleRefused,
-        /// Proposals are rejected because the WAL is over its limit.
+        /// Proposals are rejected because the WAL is over its size limit.
         LogOverLimit,
         /// Proposals are rejected because the disk is full.
         DiskFull,
-        /// Open batches time out waiting for a slot.
+        /// Queued proposals time out waiting for a slot.
         QueueExpired,
-        /// Open batches are rejected, because this node no longer leads the group.
+        /// Queued proposals are rejected, because this node no longer leads the group.
         OpenRejected,
         /// Proposals in flight get an unknown outcome, because this node no longer leads the group.
         FlightUnknown,
         /// Queued votes are superseded by newer ones.
         VotesReplaced,
-        /// A batch is void.
+        /// A chosen batch takes no effect, because a leader change left a gap before it.
         BatchVoid,
-        /// A session's batch is a duplicate.
+        /// A client session's batch is a duplicate.
         BatchDuplicate,
-        /// A batch is rejected because its session has ended.
+        /// A batch is rejected because its client session has ended.
         SessionUnknown,
-        /// A session is evicted for a new one.
+        /// A client session is evicted for a new one.
         SessionDisplaced,
-        /// An idle session expires.
+        /// An idle client session expires.
         SessionExpired,
         /// A batch does not fit into the open WAL frame.
         FrameFull,
@@ -95,11 +95,11 @@ synod_core::marks!(
         ShardWindowFull,
         /// A batch waits until it is known whether the disk has room for another segment.
         ReserveKept,
-        /// A value is dropped, because the disk is full.
+        /// A received Paxos value is dropped, because the disk is full.
         ValueLeftForReserve,
-        /// A value is dropped, because memory is full of unapplied values.
+        /// A received Paxos value is dropped, because memory is full of unapplied values.
         MemoryFull,
-        /// Values are evicted from the cache although older ones must stay.
+        /// Chosen values are evicted from the log cache although older ones must stay.
         CacheReleasedBehind,
         /// A voter has given this leader a lease promise for a group.
         VoterBound,
@@ -115,13 +115,13 @@ synod_core::marks!(
         GroupLeft,
         /// A group has migrated to this shard.
         GroupArrived,
-        /// Recording a migration in the data directory failed, and is retried.
+        /// Recording a group's migration between shards in the data directory failed, and is retried.
         MoveNotedAgain,
-        /// A migration is aborted.
+        /// A group's migration to another shard is aborted.
         GroupStayed,
         /// A dropped group's migration record is deleted.
         MovedGroupForgotten,
-        /// An election waits because too many are running.
+        /// An election waits because too many groups are holding elections.
         ElectionWaits,
         /// A read is served under a lease.
         LeaseRead,
@@ -157,7 +157,7 @@ synod_core::marks!(
         FetchAsksAgain,
         /// Another peer has the same checkpoint, and continues the transfer.
         FetchGoesOnElsewhere,
-        /// A checkpoint transfer from a silent peer is abandoned for another offer.
+        /// A checkpoint transfer from a silent peer is abandoned, because another peer offers a checkpoint.
         FetchGivenUp,
         /// A checkpoint transfer is no longer needed: the replica caught up from the log.
         FetchNotNeeded,
@@ -167,7 +167,7 @@ synod_core::marks!(
         FetchFinished,
         /// A state machine is restored while its shard runs.
         MachineRestored,
-        /// A reader has not renewed its pin.
+        /// A log reader has not renewed its pin, so the log is no longer retained for it.
         PinExpired,
         /// A state machine changes an entry before it is proposed.
         EntryPrepared,
@@ -175,7 +175,7 @@ synod_core::marks!(
         EntryRefused,
         /// An admin command trims a log.
         TrimOrdered,
-        /// Values that are accepted but not chosen are appended again.
+        /// Values that are accepted but not chosen are appended to the WAL again.
         UnchosenRewritten,
         /// An apply thread's queue is full.
         ApplyQueueFull,
@@ -185,7 +185,7 @@ synod_core::marks!(
         HintAwaited,
         /// A submitted batch is retried.
         SubmissionRepeated,
-        /// A submitted batch is rejected, and releases its sequence numbers.
+        /// A submitted batch is rejected, and frees its session sequence numbers for reuse.
         SubmissionRejected,
         /// A replica collects its state machine's responses for a remote submitter.
         SubmissionWatched,

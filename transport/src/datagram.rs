@@ -20,7 +20,7 @@ pub const DATAGRAM_HEADER_BYTES: usize = 32;
 /// The longest body, in bytes.
 pub const DATAGRAM_BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - DATAGRAM_HEADER_BYTES - CRC_BYTES;
 
-/// The checksum after the body.
+/// The size of the checksum after the body.
 const CRC_BYTES: usize = 4;
 
 const AT_MAGIC: usize = 0;
@@ -58,21 +58,21 @@ pub enum DatagramError {
     Fields,
 }
 
-/// One datagram.
+/// A UDP heartbeat or its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Datagram<'a> {
-    /// The frame kind that the body would have on the connection.
+    /// The wire frame kind that the body would have on the TCP connection.
     pub kind: u8,
-    /// The sender's datagram counter for this connection, from 1.
+    /// The sender's count of datagrams sent beside this TCP connection, from 1.
     pub sequence: u64,
-    /// The random token that the receiver issued over this connection.
+    /// The random token that the receiver issued over the TCP connection; it identifies the sender.
     pub token: u128,
-    /// The body.
+    /// The message's bytes.
     pub body: &'a [u8],
 }
 
 impl<'a> Datagram<'a> {
-    /// The datagram's bytes.
+    /// Encodes the datagram: header, body and checksum.
     ///
     /// # Panics
     /// When the body is longer than [`DATAGRAM_BODY_BYTES_MAX`], or the sequence is 0.

@@ -17,7 +17,7 @@ use crate::bytes::{get_u16, get_u32, get_u64, put_u16, put_u32, put_u64};
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNW");
 /// The version of the frame's layout. The versions of the messages inside are negotiated in the hello.
 pub const FRAME_VERSION: u16 = 1;
-/// Bytes of a header.
+/// The size of a wire frame's header.
 pub const FRAME_HEADER_BYTES: usize = 32;
 /// The longest body, in bytes.
 pub const FRAME_BODY_BYTES_MAX: u32 = 2 << 20;
@@ -29,7 +29,7 @@ pub const KIND_HELLO: u8 = 1;
 /// The kind of the listener's reply to the hello.
 pub const KIND_HELLO_REPLY: u8 = 2;
 
-/// The body carries its own checksums: `body_crc` is 0 and ignored.
+/// Flag for a body that carries its own checksums: `body_crc` is 0 and ignored.
 pub const FLAG_SELF_CHECKED: u8 = 1;
 
 const AT_MAGIC: usize = 0;
@@ -109,7 +109,7 @@ pub struct FrameHeader {
     pub body_len: u32,
     /// CRC32C of the body, or 0 when it carries its own checksums.
     pub body_crc: u32,
-    /// Defined by the user, for example a request id.
+    /// Opaque to this crate; for example a request id.
     pub tag: u64,
 }
 
@@ -138,7 +138,7 @@ impl FrameHeader {
         FRAME_HEADER_BYTES + padded_len(self.body_len as usize)
     }
 
-    /// The header's bytes.
+    /// Encodes the header, with its checksum.
     ///
     /// # Panics
     /// If [`decode`](Self::decode) would reject the header.
@@ -230,7 +230,7 @@ pub const fn padded_len(len: usize) -> usize {
     len.next_multiple_of(FRAME_ALIGN)
 }
 
-/// One whole frame.
+/// Encodes one wire frame: header, body and padding.
 ///
 /// # Panics
 /// When the body is longer than [`FRAME_BODY_BYTES_MAX`].

@@ -16,9 +16,9 @@ use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u6
 pub const PROTOCOL_VERSION_MIN: u16 = 11;
 /// The highest supported protocol version.
 pub const PROTOCOL_VERSION_MAX: u16 = 11;
-/// Bytes of a hello's body as written here, without the rules after it.
+/// The size of a hello's body in this release, without the [`ReplicaRule`]s after it.
 pub const HELLO_BYTES: usize = 256;
-/// The most rules that fit into a handshake.
+/// The most [`ReplicaRule`]s that fit into a handshake.
 pub const REPLICA_RULES_MAX: usize = 128;
 /// The longest body accepted as a hello or a reply, in bytes. It leaves room for later releases.
 pub const HELLO_BYTES_MAX: usize = 4096 - crate::frame::FRAME_HEADER_BYTES;
@@ -74,7 +74,7 @@ const REPLY_AT_FOUNDING: usize = 100;
 const REPLY_AT_FIRST_SHARDS: usize = 104;
 const REPLY_AT_TEXT: usize = 112;
 
-/// Bytes of a rule: shards, shard, replica.
+/// The encoded size of a [`ReplicaRule`]: shards, shard, replica.
 const RULE_BYTES: usize = 24;
 
 const FLAG_REPLACEMENT: u16 = 1;
@@ -93,15 +93,15 @@ pub enum HelloError {
     /// The lowest version is above the highest.
     #[error("version range {min} to {max} is empty: the other end is broken")]
     VersionRange {
-        /// The lowest.
+        /// The dialer's lowest protocol version.
         min: u16,
-        /// The highest.
+        /// The dialer's highest protocol version.
         max: u16,
     },
     /// A peer's shard is not below its shard count.
     #[error("shard {shard} of {shard_count} does not exist: the other end is broken")]
     Shard {
-        /// The shard, from 0.
+        /// The peer's shard, from 0.
         shard: u32,
         /// The peer's shard count.
         shard_count: u32,
@@ -126,14 +126,14 @@ pub enum Role {
 }
 
 /// Assigns a replica id to groups on a node that was resharded or whose WAL was replaced. The last rule that matches a
-/// group's home applies.
+/// group's *home* (the number that, modulo the shard count, gives its default shard) applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaRule {
     /// A current or former shard count of the node; never 0.
     pub shards: u32,
-    /// The rule matches homes with this remainder modulo `shards`; less than `shards`.
+    /// The rule matches groups whose default shard is this one, given `shards` shards; less than `shards`.
     pub shard: u32,
-    /// The replica id.
+    /// The replica id of the matching groups.
     pub replica: u128,
 }
 
@@ -150,13 +150,13 @@ pub struct Hello {
     pub cluster: u128,
     /// The dialer's node id; 0 for a client.
     pub node: u64,
-    /// The incarnation of the dialer's data directory; 0 for a client.
+    /// The random id (incarnation) of the dialer's data directory; 0 for a client.
     pub incarnation: u128,
     /// The dialer's boot count; 0 for a client.
     pub boot: u64,
     /// The expected node id of the listener.
     pub target_node: u64,
-    /// The expected incarnation of the listener; 0 if not known yet.
+    /// The expected id (incarnation) of the listener's data directory; 0 if not known yet.
     pub target_incarnation: u128,
     /// The dialer's shard that owns this connection, from 0.
     pub shard: u32,
@@ -178,11 +178,11 @@ pub struct Hello {
     pub replica: u128,
     /// The replica ids of groups that do not use the WAL's id; at most [`REPLICA_RULES_MAX`] rules.
     pub rules: Vec<ReplicaRule>,
-    /// The initial replica of the listener's shard, once the dialer has persisted it; 0 before.
+    /// The id of the listener shard's initial replica, once the dialer has persisted it; 0 before.
     pub target_replica: u128,
     /// The replica of the listener's shard that `wal_sequence_seen` refers to; 0 for none.
     pub seen_replica: u128,
-    /// The highest WAL sequence of that replica on which a received vote depended; 0 for none.
+    /// The highest sequence number of `seen_replica`'s WAL on which a received vote depended; 0 for none.
     pub wal_sequence_seen: u64,
 }
 
@@ -294,7 +294,7 @@ impl Hello {
         }
     }
 
-    /// Reads a body.
+    /// Decodes a hello from a wire frame's body.
     ///
     /// # Errors
     /// If the body is not a valid hello.
@@ -350,7 +350,7 @@ impl Hello {
 pub enum HelloStatus {
     /// The dialer is admitted.
     Ok = 0,
-    /// The two belong to different clusters.
+    /// The dialer and the listener belong to different clusters.
     ForeignCluster = 1,
     /// The listener is not the expected node.
     WrongNode = 2,
@@ -366,21 +366,21 @@ pub enum HelloStatus {
     StaleBoot = 7,
     /// A known node has a different data directory.
     OtherIncarnation = 8,
-    /// Not a member of this cluster.
+    /// The dialer is not a member of this cluster.
     UnknownNode = 9,
     /// The listener is busy: try again later.
     Busy = 10,
-    /// Not a rejection: the listener has persisted the dialer's replica id. Dial again, naming the listener's.
+    /// Not a rejection: the listener has persisted the dialer's replica id. Redial with the listener's replica id.
     Greeted = 11,
     /// The dialer's data directory has been replaced.
     Replaced = 12,
     /// The two data directories were created with different initial members.
     OtherFounders = 13,
-    /// The two disagree on the initial phase-2 quorum size.
+    /// The two nodes disagree on the initial phase-2 quorum size.
     QuorumDiffers = 14,
-    /// The two disagree on the cluster's initial shard count.
+    /// The two nodes disagree on the cluster's initial shard count.
     FirstShardsDiffer = 15,
-    /// The two disagree on the number of static groups.
+    /// The two nodes disagree on the number of static groups.
     GroupsDiffer = 16,
     /// The listener has no data directory yet, and would bootstrap the same cluster. Only for an
     /// [inquiry](Hello::is_inquiry).
@@ -420,7 +420,7 @@ pub struct HelloReply {
     pub status: HelloStatus,
     /// The listener's node id.
     pub node: u64,
-    /// The incarnation of the listener's data directory.
+    /// The random id (incarnation) of the listener's data directory.
     pub incarnation: u128,
     /// The listener's boot count.
     pub boot: u64,
@@ -428,21 +428,21 @@ pub struct HelloReply {
     pub shard_count: u32,
     /// The cluster's initial shard count; 0 if not sent.
     pub first_shards: u32,
-    /// As in [`Hello::replacement`].
+    /// Whether the listener's data directory was created to replace a lost one.
     pub replacement: bool,
-    /// As in [`Hello::founder`].
+    /// Whether the listener's replica may be an initial voter, as in [`Hello::founder`].
     pub founder: bool,
-    /// As in [`Hello::founding`].
+    /// A fingerprint of the cluster's initial members, as in [`Hello::founding`].
     pub founding: u32,
-    /// As in [`Hello::replica`].
+    /// The id of the listener shard's WAL, as in [`Hello::replica`].
     pub replica: u128,
-    /// As in [`Hello::rules`].
+    /// The replica ids of groups that do not use the WAL's id, as in [`Hello::rules`].
     pub rules: Vec<ReplicaRule>,
-    /// The initial replica of the dialer's shard, once the listener has persisted it; 0 before.
+    /// The id of the dialer shard's initial replica, once the listener has persisted it; 0 before.
     pub target_replica: u128,
     /// The replica of the dialer's shard that `wal_sequence_seen` refers to; 0 for none.
     pub seen_replica: u128,
-    /// As in [`Hello::wal_sequence_seen`].
+    /// The highest sequence number of `seen_replica`'s WAL on which a received vote depended; 0 for none.
     pub wal_sequence_seen: u64,
     /// The human-readable reason and remedy. Truncated to [`REPLY_TEXT_BYTES_MAX`] bytes.
     pub text: String,
@@ -498,7 +498,7 @@ impl HelloReply {
         bytes
     }
 
-    /// Reads a body. A text that is not UTF-8 is read with replacement characters.
+    /// Decodes a reply from a wire frame's body. Invalid UTF-8 in its text becomes replacement characters.
     ///
     /// # Errors
     /// If the body is not a valid reply.

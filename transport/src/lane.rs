@@ -10,9 +10,9 @@
 use crate::bytes::{get_u16, get_u128, put_u16, put_u128};
 use crate::datagram::Datagram;
 
-/// After this many consecutive unanswered requests, requests are also sent over the connection.
+/// After this many consecutive unanswered UDP heartbeats, heartbeats are also sent over the TCP connection.
 pub const UNANSWERED_MAX: u32 = 2;
-/// Bytes of a [`LaneOffer`].
+/// The encoded size of a [`LaneOffer`].
 pub const LANE_OFFER_BYTES: usize = 24;
 
 const AT_TOKEN: usize = 0;
@@ -29,7 +29,7 @@ pub struct LaneOffer {
 }
 
 impl LaneOffer {
-    /// The body of its frame.
+    /// Encodes the offer as the body of a wire frame.
     #[must_use]
     pub fn encode(&self) -> [u8; LANE_OFFER_BYTES] {
         let mut bytes = [0; LANE_OFFER_BYTES];
@@ -38,7 +38,7 @@ impl LaneOffer {
         bytes
     }
 
-    /// Parses a frame's body; `None` if it is not a valid offer.
+    /// Parses a wire frame's body; `None` if it is not a valid UDP port and token.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         let body: &[u8; LANE_OFFER_BYTES] = body.try_into().ok()?;
@@ -52,12 +52,12 @@ impl LaneOffer {
 pub struct Lane {
     /// The token that the other end's datagrams carry.
     token: u128,
-    /// The other end's offer, once received.
+    /// The other end's UDP port and token, once received.
     to: Option<LaneOffer>,
     /// The sequences of the last datagram sent and the last accepted.
     sent: u64,
     accepted: u64,
-    /// Requests sent since the last response.
+    /// Heartbeats sent since the last response.
     unanswered: u32,
     /// Whether datagrams get through.
     is_working: bool,
@@ -76,12 +76,12 @@ impl Lane {
         self.token
     }
 
-    /// Records the other end's offer.
+    /// Records the other end's UDP port and token.
     pub fn open(&mut self, to: LaneOffer) {
         self.to = Some(to);
     }
 
-    /// The destination port and bytes of the next datagram; `None` until the other end's offer has arrived.
+    /// The destination port and bytes of the next datagram; `None` until the other end's port has arrived.
     ///
     /// # Panics
     /// When the body is longer than [`DATAGRAM_BODY_BYTES_MAX`](crate::datagram::DATAGRAM_BODY_BYTES_MAX).
@@ -99,7 +99,7 @@ impl Lane {
         newer
     }
 
-    /// Counts a request sent by UDP. Returns false if it must also be sent over the connection.
+    /// Counts a heartbeat sent by UDP. Returns false if it must also be sent over the TCP connection.
     pub fn ask(&mut self) -> bool {
         self.is_working &= !self.is_silent();
         self.unanswered = self.unanswered.saturating_add(1);
@@ -118,7 +118,7 @@ impl Lane {
         self.is_working
     }
 
-    /// Whether [`UNANSWERED_MAX`] consecutive requests are unanswered.
+    /// Whether [`UNANSWERED_MAX`] consecutive UDP heartbeats are unanswered.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.unanswered >= UNANSWERED_MAX

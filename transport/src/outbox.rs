@@ -14,17 +14,17 @@ use crate::frame::{FRAME_ALIGN, FRAME_HEADER_BYTES};
 
 /// The most slices in one vectored write.
 pub const SLICES_MAX: usize = 64;
-/// Small control pushes are coalesced into pieces of at most this many bytes.
+/// Small control frames are coalesced into buffers of at most this many bytes.
 const CONTROL_MERGE_BYTES_MAX: usize = 64 << 10;
 
-/// A piece of a bulk frame.
+/// A piece of a wire frame in the bulk (low-priority) send queue.
 #[derive(Clone, Debug)]
 pub enum Chunk<S> {
     /// Bytes that only this frame needs, for example its header.
     Owned(Vec<u8>),
     /// A range of a shared buffer: sent without a copy, then released.
     Shared {
-        /// The buffer.
+        /// The shared buffer.
         bytes: S,
         /// First byte of the range.
         start: u32,
@@ -42,7 +42,7 @@ impl<S: AsRef<[u8]>> Chunk<S> {
     }
 }
 
-/// The queue has no room for the frame. For bulk this is backpressure; for control it means a stalled connection.
+/// The send queue is full. For the bulk queue this is backpressure; for the control queue, a stalled connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "{queued_bytes} bytes wait to be sent, {frame_bytes} more exceed the limit of {bytes_max}: send first, or close the connection"
@@ -58,7 +58,7 @@ pub struct Full {
 
 /// The send queues of one connection. `S` is a cheap handle to a shared buffer, for example an `Rc`.
 ///
-/// In each turn: push, then call [`flush_with`](Self::flush_with) once.
+/// In each iteration of the event loop: push, then call [`flush_with`](Self::flush_with) once.
 #[derive(Debug)]
 pub struct Outbox<S> {
     control: VecDeque<ControlPiece>,
@@ -68,15 +68,15 @@ pub struct Outbox<S> {
     bulk_front_sent: usize,
     bulk_frames: VecDeque<BulkFrame>,
     bulk_bytes: usize,
-    /// The first bulk frame is partly sent or pinned, so it goes next.
+    /// The first bulk frame is partly sent, or copied for a write in progress, so it goes next.
     bulk_begun: bool,
-    /// A copy of the next bytes is being written.
+    /// An asynchronous write of a copy of the next bytes is in progress: see [`Outbox::copy_pinned`].
     pinned: bool,
     control_bytes_max: usize,
     bulk_bytes_max: usize,
 }
 
-/// One or more whole frames, sent up to `sent`.
+/// One or more whole control frames, sent up to `sent`.
 #[derive(Debug)]
 struct ControlPiece {
     bytes: Vec<u8>,
@@ -97,7 +97,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         Self::with_limits(bytes_max, bytes_max)
     }
 
-    /// An empty outbox, with separate limits.
+    /// An empty outbox, with separate byte limits for the control queue and the bulk queue.
     #[must_use]
     pub fn with_limits(control_bytes_max: usize, bulk_bytes_max: usize) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         }
     }
 
-    /// Queues one or more whole frames ahead of bulk. Consecutive small pushes are coalesced into one slice.
+    /// Queues whole frames in the control queue, ahead of bulk frames. Consecutive small pushes are coalesced.
     ///
     /// # Errors
     /// [`Full`]: nothing was queued. The other end is not reading: close the connection.
@@ -135,7 +135,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         Ok(())
     }
 
-    /// Queues the parts of exactly one whole frame.
+    /// Queues exactly one whole frame, given in chunks, in the bulk (low-priority) queue.
     ///
     /// # Errors
     /// [`Full`]: nothing was queued, and the parts are dropped. Check [`has_room`](Self::has_room) before building them.
@@ -263,12 +263,12 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         })
     }
 
-    /// The number of chunks that must go before control.
+    /// The number of chunks left of a partly sent bulk frame, which must go before any control frame.
     fn begun_chunks(&self) -> usize {
         if self.bulk_begun { self.bulk_frames.front().map_or(0, |frame| frame.chunks) } else { 0 }
     }
 
-    /// Removes at most `n` bytes of control; returns how many.
+    /// Removes at most `n` bytes from the control queue; returns how many.
     fn advance_control(&mut self, n: usize) -> usize {
         let mut left = n;
         while left > 0
@@ -314,7 +314,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     }
 }
 
-/// Any sequence of frames is padded. Anything else is a bug in the sender, better caught here than by the receiver.
+/// Catches a sender's framing bug early: any sequence of wire frames has an aligned length.
 fn assert_whole_frames(bytes: usize) {
     assert!(FRAME_HEADER_BYTES <= bytes && bytes.is_multiple_of(FRAME_ALIGN), "{bytes} bytes are not whole frames");
 }

@@ -4,9 +4,9 @@
 //! - A pause is at least half of [`BACKOFF_US_MIN`] and at most [`BACKOFF_US_MAX`].
 //! - Only a long-lived connection or an explicit call resets the backoff, so a flapping peer is not redialled rapidly.
 
-/// The first pause, in microseconds.
+/// The first pause before reconnecting, in microseconds.
 pub const BACKOFF_US_MIN: u64 = 10_000;
-/// The longest pause, in microseconds.
+/// The longest pause before reconnecting, in microseconds.
 pub const BACKOFF_US_MAX: u64 = 1_000_000;
 /// A connection that lasted this many microseconds resets the backoff.
 pub const LIVED_US_MIN: u64 = 1_000_000;

@@ -16,13 +16,13 @@ use std::{
 
 use crate::PAGE_BYTES;
 
-/// The largest frame, in bytes: 1 MiB and a page for headers.
+/// The largest WAL frame, in bytes: 1 MiB and a page for headers.
 pub const FRAME_BYTES_MAX: usize = (1 << 20) + PAGE_BYTES;
 
 /// Capacities of pooled buffers, in bytes, ascending. The largest holds the largest frame.
 pub const BUF_CLASSES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, FRAME_BYTES_MAX];
 
-/// A pool keeps at most this many free bytes per class.
+/// A pool keeps at most this many bytes of free buffers per size class.
 const FREE_BYTES_MAX: usize = 4 << 20;
 
 /// A fixed-capacity byte buffer that starts at a multiple of 4096.
@@ -48,7 +48,7 @@ impl AlignedBuf {
         self.block().layout.size()
     }
 
-    /// Bytes left.
+    /// The unused capacity, in bytes.
     pub fn remaining(&self) -> usize {
         self.capacity() - self.len
     }
@@ -177,7 +177,7 @@ impl Pool {
     }
 }
 
-/// Owns one allocation.
+/// One page-aligned allocation, freed on drop.
 struct Block {
     start: NonNull<u8>,
     layout: Layout,

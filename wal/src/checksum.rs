@@ -7,7 +7,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 /// Extends the checksum `crc` with `bytes`.
 #[allow(unsafe_code)]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
-    // From this length on, the crate processes three streams in parallel.
+    // From 768 bytes on, the `crc32c` crate is faster: it checksums three blocks in parallel.
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < 768 && is_x86_feature_detected!("sse4.2") {
         // SAFETY: the CPU supports SSE4.2.

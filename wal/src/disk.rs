@@ -47,7 +47,7 @@ pub trait Disk {
     /// Operations submitted whose completion has not been returned yet; `Discard` has none and is not counted.
     fn in_flight(&self) -> usize;
 
-    /// Describes, for display, how the driver currently executes a lone write (see `alone` in [`DiskOp::Write`]).
+    /// Describes how the driver now executes a write while nothing else is in flight (`alone` in [`DiskOp::Write`]).
     fn lone_write(&self) -> &'static str {
         "as every other"
     }
@@ -70,7 +70,7 @@ pub struct DiskConfig {
     pub directory: PathBuf,
     /// Size of a segment file, in bytes.
     pub segment_bytes: u64,
-    /// When a write completes.
+    /// Whether a write waits for fdatasync before it completes.
     pub sync: SyncMode,
 }
 

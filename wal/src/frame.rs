@@ -27,7 +27,7 @@ use crate::{
 
 pub use crate::buf::FRAME_BYTES_MAX;
 
-/// Bytes of a frame header.
+/// The size of a WAL frame's header.
 pub const FRAME_HEADER_BYTES: usize = 64;
 /// The frame layout that this code writes and reads.
 pub const FRAME_VERSION: u16 = 1;
@@ -38,10 +38,10 @@ pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNF");
 const _: () = assert!(FRAME_HEADER_BYTES + record_bytes(RECORD_BODY_BYTES_MAX) <= FRAME_BYTES_MAX);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
 
-/// The header fields that the writer supplies when it seals a frame.
+/// The header fields that the writer supplies when it seals (finishes) a WAL frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameMeta {
-    /// Generation of the segment that the frame goes to.
+    /// The generation (number) of the segment that the frame is written to.
     pub generation: u64,
     /// The frame's sequence number in the WAL.
     pub sequence: u64,
@@ -66,7 +66,7 @@ pub struct RecordSpan {
     pub body_end: u32,
 }
 
-/// A frame under construction, or sealed.
+/// A WAL frame: one write batch, under construction or sealed (finished).
 #[derive(Debug)]
 pub struct Frame {
     buf: AlignedBuf,
@@ -102,7 +102,7 @@ impl Frame {
         self.records == 0
     }
 
-    /// How many records there are.
+    /// The number of records in the frame.
     pub fn records(&self) -> u32 {
         self.records
     }
@@ -123,7 +123,7 @@ impl Frame {
         self.buf = buf;
     }
 
-    /// Appends a record whose body is `body`, given in parts.
+    /// Appends a record whose body is the concatenation of the `body` slices.
     ///
     /// # Panics
     /// If it does not fit, or the header's `body_len` differs (in debug builds also its `body_crc`).
@@ -180,7 +180,7 @@ impl Frame {
     }
 }
 
-/// A frame shared by the WAL, the outboxes and the log cache: append-only while it is built, read-only once sealed.
+/// A WAL frame shared by the WAL, the send queues and the log cache: append-only while built, read-only once sealed.
 #[derive(Debug)]
 pub struct SharedFrame {
     building: RefCell<Option<Frame>>,
@@ -193,7 +193,7 @@ impl SharedFrame {
         Rc::new(Self { building: RefCell::new(Some(frame)), sealed: OnceCell::new() })
     }
 
-    /// As [`Frame::push`].
+    /// Appends a record, as [`Frame::push`] does.
     ///
     /// # Panics
     /// As [`Frame::push`], and after the seal.
@@ -201,7 +201,7 @@ impl SharedFrame {
         self.building.borrow_mut().as_mut().expect("a sealed frame takes no records").push(header, body)
     }
 
-    /// As [`Frame::grow`].
+    /// Moves the frame to a larger buffer, as [`Frame::grow`] does.
     ///
     /// # Panics
     /// As [`Frame::grow`], and after the seal.
@@ -224,17 +224,17 @@ impl SharedFrame {
         self.records() == 0
     }
 
-    /// How many records there are.
+    /// The number of records in the frame.
     pub fn records(&self) -> u32 {
         self.with(Frame::records)
     }
 
-    /// Whether the frame is sealed.
+    /// Whether the frame is sealed: finished and read-only.
     pub fn is_sealed(&self) -> bool {
         self.sealed.get().is_some()
     }
 
-    /// As [`Frame::seal`]; from now on the bytes are shared.
+    /// Finishes the frame, as [`Frame::seal`] does; from now on its bytes are read-only.
     ///
     /// # Panics
     /// As [`Frame::seal`], and at a second seal.
@@ -269,15 +269,15 @@ impl SharedFrame {
 /// A frame's header as read from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Generation of the segment.
+    /// The generation (number) of the segment that holds the frame.
     pub generation: u64,
     /// The frame's sequence number in the WAL.
     pub sequence: u64,
     /// Every frame up to this number was durable when this one was sealed.
     pub durable_through: u64,
-    /// Bytes of records.
+    /// The total size of the frame's records, in bytes.
     pub body_len: u32,
-    /// How many records there are.
+    /// The number of records in the frame.
     pub records: u32,
     /// CRC of the previous frame's header.
     pub prev_crc: u32,
@@ -303,7 +303,7 @@ pub enum FrameError {
     /// No frame starts here.
     #[error("no frame starts here")]
     Magic,
-    /// The header's checksum does not match under this generation.
+    /// The header's checksum, which is seeded with the segment's generation, does not match.
     #[error("the frame header's CRC does not match under this segment's generation")]
     Crc,
     /// An unknown format version.
@@ -315,12 +315,12 @@ pub enum FrameError {
     /// A record is not intact.
     #[error("record {index} of the frame is not intact: {error}")]
     Record {
-        /// Which record, from 0.
+        /// The record's position in the frame, from 0.
         index: u32,
         /// The record's error.
         error: RecordError,
     },
-    /// The records are not those that were sealed.
+    /// The records' count or checksums do not match the frame's header.
     #[error("the frame's records do not match its header")]
     Records,
     /// Padding that is not zero.
@@ -421,7 +421,7 @@ pub fn check_frame(header: &FrameHeader, bytes: &[u8]) -> Result<(), FrameError>
     Ok(())
 }
 
-/// Seeded with the generation, so that a stale frame in a recycled file fails the check.
+/// The header's CRC, seeded with the segment's generation so that a stale frame in a recycled file fails the check.
 fn header_crc(bytes: &[u8], generation: u64) -> u32 {
     let generation = if is(Bug::StaleFramesCount) { 0 } else { generation };
     crc32c_append(crc32c(&generation.to_le_bytes()), &bytes[..FRAME_HEADER_BYTES - 4])

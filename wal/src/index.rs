@@ -13,13 +13,13 @@ use rustc_hash::FxHashMap;
 
 use crate::{ops::RecordPlace, record::RECORD_ALIGN};
 
-/// Slots of one group in one chunk.
+/// How many consecutive slots of a group share one allocation (chunk) of the index.
 const CHUNK_SLOTS: u64 = 64;
 
 /// The location of a slot's record, and the ballot under which it was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotLocation {
-    /// The segment.
+    /// The segment's number.
     pub generation: u64,
     /// The file offset of the record's header.
     pub offset: u64,
@@ -36,13 +36,13 @@ impl SlotLocation {
     }
 }
 
-/// The index of one shard's log.
+/// Maps each group's slots to their locations in one shard's WAL.
 #[derive(Debug, Default)]
 pub struct Index {
-    groups: FxHashMap<u128, Slots>,
+    groups: FxHashMap<u128, GroupSlots>,
     /// For each segment, the groups with slots there, in order of arrival.
     segments: BTreeMap<u64, Vec<u128>>,
-    /// Chunks of all groups.
+    /// The number of allocated chunks, over all groups.
     chunks: usize,
 }
 
@@ -52,7 +52,7 @@ impl Index {
         Self::default()
     }
 
-    /// Records the location of `slot` of `uid`, replacing any earlier one. A trimmed slot is ignored.
+    /// Records the location of group `uid`'s `slot`, replacing any earlier one. A trimmed slot is ignored.
     ///
     /// # Panics
     /// If the location is empty or misaligned.
@@ -61,7 +61,7 @@ impl Index {
         if slot < slots.trimmed_end {
             return;
         }
-        self.chunks += slots.insert(slot, Packed::new(place));
+        self.chunks += slots.insert(slot, PackedLoc::new(place));
         if slots.record_segment(place.generation, slot) {
             self.segments.entry(place.generation).or_default().push(uid);
         }
@@ -78,13 +78,13 @@ impl Index {
     #[inline]
     pub fn visit_location(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
         let Some(slots) = self.groups.get(&uid) else { return };
-        visit(std::ptr::from_ref(slots).cast(), size_of::<Slots>());
+        visit(std::ptr::from_ref(slots).cast(), size_of::<GroupSlots>());
         if let Some((_, chunk)) = &slots.open {
-            visit(chunk.places.as_ptr().wrapping_add((slot % CHUNK_SLOTS) as usize).cast(), size_of::<Packed>());
+            visit(chunk.places.as_ptr().wrapping_add((slot % CHUNK_SLOTS) as usize).cast(), size_of::<PackedLoc>());
         }
     }
 
-    /// The location of `slot` of `uid`.
+    /// The WAL location of group `uid`'s `slot`.
     pub fn get(&self, uid: u128, slot: u64) -> Option<SlotLocation> {
         self.groups.get(&uid)?.get(slot)
     }
@@ -101,14 +101,14 @@ impl Index {
         })
     }
 
-    /// Removes the slots of `uid` up to and including `up_to`. Later inserts of these slots are ignored.
+    /// Removes group `uid`'s slots up to and including `up_to`. Later inserts of these slots are ignored.
     pub fn trim(&mut self, uid: u128, up_to: u64) {
         self.chunks -= self.groups.entry(uid).or_default().trim(up_to);
     }
 
     /// The memory used by the locations, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.chunks * size_of::<(u64, Places)>()
+        self.chunks * size_of::<(u64, ChunkLocations)>()
     }
 
     /// Forgets a group. Its records no longer count in [`segment_slots`](Self::segment_slots).
@@ -144,35 +144,35 @@ impl Index {
 /// A group's locations. The fields that the next slot needs are inline: with thousands of groups, each pointer costs a
 /// cache miss.
 #[derive(Debug, Default)]
-struct Slots {
-    /// Slots below are trimmed.
+struct GroupSlots {
+    /// Slots below this one are trimmed.
     trimmed_end: u64,
     /// Keyed by slot / [`CHUNK_SLOTS`]: the chunk written last, and the others.
     open: Option<(u64, Chunk)>,
     chunks: BTreeMap<u64, Chunk>,
-    /// The highest slot per generation: for the segment written last, and for the others.
+    /// The group's highest slot per segment: for the segment written last, and for the others.
     segment: Option<(u64, u64)>,
     segments: BTreeMap<u64, u64>,
 }
 
-/// Consecutive slots.
+/// The WAL locations of [`CHUNK_SLOTS`] consecutive slots.
 #[derive(Debug)]
 struct Chunk {
     /// A bitmap of the occupied entries.
-    held: u64,
-    places: Box<Places>,
+    occupied: u64,
+    places: Box<ChunkLocations>,
 }
 
-type Places = [Packed; CHUNK_SLOTS as usize];
+type ChunkLocations = [PackedLoc; CHUNK_SLOTS as usize];
 
 impl Chunk {
-    fn set(&mut self, index: usize, place: Packed) {
-        self.held = self.held & !(1 << index) | u64::from(!place.is_vacant()) << index;
+    fn set(&mut self, index: usize, place: PackedLoc) {
+        self.occupied = self.occupied & !(1 << index) | u64::from(!place.is_vacant()) << index;
         self.places[index] = place;
     }
 }
 
-impl Slots {
+impl GroupSlots {
     fn get(&self, slot: u64) -> Option<SlotLocation> {
         let chunk = match &self.open {
             Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,
@@ -181,13 +181,13 @@ impl Slots {
         chunk.places[(slot % CHUNK_SLOTS) as usize].place()
     }
 
-    /// Returns how many chunks were added.
-    fn insert(&mut self, slot: u64, place: Packed) -> usize {
+    /// Stores a slot's location. Returns how many chunks were allocated.
+    fn insert(&mut self, slot: u64, place: PackedLoc) -> usize {
         let (key, mut added) = (slot / CHUNK_SLOTS, 0);
         self.chunks.extend(self.open.take_if(|(open, _)| *open != key));
         let vacant = || {
             added = 1;
-            Chunk { held: 0, places: Box::new([Packed::VACANT; CHUNK_SLOTS as usize]) }
+            Chunk { occupied: 0, places: Box::new([PackedLoc::VACANT; CHUNK_SLOTS as usize]) }
         };
         let (_, chunk) = self.open.get_or_insert_with(|| (key, self.chunks.remove(&key).unwrap_or_else(vacant)));
         chunk.set((slot % CHUNK_SLOTS) as usize, place);
@@ -200,7 +200,7 @@ impl Slots {
         self.segments.extend(self.segment.take());
     }
 
-    /// Returns how many chunks were freed.
+    /// Removes the slots up to `up_to`. Returns how many chunks were freed.
     fn trim(&mut self, up_to: u64) -> usize {
         self.close();
         let before = self.chunks.len();
@@ -211,9 +211,9 @@ impl Slots {
         }
         if let Some(chunk) = self.chunks.get_mut(&last) {
             for index in 0..(self.trimmed_end % CHUNK_SLOTS) as usize {
-                chunk.set(index, Packed::VACANT);
+                chunk.set(index, PackedLoc::VACANT);
             }
-            if chunk.held == 0 {
+            if chunk.occupied == 0 {
                 self.chunks.remove(&last);
             }
         }
@@ -235,7 +235,7 @@ impl Slots {
         }
     }
 
-    /// Returns how many chunks were freed.
+    /// Removes the locations in a segment. Returns how many chunks were freed.
     fn forget(&mut self, generation: u64) -> usize {
         self.close();
         let highest = self.segments.remove(&generation).expect("the segment lists the group");
@@ -244,10 +244,10 @@ impl Slots {
         for (key, chunk) in self.chunks.range_mut(..=highest / CHUNK_SLOTS) {
             for index in 0..CHUNK_SLOTS as usize {
                 if chunk.places[index].generation == generation {
-                    chunk.set(index, Packed::VACANT);
+                    chunk.set(index, PackedLoc::VACANT);
                 }
             }
-            if chunk.held == 0 {
+            if chunk.occupied == 0 {
                 empty.push(*key);
             }
         }
@@ -258,7 +258,7 @@ impl Slots {
 
 /// A location in 24 bytes. No record is empty, so a length of 0 means vacant.
 #[derive(Debug, Clone, Copy)]
-struct Packed {
+struct PackedLoc {
     generation: u64,
     ballot: u64,
     /// Offset in units of [`RECORD_ALIGN`]: segments up to 64 GiB.
@@ -266,7 +266,7 @@ struct Packed {
     bytes: u32,
 }
 
-impl Packed {
+impl PackedLoc {
     const VACANT: Self = Self { generation: 0, ballot: 0, offset_units: 0, bytes: 0 };
 
     fn new(place: SlotLocation) -> Self {
@@ -290,4 +290,4 @@ impl Packed {
     }
 }
 
-const _: () = assert!(size_of::<Packed>() == 24);
+const _: () = assert!(size_of::<PackedLoc>() == 24);

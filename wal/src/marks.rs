@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! marks {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A rare branch.
+        /// A coverage mark: a rarely taken branch, whose hits are counted.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Mark {
             $($(#[doc = $doc])+ $name,)+
@@ -46,21 +46,21 @@ marks! {
     NoRoom,
     /// A failed preallocation is retried.
     PreparedAgain,
-    /// A released file is recycled for a failed preallocation.
+    /// A reclaimed segment's file is reused for a preallocation that had failed.
     ReusedForFailed,
-    /// A released file is deleted.
+    /// A reclaimed segment's file is deleted.
     Discarded,
-    /// A write failed, and the WAL is poisoned.
+    /// A write failed, and the WAL accepts no more writes.
     Poisoned,
-    /// A preallocated file was never opened.
+    /// Recovery finds a preallocated file that was never used.
     UnusedFound,
     /// A header page is torn, or is not a segment's.
     HeaderNotIntact,
     /// A recycled file still has its old header.
     HeaderOfOlder,
-    /// The tail is torn.
+    /// Recovery finds a torn (partly written) frame at the end of the WAL.
     TailTorn,
-    /// An intact frame follows the torn one.
+    /// Recovery finds an intact frame after a torn one.
     FrameBehindTorn,
     /// Stale bytes follow the end of a recycled segment.
     OlderBytesBehind,

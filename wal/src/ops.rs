@@ -17,7 +17,7 @@ pub enum DiskOp {
     Write {
         /// Identifies the write in its completion.
         ticket: u64,
-        /// The segment.
+        /// The number of the segment to write to.
         generation: u64,
         /// Bytes from the file's start, a multiple of 4096.
         offset: u64,
@@ -30,7 +30,7 @@ pub enum DiskOp {
     /// Preallocate a future segment: full size, all blocks written, file and directory entry durable.
     #[doc(alias = "Preallocate")]
     Prepare {
-        /// The future segment.
+        /// The number of the future segment.
         generation: u64,
         /// Rename the file of this released or unused segment, instead of writing zeros to a new one.
         recycle: Option<u64>,
@@ -44,7 +44,7 @@ pub enum DiskOp {
     },
     /// Delete the file of a released or unusable segment.
     Discard {
-        /// The segment.
+        /// The number of the segment to delete.
         generation: u64,
     },
 }
@@ -74,21 +74,21 @@ impl WriteData {
 pub enum DiskDone {
     /// A write is durable, or has failed.
     Written {
-        /// The write's ticket.
+        /// The id that the [`DiskOp::Write`] carried.
         ticket: u64,
-        /// Whether it is durable.
+        /// `Ok` if the write is durable.
         result: Result<(), DiskError>,
     },
     /// A segment's file is ready, or could not be created.
     Prepared {
-        /// The segment.
+        /// The number of the preallocated segment.
         generation: u64,
-        /// Whether it is ready.
+        /// `Ok` if the segment's file is ready.
         result: Result<(), DiskError>,
     },
     /// Records that were read.
     Read {
-        /// The request's number.
+        /// The id that the [`DiskOp::Read`] carried.
         request: u64,
         /// For each location: the whole record (header, body, padding), with its CRCs verified.
         result: Vec<Result<Vec<u8>, DiskError>>,
@@ -99,7 +99,7 @@ pub enum DiskDone {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[doc(alias = "RecordLocation")]
 pub struct RecordPlace {
-    /// The segment.
+    /// The segment's number.
     pub generation: u64,
     /// The file offset of the record's header.
     pub offset: u64,

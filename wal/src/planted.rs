@@ -1,48 +1,48 @@
 //! Mutation testing: deliberate recovery bugs, enabled one at a time. Compiled out without the feature `planted`.
 
-/// A bug to plant.
+/// A deliberate bug, for mutation testing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// A stale frame in a recycled segment counts.
+    /// Recovery accepts a stale frame in a recycled segment.
     StaleFramesCount = 1,
     /// The checksum of a frame's body is not checked.
     BodiesAreNotChecked,
     /// A segment's end is not checked against its successor's header.
     SegmentsAreReadAlone,
-    /// A frame counts even at the wrong location.
+    /// Recovery accepts a frame even at the wrong location.
     FramesCountAnywhere,
 }
 
 #[cfg(feature = "planted")]
 static PLANTED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
 
-/// Plants a bug in the whole process, or removes it.
+/// Enables a deliberate bug in the whole process; `None` disables it.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.store(bug.map_or(0, |bug| bug as u32), std::sync::atomic::Ordering::Relaxed);
 }
 
-/// Whether this bug is planted.
+/// Whether this deliberate bug is enabled.
 #[cfg(feature = "planted")]
 pub(crate) fn is(bug: Bug) -> bool {
     PLANTED.load(std::sync::atomic::Ordering::Relaxed) == bug as u32
 }
 
-/// Whether this bug is planted: never, in this build.
+/// Whether this deliberate bug is enabled: never, in this build.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 pub(crate) const fn is(_: Bug) -> bool {
     false
 }
 
-static KEEPS_SHUT: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+static UNREADABLE_PAGE_IS_FATAL: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
 
-/// Plants or removes one more bug: a single unreadable page prevents the WAL from opening.
+/// Enables or disables a deliberate bug: a single unreadable page prevents the WAL from opening.
 #[cfg(feature = "planted")]
 pub fn plant_fatal_unreadable_page(is_planted: bool) {
-    KEEPS_SHUT.store(is_planted, std::sync::atomic::Ordering::Relaxed);
+    UNREADABLE_PAGE_IS_FATAL.store(is_planted, std::sync::atomic::Ordering::Relaxed);
 }
 
 pub(crate) fn unreadable_page_is_fatal() -> bool {
-    cfg!(feature = "planted") && KEEPS_SHUT.load(std::sync::atomic::Ordering::Relaxed)
+    cfg!(feature = "planted") && UNREADABLE_PAGE_IS_FATAL.load(std::sync::atomic::Ordering::Relaxed)
 }

@@ -24,15 +24,15 @@ pub const RECORD_BODY_BYTES_MAX: usize = (1 << 20) + 2048;
 pub struct RecordHeader {
     /// The record's type; opaque to the WAL.
     pub kind: u8,
-    /// Flags of the kind.
+    /// Flags whose meaning depends on the record's type.
     pub flags: u8,
-    /// Version of the kind's layout.
+    /// The layout version of this record type.
     pub version: u16,
     /// Bytes of the body, without padding.
     pub body_len: u32,
-    /// The group that the record belongs to.
+    /// The unique id of the group that the record belongs to.
     pub uid: u128,
-    /// Numbers whose meaning depends on the kind.
+    /// Numbers whose meaning depends on the record's type, such as a slot or a ballot.
     pub numbers: [u64; 7],
     /// How many entries the body holds.
     pub entries: u32,
@@ -159,7 +159,7 @@ pub fn body_crc(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c_append(crc, part))
 }
 
-/// For prefetching: the unverified group uids of a run of records, ahead of [`Records`].
+/// For prefetching: the unverified group uids of consecutive encoded records, ahead of [`Records`].
 pub fn unchecked_uids(mut bytes: &[u8]) -> impl Iterator<Item = u128> {
     std::iter::from_fn(move || {
         let header = bytes.get(..RECORD_HEADER_BYTES)?;
@@ -169,8 +169,8 @@ pub fn unchecked_uids(mut bytes: &[u8]) -> impl Iterator<Item = u128> {
     })
 }
 
-/// Iterates over a run of records, as found in a frame or in a message. All checks are made before a record is yielded;
-/// after an error the iteration ends.
+/// Iterates over consecutive encoded records, as in a WAL frame or a message. All checks are made before a record is
+/// yielded; after an error the iteration ends.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
     bytes: &'a [u8],
@@ -190,7 +190,7 @@ impl<'a> Records<'a> {
         Self { bytes, at: 0, bodies: Bodies::Check }
     }
 
-    /// An iterator over a run whose bodies have already been checked.
+    /// An iterator over records whose bodies have already been checked.
     pub(crate) fn checked(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0, bodies: Bodies::Checked }
     }
@@ -215,7 +215,7 @@ impl<'a> Records<'a> {
 }
 
 impl<'a> Iterator for Records<'a> {
-    /// The header, the body, and the range of the whole padded record in the run.
+    /// The header, the body, and the byte range of the whole padded record.
     type Item = Result<(RecordHeader, &'a [u8], Range<usize>), RecordError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -57,30 +57,30 @@ pub trait SegmentSource {
 /// The expected identity and geometry of the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expect {
-    /// The shard.
+    /// The shard that the WAL must belong to.
     pub shard: u32,
-    /// The data directory's incarnation.
+    /// The random id (incarnation) of the data directory.
     pub incarnation: u128,
     /// Size of a segment file, in bytes: unused files of another size are not reused.
     pub segment_bytes: u64,
 }
 
-/// A live segment.
+/// A live WAL segment: one that has been opened and not yet reclaimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
     /// The segment's number.
     pub generation: u64,
-    /// Sequence of its first frame, or of the next one if it has none yet.
+    /// The sequence number of the segment's first frame, or of the WAL's next frame if it has none yet.
     pub first_sequence: u64,
     /// Bytes up to the end of its last frame, with the header page.
     pub bytes_used: u64,
-    /// Size of its file, in bytes.
+    /// The size of the segment's file, in bytes.
     pub segment_bytes: u64,
-    /// Whether it has a successor, so that it gets no more frames.
+    /// Whether the segment has a successor, so that it gets no more frames.
     pub sealed: bool,
 }
 
-/// How the log ended.
+/// Whether recovery found a clean or a torn end of the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing was discarded.
@@ -88,7 +88,7 @@ pub enum Verdict {
     /// The bytes after the last intact frame were discarded. They were never reported durable, unless the last frame
     /// was corrupted later, which only peers can detect.
     TornTail {
-        /// The file.
+        /// The segment file with the torn tail.
         file: String,
         /// The file offset of the discarded bytes.
         offset: u64,
@@ -100,9 +100,9 @@ pub enum Verdict {
 pub struct Recovery {
     /// Live segments, oldest first; all are sealed, since every start opens a new one.
     pub segments: Vec<SegmentInfo>,
-    /// Preallocated but unused files, ascending.
+    /// The generations of preallocated but unused segment files, ascending.
     pub free: Vec<u64>,
-    /// Unused files of the wrong size, ascending: to be deleted.
+    /// The generations of unused segment files of the wrong size, ascending: to be deleted.
     pub useless: Vec<u64>,
     /// Where the log ends; `None` if there is no segment.
     pub last: Option<End>,
@@ -110,9 +110,9 @@ pub struct Recovery {
     pub next_generation: u64,
     /// The sequence of the next frame.
     pub next_sequence: u64,
-    /// How the log ended.
+    /// Whether the WAL's end was clean or torn.
     pub verdict: Verdict,
-    /// The last frame. It and all before it are durable once the recovered tail is synced.
+    /// The last frame's sequence number. It and all before it are durable once the recovered tail is synced.
     pub durable_through: u64,
 }
 
@@ -155,13 +155,13 @@ pub enum RecoverError {
         of_group(.uid)
     )]
     Damaged {
-        /// The file.
+        /// The damaged segment file.
         file: String,
-        /// The file offset.
+        /// The file offset of the damage.
         offset: u64,
         /// The sequence of the expected frame.
         sequence: u64,
-        /// The group of the first record at that offset, if its header is readable.
+        /// The unique id of the group of the first record at the damaged offset, if its header is readable.
         uid: Option<u128>,
         /// The kind of damage.
         why: String,
@@ -172,19 +172,19 @@ pub enum RecoverError {
          the node at the right directory; nothing was changed"
     )]
     Foreign {
-        /// The file.
+        /// The segment file that belongs elsewhere.
         file: String,
-        /// The owner according to the file.
+        /// The data directory and shard that the file names.
         found: String,
-        /// The expected owner.
+        /// The expected data directory and shard.
         expected: String,
     },
     /// The files have a format that this program does not know.
     #[error("{file} has format version {version}, which this program does not read: start the version that wrote it")]
     UnknownVersion {
-        /// The file.
+        /// The segment file.
         file: String,
-        /// Its version.
+        /// The file's format version.
         version: u16,
     },
 }

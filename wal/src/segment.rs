@@ -34,11 +34,11 @@ const FLAG_PREVIOUS: u16 = 2;
 /// The end of the WAL at the time its next segment was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
-    /// The previous segment.
+    /// The previous segment's number.
     pub generation: u64,
     /// Sequence of the log's last frame, in that segment or an earlier one; 0 if there is none.
     pub sequence: u64,
-    /// End of that segment's last frame, in bytes from the file's start; the end of the header page if it has none.
+    /// The file offset after the previous segment's last frame; the end of its header page if it has none.
     pub offset: u64,
     /// CRC of the last frame's header; 0 if there is none.
     pub crc: u32,
@@ -53,7 +53,7 @@ pub struct SegmentHeader {
     pub segment_bytes: u64,
     /// The shard that the log belongs to.
     pub shard: u32,
-    /// The data directory that the log belongs to.
+    /// The random id (incarnation) of the data directory that the WAL belongs to.
     pub incarnation: u128,
     /// Sequence of the first frame.
     pub first_sequence: u64,
@@ -184,8 +184,8 @@ pub(crate) fn frame_bytes_max(segment_bytes: u64) -> u64 {
     half.min(FRAME_BYTES_MAX as u64)
 }
 
-/// The disk usage of a sealed segment, in bytes. One that a restart sealed early frees the rest of its file, once its
-/// successor's header durably records its end.
+/// The disk usage of a sealed (finished) segment, in bytes. A segment that a restart sealed early frees the rest of its
+/// file, once its successor's header durably records its end.
 pub(crate) fn sealed_disk_usage(segment_bytes: u64, bytes_used: u64) -> u64 {
     if segment_bytes.saturating_sub(bytes_used) < frame_bytes_max(segment_bytes) { segment_bytes } else { bytes_used }
 }

@@ -29,16 +29,16 @@ use crate::{
 
 /// At most this many frames are in flight.
 pub const FRAMES_IN_FLIGHT_MAX: usize = 2;
-/// A frame of up to this size takes hardly longer to write than one page.
-pub(crate) const LONE_BYTES_MAX: usize = 60 << 10;
+/// The largest WAL frame that may be written by a blocking call: it takes hardly longer to write than one page.
+pub(crate) const BLOCKING_WRITE_BYTES_MAX: usize = 60 << 10;
 
 /// Beyond the spare segments, this many bytes of released files (at least two files) are kept for reuse. Segments are
 /// often released several at a time, and preallocating a new file costs as much I/O as filling it.
-const SURPLUS_BYTES: u64 = 128 << 20;
-/// The surplus is at most `bytes_max` divided by this.
-const SURPLUS_DIVISOR: u64 = 16;
-/// The open segment's reserve, in maximum-size frames. Two frames may already be in progress when it is reached, and
-/// the remainder must be worth reclaiming when a restart seals the segment.
+const RECYCLE_POOL_BYTES: u64 = 128 << 20;
+/// Reclaimed files kept for reuse take at most the WAL's `bytes_max` divided by this.
+const RECYCLE_POOL_DIVISOR: u64 = 16;
+/// The space reserved for votes at the end of the open segment, in maximum-size frames. Two frames may be in progress
+/// when it is reached, and the remainder must be worth reclaiming when a restart seals the segment.
 const RESERVE_FRAMES: u64 = 4;
 
 /// A writer's configuration.
@@ -49,9 +49,9 @@ pub struct WriterConfig {
     pub segment_bytes: u64,
     /// How many segments to preallocate. With 0, each is created on demand, and frames wait for it.
     pub spare_segments: usize,
-    /// The shard.
+    /// The shard that owns the WAL.
     pub shard: u32,
-    /// The data directory's incarnation.
+    /// The random id (incarnation) of the data directory.
     pub incarnation: u128,
     /// A second frame may start while one is in flight if at least this many bytes are pending.
     pub second_frame_bytes_min: usize,
@@ -78,12 +78,12 @@ impl WriterConfig {
 pub enum WalEvent {
     /// Every frame up to this sequence is durable.
     Durable {
-        /// The highest such sequence.
+        /// The sequence number of the last durable frame.
         through: u64,
     },
     /// A new segment is open, so the caller can summarize older ones. Also reported once after every start.
     Rolled {
-        /// The segment.
+        /// The new segment's number.
         generation: u64,
     },
 }
@@ -103,7 +103,6 @@ pub enum WalError {
     },
 }
 
-/// The disk usage of a live segment.
 fn disk_usage(segment: &SegmentInfo) -> u64 {
     if segment.sealed { sealed_disk_usage(segment.segment_bytes, segment.bytes_used) } else { segment.segment_bytes }
 }
@@ -123,7 +122,7 @@ pub struct Writer {
     segments: VecDeque<SegmentInfo>,
     /// The disk usage of `segments`. Cached, because each proposal needs it and restarts leave many small segments.
     bytes_live: u64,
-    /// Future segments, by generation.
+    /// The spare (preallocated) segments, by generation.
     spares: BTreeMap<u64, Spare>,
     /// The last out-of-space error, while a preallocation remains to be retried.
     out_of_space: Option<DiskError>,
@@ -162,7 +161,7 @@ struct Spare {
 enum Preparation {
     InProgress,
     Ready,
-    /// Out of disk space.
+    /// The preallocation ran out of disk space.
     Failed,
 }
 
@@ -301,7 +300,7 @@ impl Writer {
             mark(Mark::SecondFrame);
         }
         let ticket = self.ticket();
-        let alone = alone && self.in_flight.is_empty() && bytes <= LONE_BYTES_MAX;
+        let alone = alone && self.in_flight.is_empty() && bytes <= BLOCKING_WRITE_BYTES_MAX;
         self.in_flight.push_back(InFlight { ticket, sequence, durable: false });
         ops.push(DiskOp::Write { ticket, generation, offset, data: WriteData::Frame(frame), alone });
         (sequence, generation, offset)
@@ -417,7 +416,7 @@ impl Writer {
         self.release_with(generation, self.surplus(), ops);
     }
 
-    /// Like [`release`](Self::release), for a WAL that shrinks permanently: keeps no surplus files.
+    /// Like [`release`](Self::release), for a WAL that shrinks permanently: keeps no extra files for reuse.
     pub fn shrink(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
         self.release_with(generation, 0, ops);
     }
@@ -478,7 +477,7 @@ impl Writer {
         self.bytes_live
     }
 
-    /// The configuration's `bytes_max`.
+    /// The soft limit on the WAL's disk usage, in bytes.
     pub fn bytes_max(&self) -> u64 {
         self.config.bytes_max
     }
@@ -488,7 +487,7 @@ impl Writer {
         self.config.bytes_max < self.bytes_live()
     }
 
-    /// How many future segments are ready.
+    /// How many spare (preallocated) segments are ready.
     pub fn spares_ready(&self) -> usize {
         self.spares.values().filter(|spare| spare.state == Preparation::Ready).count()
     }
@@ -618,7 +617,7 @@ impl Writer {
 
     /// How many released files to keep beyond the spare segments.
     fn surplus(&self) -> usize {
-        let bytes = SURPLUS_BYTES.min(self.config.bytes_max / SURPLUS_DIVISOR);
+        let bytes = RECYCLE_POOL_BYTES.min(self.config.bytes_max / RECYCLE_POOL_DIVISOR);
         (bytes / self.config.segment_bytes).max(2) as usize
     }
 

@@ -8,8 +8,8 @@ use crate::value::Value;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct RecordSeq(pub u64);
 
-/// A WAL record. Each also carries the replica's chosen prefix at that moment. The prefix is valid once the record is
-/// durable, because the values that it covers were appended earlier.
+/// A WAL record. Each also carries the replica's chosen prefix (commit index) at that moment. The prefix is valid once
+/// the record is durable, because the values that it covers were appended earlier.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Record<P> {
     /// The replica promised `ballot`.
@@ -19,28 +19,28 @@ pub enum Record<P> {
     },
     /// The replica accepted a value, which also promises its ballot.
     Accept {
-        /// The slot.
+        /// The slot that holds the accepted value.
         slot: Slot,
         /// The ballot of the vote.
         ballot: Ballot,
-        /// The ballot's first slot.
+        /// The first slot in which this ballot's leader proposes.
         first: Slot,
-        /// The value.
+        /// The accepted Paxos value.
         value: Value<P>,
     },
     /// The replica learned a chosen value. It replaces the slot's accepted value and leaves the promise unchanged.
     Learned {
-        /// The slot.
+        /// The slot that holds the chosen value.
         slot: Slot,
-        /// The value.
+        /// The chosen Paxos value.
         value: Value<P>,
     },
     /// The replica installed another replica's snapshot, which covers all slots up to this one.
     Installed {
-        /// The slot.
+        /// The last slot that the snapshot covers.
         slot: Slot,
     },
-    /// Carries only the chosen prefix, when no other record is available to piggyback it on.
+    /// Persists only the chosen prefix (commit index), when there is no other record to piggyback it on.
     Chosen,
 }
 
@@ -51,49 +51,49 @@ pub enum Action<P> {
     Persist {
         /// The record's sequence number.
         seq: RecordSeq,
-        /// The replica's chosen prefix, which the record carries.
+        /// The replica's chosen prefix (commit index), to be stored in the record.
         chosen: Slot,
-        /// The record.
+        /// The WAL record to append.
         record: Record<P>,
     },
-    /// Send now.
+    /// Send a message now, without waiting for the WAL.
     Send {
         /// The recipient; never the replica itself.
         to: MemberId,
-        /// The message.
+        /// The message to send.
         message: Message<P>,
     },
-    /// Send when record `seq` and all before it are durable; never earlier.
+    /// Send a vote once WAL record `seq` and all before it are durable; never earlier.
     SendAfter {
         /// The record that must be durable first.
         seq: RecordSeq,
         /// The recipient; never the replica itself.
         to: MemberId,
-        /// The vote.
+        /// The vote to send.
         vote: Vote<P>,
     },
-    /// The chosen prefix has grown to `up_to`: apply in order.
+    /// The chosen prefix (commit index) has grown to `up_to`: apply the new slots in order.
     Chosen {
         /// The new end of the chosen prefix.
         up_to: Slot,
     },
     /// Answer a catch-up request: send chosen values starting at `from`, from memory or from the WAL.
     ServeLearn {
-        /// The requester.
+        /// The replica that sent the catch-up request.
         to: MemberId,
         /// The first slot wanted; at most the chosen prefix.
         from: Slot,
         /// The approximate size limit of the response, in bytes.
         bytes: u32,
     },
-    /// This replica became leader at `ballot`. It accepts proposals once its epoch start is chosen.
+    /// This replica became leader at `ballot`. It accepts proposals once its epoch start (initial no-op) is chosen.
     Elected {
-        /// Its ballot.
+        /// The new leader's ballot.
         ballot: Ballot,
     },
     /// This replica no longer leads: the outcome of anything in flight is unknown.
     SteppedDown {
-        /// The ballot it led.
+        /// The ballot at which this replica was leader.
         ballot: Ballot,
     },
     /// This replica follows the leader of `ballot` from now on.
@@ -105,9 +105,9 @@ pub enum Action<P> {
     Reconfigured,
     /// A learner has caught up with this leader, and may be promoted to voter.
     CaughtUp {
-        /// The replica.
+        /// The learner that has caught up.
         learner: MemberId,
     },
-    /// Restart the timer, even if its kind has not changed.
+    /// Restart the group's timer ([`crate::Replica::timer`]), even if its kind has not changed.
     RestartTimer,
 }

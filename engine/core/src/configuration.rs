@@ -28,31 +28,31 @@ use crate::planted::{Bug, is};
 /// The most voters that a group can have.
 pub const VOTERS_MAX: usize = 15;
 
-/// One voter.
+/// A voting member of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Voter {
-    /// Its id in the group, never reused.
+    /// The voter's id in its group, never reused.
     pub member: MemberId,
-    /// The node that hosts it.
+    /// The node that hosts the voter.
     pub node: u64,
     /// The replica, which identifies the WAL that holds its votes.
     pub replica: ReplicaId,
 }
 
 impl Voter {
-    /// Whether it stores votes but no payloads.
+    /// Whether this voter is a witness: it stores votes but no payloads.
     #[must_use]
     pub fn is_witness(&self) -> bool {
         self.replica.is_witness()
     }
 }
 
-/// How many voters each phase needs.
+/// The quorum sizes of the two Paxos phases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Quorums {
-    /// To elect a leader.
+    /// The votes needed to elect a leader.
     pub phase_1: usize,
-    /// To choose a value, hold a lease, or confirm a ReadIndex.
+    /// The votes needed to choose a value, hold a lease, or confirm a ReadIndex.
     pub phase_2: usize,
 }
 
@@ -86,13 +86,13 @@ impl Quorums {
 /// The voters of a group.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Configuration {
-    /// Counts the changes; 0 is the initial configuration.
+    /// The number of membership changes so far; 0 is the initial configuration.
     pub version: u64,
     /// The id of the next new voter.
     pub next_member: u16,
     /// The phase-2 quorum size; 0 means a majority. Adding or removing voters leaves it unchanged.
     pub phase_2: u16,
-    /// The voters, at most one per node. Empty if this replica does not know them yet, or the group has ended.
+    /// The voters, at most one per node. Empty if this replica does not know them yet, or the group was dropped.
     pub voters: Vec<Voter>,
 }
 
@@ -119,7 +119,7 @@ impl Configuration {
         next.with_phase_2(phase_2)
     }
 
-    /// How many voters each phase needs.
+    /// The quorum sizes of the two Paxos phases.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         Quorums::of(self.voters.len(), self.phase_2)
@@ -179,13 +179,13 @@ impl Configuration {
         (!next.voters.is_empty() && next.is_legal()).then_some(next)
     }
 
-    /// The configuration that ends the group: it has no voters, so no later slot is ever chosen.
+    /// The final configuration, which drops the group: it has no voters, so no later slot is ever chosen.
     #[must_use]
     pub fn end(&self) -> Self {
         Self { version: self.version + 1, next_member: self.next_member, phase_2: 0, voters: Vec::new() }
     }
 
-    /// Whether this configuration ends the group. In version 0, no voters only means that they are not known yet.
+    /// Whether this is a dropped group's final configuration. In version 0, no voters only means "not known yet".
     #[must_use]
     pub fn is_end(&self) -> bool {
         self.version > 0 && self.voters.is_empty()
@@ -249,7 +249,7 @@ pub(crate) struct Electorate {
     /// This replica's member id; `None` for a learner.
     pub(crate) me: Option<MemberId>,
     pub(crate) voters: Vec<MemberId>,
-    /// A subset of `voters`.
+    /// The voters that are witnesses.
     pub(crate) witnesses: Vec<MemberId>,
     pub(crate) quorums: Quorums,
 }

@@ -1,4 +1,4 @@
-//! Decides which chosen batches take effect.
+//! Decides which chosen batches take effect. An *epoch* is a leader's term, begun by its *epoch start* (a no-op).
 //!
 //! Adopting the highest ballot's value slot by slot can, after two leader changes, commit a leader's second proposal
 //! without its first. Every replica runs [`EpochRun`] over the same chosen log, so all agree on which batches to skip.
@@ -9,12 +9,12 @@ use crate::ids::Ballot;
 use crate::planted::{Bug, is};
 use crate::value::{Body, Value};
 
-/// The current epoch, and whether its run of batches is unbroken.
+/// The current leader epoch, and whether its batches have been chosen without gaps since its epoch start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct EpochRun {
-    /// The ballot of the highest epoch start so far. Never decreases.
+    /// The highest ballot among the chosen epoch starts (a new leader's no-ops). Never decreases.
     pub origin: Ballot,
-    /// Whether the run since that epoch start is unbroken.
+    /// Whether no other leader's batch and no no-op was chosen since the current epoch started.
     pub open: bool,
 }
 
@@ -31,7 +31,7 @@ impl EpochRun {
                 self.open = false;
                 false
             }
-            // A configuration is proposed only once all earlier slots are chosen, so it cannot break the run.
+            // A configuration is proposed only once all earlier slots are chosen, so it leaves no gap in the epoch.
             Body::Configuration(_) => false,
             Body::Batch(_) => {
                 self.open &= value.origin == self.origin;

@@ -12,9 +12,9 @@ use crate::value::{Payload, Value};
 /// The contents of one slot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Entry<P> {
-    /// The ballot at which it was accepted here; zero for a value that was only learned as chosen.
+    /// The ballot at which this replica accepted the value; zero if it only learned that the value is chosen.
     pub accepted: Ballot,
-    /// The value.
+    /// The slot's Paxos value.
     pub value: Value<P>,
 }
 
@@ -37,7 +37,7 @@ impl<P: Payload> Log<P> {
         self.floor
     }
 
-    /// The chosen prefix.
+    /// The chosen prefix (commit index): all slots up to here are chosen.
     pub fn chosen(&self) -> Slot {
         self.chosen
     }
@@ -53,7 +53,7 @@ impl<P: Payload> Log<P> {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// For prefetching: reports the memory of the last entry and, most likely, of the next one.
+    /// For prefetching: calls `visit` with the address and size of the last entry and, most likely, the next one.
     pub(crate) fn visit_end(&self, visit: impl FnOnce(*const u8, usize)) {
         let last = self.entries.back().map_or(self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
         visit(last.cast(), 2 * size_of::<Entry<P>>());

@@ -5,7 +5,7 @@
 #[macro_export]
 macro_rules! marks {
     ($feature:tt, $vis:vis enum $mark:ident { $($(#[doc = $doc:literal])+ $name:ident,)+ }) => {
-        /// A rare branch.
+        /// A coverage mark: a rarely taken branch, whose hits are counted.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         $vis enum $mark {
             $($(#[doc = $doc])+ $name,)+
@@ -24,13 +24,13 @@ macro_rules! marks {
             ALL.iter().map(|mark| (*mark, HITS[*mark as usize].load(core::sync::atomic::Ordering::Relaxed)))
         }
 
-        /// Counts a hit.
+        /// Counts a hit of a coverage mark.
         #[cfg(feature = $feature)]
         $vis fn mark(mark: $mark) {
             HITS[mark as usize].fetch_add(1, core::sync::atomic::Ordering::Relaxed);
         }
 
-        /// Does nothing in this build.
+        /// Would count a hit of a coverage mark; does nothing in this build.
         #[cfg(not(feature = $feature))]
         #[inline(always)]
         $vis const fn mark(_: $mark) {}
@@ -48,7 +48,7 @@ marks!(
         PromiseReportsValues,
         /// An Accept below the promise is rejected.
         AcceptBelowPromise,
-        /// Slots chosen before an Accept's ballot are missing here.
+        /// An Accept arrives while this replica lacks slots that were chosen before its ballot.
         AcceptBeforeLearning,
         /// A commit message comes from a leader below the promise.
         CommitBelowPromise,
@@ -70,25 +70,25 @@ marks!(
         PrepareOverNewConnection,
         /// A pre-vote is denied.
         PreVoteRefused,
-        /// A leader is asked for a pre-vote.
+        /// A leader receives a pre-vote request.
         PreVoteAtLeader,
-        /// The followed leader sends a pre-vote.
+        /// A follower receives a pre-vote request from its own leader.
         PreVoteFromLeader,
         /// A promise for another ballot or attempt arrives.
         PromiseStale,
-        /// A report for another ballot or attempt arrives.
+        /// A phase-1b report of an accepted value arrives for another ballot or attempt.
         ReportStale,
         /// A candidate must learn slots that a promise says are chosen.
         PromiseAhead,
-        /// A new leader adopts values.
+        /// A new leader re-proposes values that were accepted under earlier ballots.
         ValuesAdopted,
-        /// A reported value replaces the candidate's own.
+        /// In phase 1, a value accepted at a higher ballot replaces the candidate's best one so far.
         HigherBallotAdopted,
         /// A peer needs slots that precede this ballot or have left memory, and gets only the commit index.
         PeerCatchesUp,
         /// A peer that caught up is sent Accepts again.
         PeerResumes,
-        /// A follower tells a leader where to resume.
+        /// A follower reports a gap, and the leader resends Accepts from there.
         ExpectedRewinds,
         /// An acknowledgement for another ballot arrives.
         AckStale,
@@ -96,11 +96,11 @@ marks!(
         LeaderRejected,
         /// A candidate hears of a higher promise.
         CandidateRejected,
-        /// A stalled leader resends.
+        /// A leader that made no progress during a timeout resends its Accepts.
         ProgressStalled,
-        /// A stalled leader steps down.
+        /// A leader steps down after several timeouts without progress.
         LeaderGivesUp,
-        /// An idle group repeats its announcement.
+        /// An idle group's leader resends its commit index.
         AnnouncedAgain,
         /// A catch-up request times out, and another peer is asked.
         LearnElsewhere,
@@ -108,19 +108,19 @@ marks!(
         LeaderLost,
         /// A follower promises the ballot of a leader whose election it missed.
         FollowedPromised,
-        /// Fewer than a majority elect a leader, as the quorums allow.
+        /// Fewer than a majority elect a leader, as flexible quorums allow.
         ElectedByFew,
-        /// Fewer than a majority choose a value.
+        /// Fewer than a majority choose a value, as flexible quorums allow.
         ChosenByFew,
-        /// Only a witness reports a value: nobody leads until its payload is found.
+        /// In phase 1, only a witness reports a value: nobody leads until its payload is found.
         OnlyAStub,
-        /// A value that a witness reported is found with its payload.
+        /// In phase 1, the payload of a value that a witness reported is found on another replica.
         StubMadeWhole,
         /// A witness's vote substitutes for an unavailable voter's.
         ChosenWithWitness,
-        /// A witness identifies a chosen value that this replica holds.
+        /// During catch-up, a witness names a chosen value whose payload this replica already stores.
         StubLearned,
-        /// A witness identifies a chosen value that this replica must fetch elsewhere.
+        /// During catch-up, a witness names a chosen value whose payload must be fetched from another replica.
         StubNotHeld,
         /// A leader loses its quorum.
         QuorumLost,
@@ -128,9 +128,9 @@ marks!(
         LeaderFollows,
         /// The commit index reaches a slot that was not accepted here at its ballot.
         CommitNotHeld,
-        /// A learned value is written.
+        /// A chosen value received during catch-up is written to the WAL.
         LearnedWritten,
-        /// A learned value was already held.
+        /// A chosen value received during catch-up was already stored.
         LearnedHeld,
         /// Catch-up needs a further request.
         LearnGoesOn,

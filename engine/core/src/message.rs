@@ -5,14 +5,14 @@
 use crate::ids::{Ballot, Slot};
 use crate::value::Value;
 
-/// A message that may be sent only after a record of its sender is durable.
+/// A message that may be sent only after a WAL record of its sender is durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Vote<P> {
     /// Phase 1a. The candidate's own promise is already durable, so a restart cannot reuse `ballot`.
     Prepare {
         /// The candidate's ballot.
         ballot: Ballot,
-        /// The attempt number at this ballot, so that reports from different attempts are not mixed.
+        /// The attempt number at this ballot, so that responses to a retried Prepare are not mixed with earlier ones.
         attempt: u32,
         /// The candidate's configuration version.
         version: u64,
@@ -25,7 +25,7 @@ pub enum Vote<P> {
         ballot: Ballot,
         /// The attempt of the Prepare.
         attempt: u32,
-        /// The acceptor's chosen prefix. The candidate must learn these slots, never propose in them.
+        /// The acceptor's commit index. The candidate must learn the slots up to it, never propose in them.
         chosen: Slot,
         /// How many slots above `chosen` the acceptor holds a value for.
         reports: u32,
@@ -36,11 +36,11 @@ pub enum Vote<P> {
         ballot: Ballot,
         /// The attempt of the Prepare.
         attempt: u32,
-        /// The slot.
+        /// The reported slot.
         slot: Slot,
-        /// The ballot at which it was accepted.
+        /// The ballot at which the sender accepted the value.
         accepted: Ballot,
-        /// The value.
+        /// The accepted Paxos value.
         value: Value<P>,
     },
     /// Phase 2b, cumulative: every slot from the ballot's first to `up_to` is durably accepted by the sender at
@@ -48,14 +48,14 @@ pub enum Vote<P> {
     Accepted {
         /// The leader's ballot.
         ballot: Ballot,
-        /// The end of the unbroken run.
+        /// The last acknowledged slot; there are no gaps before it.
         up_to: Slot,
-        /// The acceptor's persisted chosen prefix: it will never request these slots again.
+        /// The acceptor's persisted commit index: it will never request the slots up to it again.
         stable: Slot,
     },
 }
 
-/// A message that may be sent at once.
+/// A message that may be sent at once, without waiting for the WAL.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message<P> {
     /// Asks whether the receiver would promise this ballot, without changing its promise.
@@ -74,20 +74,20 @@ pub enum Message<P> {
         /// The sender's highest promised ballot.
         promised: Ballot,
     },
-    /// Phase 2a.
+    /// Phase 2a: the leader asks the receiver to accept a value in a slot.
     Accept {
         /// The leader's ballot.
         ballot: Ballot,
-        /// The ballot's first slot: the one after the leader's chosen prefix after phase 1.
+        /// The ballot's first slot: it follows the commit index that the leader had when it was elected.
         first: Slot,
-        /// The slot.
+        /// The slot in which the value is proposed.
         slot: Slot,
-        /// The leader's chosen prefix: slots from `first` up to here were chosen by votes at `ballot`.
+        /// The leader's commit index: slots from `first` up to here were chosen by votes at `ballot`.
         chosen: Slot,
-        /// The value.
+        /// The proposed Paxos value.
         value: Value<P>,
     },
-    /// Reports a gap: the leader must resend from `next`.
+    /// Reports a gap in the received Accepts: the leader must resend from `next`.
     Expected {
         /// The leader's ballot.
         ballot: Ballot,
@@ -105,11 +105,11 @@ pub enum Message<P> {
     Commit {
         /// The leader's ballot.
         ballot: Ballot,
-        /// The ballot's first slot.
+        /// The first slot in which this ballot's leader proposes.
         first: Slot,
-        /// The leader's chosen prefix.
+        /// The leader's chosen prefix (commit index).
         chosen: Slot,
-        /// The low watermark: every voter has persisted this chosen prefix, and will not request it again.
+        /// The low watermark: every voter has persisted this commit index, and will not request earlier slots.
         low: Slot,
         /// The leader made no progress during its last timeout, and may need the receiver's vote.
         stalled: bool,
@@ -121,18 +121,18 @@ pub enum Message<P> {
         /// The approximate size limit of the response, in bytes; zero lets the responder choose.
         bytes: u32,
     },
-    /// A chosen value. Only sent by a replica that knows it to be chosen.
+    /// Catch-up response: one Paxos value. Only sent by a replica that knows it to be chosen.
     Learned {
-        /// The slot.
+        /// The slot in which the value was chosen.
         slot: Slot,
-        /// The last slot of this response; the requester continues after it.
+        /// The last slot of this catch-up response; the requester continues after it.
         through: Slot,
-        /// The value.
+        /// The chosen Paxos value.
         value: Value<P>,
     },
     /// Tells the receiver to catch up: its configuration is outdated, or it is a learner, which gets no Commits.
     Behind {
-        /// The sender's chosen prefix, which includes the current configuration.
+        /// The sender's commit index; the current configuration was chosen at or before it.
         chosen: Slot,
         /// The ballot at which the sender leads, or zero.
         ballot: Ballot,
@@ -158,8 +158,8 @@ pub enum Message<P> {
 pub struct Hint {
     /// The leader's ballot.
     pub ballot: Ballot,
-    /// The ballot's first slot.
+    /// The first slot in which this ballot's leader proposes.
     pub first: Slot,
-    /// The leader's chosen prefix.
+    /// The leader's chosen prefix (commit index).
     pub chosen: Slot,
 }

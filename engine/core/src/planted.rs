@@ -5,13 +5,13 @@
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A bug to plant.
+        /// A deliberate bug, for mutation testing.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Bug {
             $($(#[doc = $doc])+ $name,)+
         }
 
-        /// All bugs.
+        /// All deliberate bugs.
         pub const ALL_BUGS: &[Bug] = &[$(Bug::$name,)+];
     };
 }
@@ -27,17 +27,17 @@ bugs! {
     BallotIsNotRecorded,
     /// A leader's own vote counts before its record is durable.
     OwnVoteCountsEarly,
-    /// Accepting does not promise.
+    /// Accepting a value does not raise the acceptor's promise.
     AcceptPromisesNothing,
     /// A new leader adopts the value accepted at the lowest ballot.
     LowestBallotIsAdopted,
-    /// A new leader adopts only the first open slot and fills nothing after it.
+    /// A new leader re-proposes only the first unchosen slot, and nothing after it.
     OnlyFirstSlotIsAdopted,
     /// A new leader forgets what it has accepted itself.
     OwnValuesAreForgotten,
-    /// A promise reports only the first slots that are open.
+    /// A promise reports the accepted values of only the first unchosen slots.
     ReportsAreCutShort,
-    /// A promise counts before its report is complete.
+    /// A promise counts before all its reports of accepted values have arrived.
     PartialReportsCount,
     /// A promise counts although its chosen prefix is ahead of the candidate's.
     PromisesAheadCount,
@@ -51,7 +51,7 @@ bugs! {
     QuorumsDoNotMeet,
     /// A phase-2 quorum suffices to elect a leader, however small it is.
     Phase1TakesPhase2Quorum,
-    /// A cumulative acknowledgement runs over slots held from older ballots.
+    /// A cumulative acknowledgement also covers slots accepted at older ballots.
     OldSlotsAreAcknowledged,
     /// A new leader treats a value that only witnesses report as no value.
     StubIsTakenForEmpty,
@@ -65,9 +65,9 @@ bugs! {
     HeldValuesAreNotCompared,
     /// Records carry the last accepted slot as the chosen prefix.
     UnchosenIsRecordedChosen,
-    /// Every batch takes effect, even a void one.
+    /// Every chosen batch takes effect, even one that a leader change has voided.
     VoidTakesEffect,
-    /// A session accepts any higher or repeated sequence number.
+    /// A client session accepts any higher or repeated sequence number.
     SessionsTakeAll,
     /// A `Proposer` continues after a rejection.
     HandlesStayOpen,
@@ -77,25 +77,25 @@ bugs! {
     MachinesAreFedAgain,
     /// Recovery forgets promises.
     PromisesAreForgotten,
-    /// Summaries do not carry the promise, so it is deleted with the segment that holds it.
+    /// Group summaries do not carry the promise, so it is deleted with the WAL segment that holds it.
     SummariesForgetPromises,
-    /// Segments are deleted although voters may still request their contents.
+    /// WAL segments are deleted although voters may still request their contents.
     SegmentsGoUnasked,
-    /// Segments are deleted although state machines may still need their contents.
+    /// WAL segments are deleted although state machines may still need their contents.
     MachinesAreForgotten,
-    /// Values leave memory before they can be read from the disk.
+    /// Paxos values are evicted from memory before they can be read from the disk.
     ValuesLeaveEarly,
     /// The WAL tail that recovery kept is not synced. Injected by the simulator.
     TailIsNotFlushed,
     /// A failed write counts as successful, as with a driver that retries. Injected by the simulator.
     FailedWritesCount,
-    /// A stale frame in a recycled segment counts. Injected by the WAL.
+    /// Recovery accepts a stale WAL frame in a recycled segment. Injected by the WAL.
     StaleFramesCount,
-    /// The checksum of a frame's body is not checked. Injected by the WAL.
+    /// The checksum of a WAL frame's body is not checked. Injected by the WAL.
     BodiesAreNotChecked,
     /// Recovery checks each segment in isolation, so damage in an older one passes for a torn tail.
     SegmentsAreReadAlone,
-    /// A frame at the wrong location, from a misdirected write, counts. Injected by the WAL.
+    /// Recovery accepts a WAL frame that a misdirected write put at the wrong location. Injected by the WAL.
     FramesCountAnywhere,
     /// A configuration is proposed while other slots are in flight.
     ConfigurationOvertakes,
@@ -105,9 +105,9 @@ bugs! {
     WipedReplicaVotes,
     /// The end of the WAL is not compared with what peers have seen of it. Injected by the shard.
     LogEndIsNotChecked,
-    /// An ended or unknown session is treated as a new one.
+    /// An ended or unknown client session is treated as a new one.
     UnknownSessionsAreNew,
-    /// Ended sessions come back after a restart.
+    /// Ended client sessions come back after a restart.
     EndedSessionsComeBack,
     /// A lease starts when a heartbeat's response arrives, not when the heartbeat was sent.
     LeasesCountFromReceipt,
@@ -115,7 +115,7 @@ bugs! {
     RestartForgetsSupport,
     /// A leader still serves lease reads during a leadership transfer.
     LeaseIsKeptInTransfer,
-    /// A read is confirmed by a round that began before the read arrived.
+    /// A ReadIndex is confirmed by a quorum round that began before the read arrived.
     OlderRoundsConfirm,
     /// Installing a snapshot forgets the promise.
     InstallForgetsPromise,
@@ -123,45 +123,45 @@ bugs! {
     CheckpointsAreInstalledEarly,
     /// The checksums of a checkpoint's chunks are not checked.
     ChunksAreNotChecked,
-    /// Segments are deleted although readers have pinned them.
+    /// WAL segments are deleted although log readers have pinned them.
     PinsAreIgnored,
     /// Votes of a group are written to the WAL before the record that creates the group.
     GroupsAreNotRecorded,
     /// A group runs on its new shard before that shard holds its records durably.
     GroupsMoveEarly,
-    /// A migrated group is dropped before its catalog's log records the deletion.
+    /// A group that migrated to another shard is deleted before the catalog's log records the drop.
     GuestsGoEarly,
-    /// A lagging voter stays rate-limited while its leader waits for it.
+    /// A lagging voter's catch-up stays rate-limited while its leader waits for its vote.
     LaggardsNeverHurry,
     /// Replicas do not compare checksums of their applied entries.
     ChainsAreNotCompared,
     /// A voter that migrates to another shard forgets its lease grant.
     MovedVotersAreFree,
-    /// A group recreated under an old id gets the uid of its predecessor.
+    /// A group recreated under an old id gets the unique id (uid) of its predecessor.
     UidsAreUsedAgain,
     /// A checkpoint claims to cover a large entry of which only the first parts have arrived.
     HalfEntriesAreSaved,
-    /// A leader serves before its adopted values and epoch start are chosen.
+    /// A new leader serves requests before its re-proposed values and its initial no-op are chosen.
     LeadersServeAtOnce,
     /// Installing a snapshot forgets the votes above it.
     InstallForgetsVotes,
     /// A lagging replica is sent values that are accepted but not chosen.
     UnchosenIsServed,
-    /// Segments are deleted although they hold the only copy of values accepted but not chosen, as in idle groups.
+    /// WAL segments are deleted although they hold the only copy of accepted but unchosen values, as in idle groups.
     UnchosenIsTrimmed,
     /// Durations are compared as if all clocks ran at the same rate.
     DriftIsIgnored,
-    /// Responses that do not fit into a turn are never sent.
+    /// Responses that do not fit into one iteration of the event loop are never sent.
     AnswersAreDropped,
     /// A busy group does not announce its low watermark, so followers never trim.
     BusyGroupsAreNotTold,
     /// Files are named without a sync of their directory. Injected by the simulator's disk.
     NamesAreNotSynced,
-    /// A sync also counts for a write that the kernel did not include in it. Injected by the simulator.
+    /// An fsync also counts for a write that the kernel did not include in it. Injected by the simulator.
     SyncsCountAlone,
     /// A single unreadable page prevents the WAL from opening. Injected by the WAL.
     UnreadablePagesKeepShut,
-    /// Segments are deleted despite a group's retention policy.
+    /// WAL segments are deleted despite a group's retention policy.
     PromisesToKeepAreIgnored,
     /// A group's retention window also counts other groups' writes.
     WindowsCountNeighbours,
@@ -169,9 +169,9 @@ bugs! {
     CopiesAreForgotten,
     /// A retried create mistakes any group with that id for its own.
     RivalGroupsCountAsOwn,
-    /// A conditional drain is checked only against applied drains, not those in flight.
+    /// A conditional node drain is checked only against applied drains, not those in flight.
     DrainsInFlightAreIgnored,
-    /// A node that is about to be forgotten gets a vote.
+    /// A node that is about to be removed from the cluster is made a voter.
     FencedNodesGetVotes,
     /// A node that gets a group back reuses its old replica incarnation, without that replica's votes.
     StaysAreOneReplica,
@@ -179,11 +179,11 @@ bugs! {
     OldReportsSettle,
     /// A leader with a stale catalog reverts the voters to that catalog's placement.
     OldPlacementsAreFollowed,
-    /// A move counts as done before the new voters have the log.
+    /// A replica move counts as done before the new voters have the log.
     MovesSettleEarly,
     /// A replica that has moved away is recreated, empty, when its node starts.
     MovedReplicasComeBack,
-    /// The successor of a group's only voter leads below its epoch.
+    /// The replacement of a group's only voter leads at a ballot below the log's last epoch.
     EpochsGoBack,
     /// A replica drops its log for a checkpoint that it does not fetch, since its state machine has applied as much.
     AppliedCountsAsDurable,
@@ -193,11 +193,11 @@ bugs! {
     GuestsStayApart,
     /// Thousands of elections restart before a slow host can respond to them.
     CrowdsAreImpatient,
-    /// While a node is down, all groups repeat their announcements twice a second, however many they are.
+    /// While a node is down, all groups resend their commit index twice a second, however many they are.
     GroupsNeverLinger,
-    /// Each of many groups writes what is chosen to all logs in every short pause.
+    /// Each of many groups persists its commit index on all voters in every short idle pause.
     PausesAreRecorded,
-    /// A group is asked for a checkpoint only once it holds back the oldest segment.
+    /// A group is asked for a checkpoint only once it blocks reclaiming the oldest WAL segment.
     CheckpointsWaitInLine,
     /// A stopping node exits before it has written its buffered records.
     StopsWriteNothing,
@@ -217,13 +217,13 @@ bugs! {
     StopsWaitForEver,
     /// Elections time out before slow disks have made the promises durable.
     ElectionsOutrunDisks,
-    /// Each segment begins with the summaries of all groups, however large they are.
+    /// Each WAL segment begins with the state summaries of all groups, however large they are.
     SummariesFillTheLog,
-    /// A follower with a full disk keeps accepting values, and uses up the reserve.
+    /// A follower with a full disk keeps accepting values, and uses up the WAL's reserved space.
     FollowersTakeTheReserve,
-    /// A follower keeps a reserve only after a segment allocation has failed.
+    /// A follower reserves WAL space only after a segment allocation has failed.
     FreeSpaceIsIgnored,
-    /// A witness drops the announcements that arrive before it may vote.
+    /// A witness drops the leader's Commit messages that arrive before it may vote.
     WitnessesMissTheirLeader,
     /// A proposer is answered while an apply thread has yet to apply its entry.
     AnswersOutrunApplyThreads,
@@ -244,19 +244,19 @@ bugs! {
 #[cfg(feature = "planted")]
 static PLANTED: core::sync::atomic::AtomicU32 = core::sync::atomic::AtomicU32::new(u32::MAX);
 
-/// Plants a bug in the whole process, or removes it.
+/// Enables a deliberate bug in the whole process; `None` disables it.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
 }
 
-/// Whether this bug is planted.
+/// Whether this deliberate bug is enabled.
 #[cfg(feature = "planted")]
 pub fn is(bug: Bug) -> bool {
     PLANTED.load(core::sync::atomic::Ordering::Relaxed) == bug as u32
 }
 
-/// Whether this bug is planted: never, in this build.
+/// Whether this deliberate bug is enabled: never, in this build.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 pub const fn is(_: Bug) -> bool {

@@ -33,7 +33,7 @@ pub mod transfer;
 /// A replica's startup parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Config {
-    /// This replica.
+    /// This replica's id.
     pub replica: ReplicaId,
     /// The initial configuration. Empty if it is unknown, or must not count for this replica: the replica then votes
     /// only once a chosen configuration includes it.
@@ -55,7 +55,7 @@ pub struct Recovered<P> {
     pub floor: Slot,
     /// The last configuration chosen up to `floor`, if there was any.
     pub configuration: Option<Configuration>,
-    /// The chosen prefix; at least `floor`.
+    /// The chosen prefix (commit index); at least `floor`.
     pub chosen: Slot,
     /// The values from `floor + 1` on, with the ballot at which each was accepted.
     pub entries: Vec<(Ballot, Value<P>)>,
@@ -112,7 +112,7 @@ pub struct Replica<P> {
     // Hot fields first: see `HOT_BYTES`.
     pub(crate) role: Role<P>,
     records: RecordSeq,
-    /// The chosen prefix that the last record carries.
+    /// The chosen prefix (commit index) stored in the last WAL record.
     pub(crate) chosen_recorded: Slot,
     /// The low watermark: see [`Replica::low`].
     pub(crate) low: Slot,
@@ -123,19 +123,19 @@ pub struct Replica<P> {
     pub(crate) configuration: Configuration,
     pub(crate) config: Config,
 
-    /// The slot that holds the configuration.
+    /// The slot in which the current configuration was chosen.
     pub(crate) configured_at: Slot,
     /// The voters of the previous configuration.
     pub(crate) former: Vec<Voter>,
     /// The leader as known to a learner, which does not follow it.
     pub(crate) known_leader: Option<Ballot>,
-    /// The peer that a learner asks next.
+    /// The peer to which a learner sends its next catch-up request.
     pub(crate) next_source: usize,
-    /// The peers that a learner may ask; empty means all.
+    /// The peers to which a learner may send catch-up requests; empty means all.
     pub(crate) sources: Vec<usize>,
-    /// The chosen prefix of the peer that sent the last learned value.
+    /// The commit index of the peer that sent the last catch-up response.
     pub(crate) sender_chosen: Slot,
-    /// The highest round seen since the last campaign.
+    /// The highest ballot round seen since this replica last campaigned.
     pub(crate) round_seen: u64,
 }
 
@@ -144,7 +144,7 @@ pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 impl<P: Payload> Replica<P> {
     /// For prefetching: the number of leading bytes that hold the replica's role.
     pub const ROLE_BYTES: usize = size_of::<Role<P>>();
-    /// For prefetching: the number of leading bytes that an ordinary slot touches.
+    /// For prefetching: the number of leading bytes of this struct that replicating a slot normally touches.
     pub const HOT_BYTES: usize = core::mem::offset_of!(Self, configured_at);
 
     /// How many slots are known to be chosen elsewhere and not yet learned here.
@@ -188,13 +188,13 @@ impl<P: Payload> Replica<P> {
             records: RecordSeq(0),
             low: Slot::ZERO,
         };
-        // A new replica is no leader, so the actions can be discarded.
+        // A new replica is not a leader, so the resulting actions can be discarded.
         replica.adopt_configurations(recovered.floor, &mut Vec::new());
         replica.check_invariants();
         replica
     }
 
-    /// The slots in memory.
+    /// The in-memory tail of the log.
     pub fn log(&self) -> &Log<P> {
         &self.acceptor.log
     }
@@ -229,7 +229,7 @@ impl<P: Payload> Replica<P> {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The leader's ballot, if this replica leads and its epoch start is chosen.
+    /// The leader's ballot, if this replica leads and its epoch start (initial no-op) is chosen.
     pub fn epoch(&self) -> Option<Ballot> {
         match &self.role {
             Role::Leader(leader) if leader.open || is(Bug::LeadersServeAtOnce) => Some(leader.ballot),
@@ -237,7 +237,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The low watermark: every voter has persisted this chosen prefix, and will not request it again.
+    /// The low watermark: every voter has persisted this commit index, and will not request earlier slots.
     pub fn low(&self) -> Slot {
         self.low
     }
@@ -275,7 +275,7 @@ impl<P: Payload> Replica<P> {
         self.sources = peers;
     }
 
-    /// Handles a message.
+    /// Handles a message from another replica of the group.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
         self.check_invariants();
         match message {
@@ -307,7 +307,7 @@ impl<P: Payload> Replica<P> {
             Message::Reject { ballot, promised } => self.on_reject(ballot, promised, out),
             Message::Commit { ballot, first, chosen, low, .. } => {
                 if ballot < self.promised() && ballot.member == from {
-                    // The sender is a stale leader. In an idle group, nothing else would tell it.
+                    // The sender is a stale leader. In an idle group, only this Reject tells it so.
                     mark(Mark::CommitBelowPromise);
                     let promised = self.promised();
                     out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
@@ -334,14 +334,14 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Handles a hint. It triggers no catch-up: the Commit that follows does.
+    /// Handles a commit index [`Hint`]. It triggers no catch-up: the Commit that follows does.
     pub fn receive_hint(&mut self, from: MemberId, hint: Hint, out: Out<'_, P>) {
         if self.is_voting_peer(from) {
             self.on_commit(hint.ballot, hint.first, hint.chosen, out);
         }
     }
 
-    /// Handles a vote.
+    /// Handles a Prepare, a promise, a phase-1b report or an acknowledgement from another replica.
     pub fn receive_vote(&mut self, from: MemberId, vote: Vote<P>, out: Out<'_, P>) {
         self.check_invariants();
         if let Vote::Prepare { version, .. } = &vote
@@ -369,7 +369,7 @@ impl<P: Payload> Replica<P> {
         !matches!(self.role, Role::Follower)
     }
 
-    /// Reports that record `seq` and all earlier ones are durable.
+    /// Reports that WAL record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
         self.check_invariants();
         assert!(seq <= self.records, "a record that was never appended cannot be durable");
@@ -393,7 +393,7 @@ impl<P: Payload> Replica<P> {
             Timer::Progress => self.on_progress_timeout(out),
             Timer::Learn => {
                 mark(Mark::LearnElsewhere);
-                // Try another peer: this one may be down.
+                // Send the catch-up request to another peer: this one may be down.
                 let learning = self.learning.take();
                 match learning {
                     Some(learning) if self.votes() => self.learn_after(learning.from, learning.target, out),
@@ -455,7 +455,7 @@ impl<P: Payload> Replica<P> {
         &self.electorate.voters
     }
 
-    /// How many voters each phase needs.
+    /// The quorum sizes of the two Paxos phases.
     pub fn quorums(&self) -> Quorums {
         self.electorate.quorums
     }
@@ -493,7 +493,7 @@ impl<P: Payload> Replica<P> {
         self.records
     }
 
-    /// The last record. Once it is durable, so is everything appended so far.
+    /// The last WAL record's sequence number. Once that record is durable, so is everything appended so far.
     pub(crate) fn last_record(&self) -> RecordSeq {
         self.records
     }
@@ -546,7 +546,7 @@ impl<P: Payload> Replica<P> {
         }
         self.choose(up_to, out);
         if self.votes() && self.learning.is_some_and(|learning| learning.target <= self.log().chosen()) {
-            // The target is reached. A request for later slots would get no response.
+            // Catch-up has reached its target slot. A request for later slots would get no response.
             mark(Mark::LearnOvertaken);
             self.end_learning(out);
         }
@@ -561,8 +561,8 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Requests chosen values from `from`, up to at least `target`. A witness can only identify them, which helps only
-    /// a replica that holds their payloads.
+    /// Sends `from` a catch-up request for the chosen values up to at least `target`. A witness can only identify them,
+    /// which helps only a replica that holds their payloads.
     pub(crate) fn learn(&mut self, from: MemberId, target: Slot, out: Out<'_, P>) {
         if target <= self.log().chosen() {
             return;
@@ -628,7 +628,6 @@ impl<P: Payload> Replica<P> {
         self.end_learning(out);
     }
 
-    /// Finishes catching up.
     fn end_learning(&mut self, out: Out<'_, P>) {
         self.learning = None;
         out.push(Action::RestartTimer);
@@ -674,12 +673,12 @@ impl<P: Payload> Replica<P> {
         self.config.replica.is_witness()
     }
 
-    /// Whether the value is a stub, and this replica needs the payload.
+    /// Whether the value is a witness's stub (a header without payload), and this replica needs the payload.
     pub(crate) fn lacks_payload(&self, value: &Value<P>) -> bool {
         value.is_stub() && !self.is_witness()
     }
 
-    /// The form in which this replica stores a value.
+    /// The form in which this replica stores a Paxos value: on a witness, a stub without the payload.
     pub(crate) fn stored_form(&self, value: Value<P>) -> Value<P> {
         if self.is_witness() { value.stub() } else { value }
     }

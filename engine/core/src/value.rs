@@ -1,4 +1,4 @@
-//! The values stored in slots.
+//! The Paxos values stored in a log's slots.
 
 use alloc::boxed::Box;
 
@@ -14,32 +14,32 @@ pub trait Payload: Clone {
     #[must_use]
     fn stub(&self) -> Self;
 
-    /// Whether the bytes are missing.
+    /// Whether this is a witness's stub: metadata without the batch's bytes.
     fn is_stub(&self) -> bool;
 
-    /// Whether the metadata of both match. This only detects corruption: (slot, origin) identifies a batch.
+    /// Whether two batches have the same metadata. This only detects corruption: (slot, origin) identifies a batch.
     fn agrees(&self, other: &Self) -> bool;
 }
 
-/// The kinds of values.
+/// The kinds of Paxos values.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Body<P> {
     /// A batch of entries.
     Batch(P),
     /// Fills a hole: a slot below the highest reported one that was empty in a whole phase-1 quorum.
     Noop,
-    /// Follows the values that a new leader adopted, and precedes its own batches (Raft's no-op on election).
+    /// A new leader's no-op, as in Raft: it follows the re-proposed values and precedes the leader's own batches.
     EpochStart,
-    /// The voters from the next slot on.
+    /// A membership change: the voters from the next slot on.
     Configuration(Box<Configuration>),
 }
 
-/// A value with its origin: the ballot that first proposed it. (slot, origin) identifies a value.
+/// A Paxos value with its origin: the ballot that first proposed it. (slot, origin) identifies a value.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Value<P> {
     /// The ballot that first proposed this value; re-proposing keeps it.
     pub origin: Ballot,
-    /// The contents.
+    /// The batch, no-op or configuration.
     pub body: Body<P>,
 }
 
@@ -59,7 +59,7 @@ impl<P: Payload> Value<P> {
         matches!(&self.body, Body::Batch(payload) if payload.is_stub())
     }
 
-    /// Whether this is the full value of `stub`, which must be from the same slot.
+    /// Whether this is the full value for `stub`, a witness's copy without payload. Both must be from the same slot.
     pub(crate) fn completes(&self, stub: &Self) -> bool {
         let agrees = match (&self.body, &stub.body) {
             (Body::Batch(payload), Body::Batch(other)) => payload.agrees(other),
@@ -68,7 +68,7 @@ impl<P: Payload> Value<P> {
         agrees && self.origin == stub.origin && !self.is_stub()
     }
 
-    /// Size for the in-flight limit.
+    /// The value's size in bytes, for the in-flight limit.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.body {
             Body::Batch(payload) => u64::from(payload.bytes()),

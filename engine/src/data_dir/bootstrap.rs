@@ -24,7 +24,7 @@ pub enum Origin {
     Replacement,
 }
 
-/// A peer's response to a bootstrap inquiry.
+/// A peer's response when a node with an empty volume asks what the peer knows of it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Answer {
     /// The peer has no data directory either.
@@ -42,11 +42,11 @@ pub(crate) enum Answer {
 pub(crate) enum Undecided {
     /// A peer that has not responded may know this node.
     Unanswered,
-    /// Too few peers are running to make a replacement a voter. Until enough are, the old volume may still be needed.
+    /// Too few peers are running to make a replacement node a voter. Until enough are, the old volume may be needed.
     NoMajority,
 }
 
-/// Decides from the other members' responses; `None` stands for no response.
+/// Decides from the other members' responses how this node enters the cluster; `None` stands for no response.
 pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     if answers.contains(&Some(Answer::KnowsNode)) {
         let running = answers.iter().flatten().filter(|answer| **answer != Answer::Empty).count();
@@ -60,7 +60,7 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     }
 }
 
-/// The handshakes of a node without a data directory.
+/// Builds and answers handshakes for a node that has no data directory yet.
 #[derive(Clone)]
 pub(crate) struct Inquirer {
     identity: Identity<'static>,
@@ -85,13 +85,13 @@ impl Inquirer {
         Self { identity, members }
     }
 
-    /// See [`Hello::is_inquiry`].
+    /// The hello that asks a peer what it knows of this node: see [`Hello::is_inquiry`].
     pub(crate) fn inquiry(&self, target_node: NodeId) -> Hello {
         let Identity { cluster, node, founding, shard_count, first_shards, phase_2, .. } = self.identity;
         Hello { node, shard_count, first_shards, phase_2, founding, ..Hello::bare(Role::Peer, cluster, target_node) }
     }
 
-    /// This node's reply to any hello.
+    /// The reply of this node, which has no data directory yet, to any handshake.
     pub(crate) fn reply_to(&self, hello: &Hello) -> HelloReply {
         let reply =
             |status| HelloReply::bare(status, self.identity.node, "its volume is empty, and it waits for its peers");
@@ -106,7 +106,7 @@ impl Inquirer {
         }
     }
 
-    /// Interprets the reply to an inquiry; `None` if the peer is busy or the two configs conflict.
+    /// Interprets a peer's reply to a bootstrap inquiry; `None` if the peer is busy or the two configs conflict.
     ///
     /// This relies on the order of the peer's checks: the incarnation, then the cluster's shape, and the group count
     /// last.

@@ -26,7 +26,7 @@ pub enum DirectoryError {
     /// possible.
     #[error("{path} belongs to {theirs}, but the configuration says {ours}: correct `dir` or the configuration")]
     Foreign {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
         /// The identity stored in the data directory.
         theirs: String,
@@ -40,11 +40,11 @@ pub enum DirectoryError {
          `synod group drop`"
     )]
     Groups {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
-        /// The value that the data directory was created with.
+        /// The number of static groups that the data directory was created with.
         theirs: u64,
-        /// The value in the config.
+        /// The number of static groups in the config.
         ours: u64,
     },
     /// The static groups were created with a different phase-2 quorum.
@@ -53,11 +53,11 @@ pub enum DirectoryError {
          quorums of an existing group are changed with `synod member quorum`"
     )]
     Quorum {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
-        /// The value that the data directory was created with.
+        /// The phase-2 quorum that the data directory was created with.
         theirs: u16,
-        /// The value in the config.
+        /// The phase-2 quorum in the config.
         ours: u16,
     },
     /// The data directory and the config disagree on whether the node is a witness.
@@ -67,7 +67,7 @@ pub enum DirectoryError {
         if *.witness { "belongs to a witness, which keeps no entries" } else { "does not belong to a witness" }
     )]
     Kind {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
         /// Whether the data directory belongs to a witness.
         witness: bool,
@@ -90,15 +90,15 @@ pub enum DirectoryError {
          directory uses). Nothing was changed"
     )]
     Format(PathBuf),
-    /// The data directory was retired by a repair: its groups continue elsewhere.
+    /// The data directory was retired by a repair: its groups now run from another data directory.
     #[error(
         "{path} was repaired: {text}. It must not be started again, or there would be two histories. If the repaired \
          node is lost as well, remove {path}/repaired"
     )]
     Repaired {
-        /// The directory.
+        /// The retired data directory.
         path: PathBuf,
-        /// Where the groups continue.
+        /// Says which data directory now has the groups.
         text: String,
     },
     /// The node never ran, so there is nothing to repair.
@@ -113,15 +113,15 @@ pub enum DirectoryError {
     /// A file system operation failed.
     #[error("{path}: {error}{}", hint(error))]
     Io {
-        /// The file.
+        /// The file or directory that was accessed.
         path: PathBuf,
-        /// The error.
+        /// The I/O error.
         error: io::Error,
     },
 }
 
 impl DirectoryError {
-    /// The error for an invalid sealed file.
+    /// The error for a metadata file that is damaged or has another release's format.
     pub(crate) fn broken(file: PathBuf, broken: Broken) -> Self {
         match broken {
             Broken::Damaged => Self::Damaged(file),

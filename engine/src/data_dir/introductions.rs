@@ -14,17 +14,17 @@ use crate::data_dir::sealed::{self, Broken};
 
 const MAGIC: [u8; 8] = *b"SYNODINT";
 const FORMAT: u32 = 1;
-const INTRODUCED: &str = "introduced";
+const REGISTRATIONS_FILE: &str = "introduced";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct IntroducedV1 {
-    /// The incarnation of the data directory that owns this file.
+    /// The random id (incarnation) of the data directory that owns this file.
     owner: u128,
-    /// The registrations, in their wire encoding.
+    /// The node registrations, in their wire encoding.
     list: Vec<u8>,
 }
 
-/// The registrations that a node knows, and the file that stores them.
+/// The node registrations (ids and addresses) that this node knows, and the file that stores them.
 #[derive(Debug)]
 pub(crate) struct IntroductionsFile {
     dir: PathBuf,
@@ -33,9 +33,9 @@ pub(crate) struct IntroductionsFile {
 }
 
 impl IntroductionsFile {
-    /// Loads the file. A missing file means no registrations; if it was lost, the other nodes resend them.
+    /// Loads the node registrations. A missing file means none; if it was lost, the other nodes resend them.
     pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DirectoryError> {
-        let file = dir.join(INTRODUCED);
+        let file = dir.join(REGISTRATIONS_FILE);
         let known = match sealed::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Introductions::default(),
             read => {
@@ -50,12 +50,12 @@ impl IntroductionsFile {
         Ok(Self { dir: dir.to_owned(), owner, known: Mutex::new(known) })
     }
 
-    /// A copy of the current registrations.
+    /// A copy of the current node registrations.
     pub(crate) fn now(&self) -> Introductions {
         self.known().clone()
     }
 
-    /// Applies `change` and persists the result. Returns the closure's result, and whether anything changed.
+    /// Applies `change` to the node registrations and persists them. Returns its result, and whether anything changed.
     ///
     /// # Errors
     /// When the write fails; nothing has changed then.
@@ -65,7 +65,7 @@ impl IntroductionsFile {
         let result = change(&mut next);
         let changed = next != *known;
         if changed {
-            sealed::replace(&self.dir, INTRODUCED, &encode(self.owner, next.list()))?;
+            sealed::replace(&self.dir, REGISTRATIONS_FILE, &encode(self.owner, next.list()))?;
             *known = next;
         }
         Ok((result, changed))
@@ -144,7 +144,7 @@ mod tests {
     fn every_bit_of_the_file_counts_and_it_belongs_to_its_directory() {
         let dir = tempfile::tempdir().unwrap();
         assert!(introduce(&IntroductionsFile::open(dir.path(), OWNER).unwrap(), 4));
-        let file = dir.path().join(INTRODUCED);
+        let file = dir.path().join(REGISTRATIONS_FILE);
         let sound = fs::read(&file).unwrap();
         for bit in 0..8 * sound.len() {
             let mut bytes = sound.clone();

@@ -40,7 +40,7 @@ pub(crate) use formats::FormatsInUse;
 
 const MAGIC: [u8; 8] = *b"SYNODMET";
 pub(crate) const FORMAT: u32 = 8;
-/// [`FORMAT`] followed by [`FormatsInUse`]. Only written once a format is in use.
+/// The `meta` version that adds [`FormatsInUse`] to [`FORMAT`]. Only written once that list is not empty.
 pub(crate) const FORMAT_MARKED: u32 = 9;
 pub(super) const META: &str = "meta";
 const LOCK: &str = "lock";
@@ -49,7 +49,7 @@ const ERA: &str = "era-";
 /// How long to wait for the data directory's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many WALs of earlier eras are remembered; the oldest are evicted first.
+/// How many WALs from before reshardings are remembered; the oldest are evicted first.
 const PAST_LOGS_MAX: usize = 1 << 14;
 
 /// The content of the `meta` file.
@@ -65,21 +65,21 @@ pub(crate) struct MetaV8 {
     pub(crate) phase_2: u16,
     /// The node's replicas are witnesses.
     pub(crate) witness: bool,
-    /// The number of reshardings so far. Only this era's WALs are valid.
+    /// The number of reshardings so far. Only the WALs created by the last one are valid.
     pub(crate) era: u64,
-    /// By shard.
+    /// The WAL ids, indexed by shard.
     pub(crate) logs: Vec<LogIds>,
     /// The initial replica ids, one for each of the cluster's original shards.
     pub(crate) first: Vec<u128>,
-    /// The replica ids from renewals; later ones take precedence.
+    /// The replica ids assigned when a damaged WAL was replaced; later ones take precedence.
     pub(crate) renewed: Vec<Renewed>,
-    /// The WALs of earlier eras, oldest first.
+    /// The WALs from before reshardings, oldest first.
     pub(crate) past: Vec<PastLog>,
     /// The data directory replaces a lost one, so its replicas are not initial members.
     pub(crate) replacement: bool,
     /// The groups that have migrated between shards, and where they are now.
     pub(crate) moved: Vec<MigratedGroup>,
-    /// Stored beside the other fields, in [`FORMAT_MARKED`].
+    /// The newer data formats in use. Serialized after the other fields, and only in [`FORMAT_MARKED`].
     #[rkyv(with = rkyv::with::Skip)]
     pub(crate) formats: FormatsInUse,
 }
@@ -90,9 +90,9 @@ pub(crate) struct MigratedGroup {
     pub(crate) group: GroupId,
     /// For a dynamic group: the slot of its create command, and its initial configuration.
     pub(crate) made: Option<(u64, InitialConfig)>,
-    /// The migration's number, starting at 1. The WAL records the same number, unless it is an older copy.
+    /// Counts this group's migrations, from 1. The WAL records the same number, unless it is an older copy.
     pub(crate) number: u64,
-    /// Whether the shard's WAL was renewed after the migration.
+    /// Whether the shard's WAL was replaced by an empty one after the migration.
     pub(crate) renewed: bool,
     /// The group's current shard.
     pub(crate) shard: u32,
@@ -116,8 +116,8 @@ impl MigratedGroup {
 }
 
 /// Applies a change to the list of migrated groups, which has one entry per group.
-pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, noted: MigrationUpdate) {
-    match noted {
+pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, update: MigrationUpdate) {
+    match update {
         MigrationUpdate::Moved(new) => {
             moved.retain(|old| old.group != new.group);
             moved.push(new);
@@ -126,7 +126,7 @@ pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, noted: Migr
     }
 }
 
-/// The (uid, replica id) of each migrated group on a shard. These override the shard's replica rules.
+/// The (group uid, replica id) of each group that migrated to a shard. These override the shard's `ReplicaRule`s.
 pub(crate) fn named_on(moved: &[MigratedGroup], config: &Config, shard: usize) -> impl Iterator<Item = (u128, u128)> {
     moved.iter().filter(move |moved| moved.is_on(shard)).map(|moved| (moved.uid(config), moved.replica))
 }
@@ -138,27 +138,27 @@ pub(crate) fn migrated_dynamic_groups(
     shard_map: ShardMap,
     shard: usize,
 ) -> impl Iterator<Item = (&MigratedGroup, Slot, &InitialConfig)> {
-    let guests = moved.iter().filter(move |moved| moved.is_on(shard) && shard_map.shard(moved.group) != shard);
-    guests.filter_map(|moved| {
-        let (slot, birth) = moved.made.as_ref()?;
-        Some((moved, Slot(*slot), birth))
+    let migrated = moved.iter().filter(move |moved| moved.is_on(shard) && shard_map.shard(moved.group) != shard);
+    migrated.filter_map(|moved| {
+        let (slot, initial) = moved.made.as_ref()?;
+        Some((moved, Slot(*slot), initial))
     })
 }
 
 /// A change to the list of migrated groups.
 pub(crate) enum MigrationUpdate {
-    /// The group has migrated.
+    /// The group has migrated to another shard.
     Moved(MigratedGroup),
-    /// The group created in this slot was dropped.
+    /// The group that was created in catalog slot `made` was dropped.
     Gone { group: GroupId, made: Slot },
 }
 
 /// The ids of a shard's WAL.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogIds {
-    /// The current WAL.
+    /// The id of the current WAL.
     pub(crate) log: u128,
-    /// The WAL that is being quarantined, or 0.
+    /// The id of the damaged WAL that is being quarantined, or 0.
     aside: u128,
 }
 
@@ -168,20 +168,20 @@ impl LogIds {
     }
 }
 
-/// The replica id that all groups of a shard got when its WAL was renewed.
+/// The replica id that all groups of a shard got when its damaged WAL was replaced.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Renewed {
-    /// The shard count at that time.
+    /// The node's shard count when the WAL was replaced.
     shards: u32,
     shard: u32,
     replica: u128,
 }
 
-/// A WAL whose records were copied into the next era.
+/// A former WAL, whose records resharding has copied into new WALs.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PastLog {
     pub(crate) log: u128,
-    /// The shard count of that era.
+    /// The node's shard count while this WAL was in use.
     shards: u32,
     shard: u32,
     /// The sequence number of the last WAL frame, or 0.
@@ -189,7 +189,7 @@ pub(crate) struct PastLog {
 }
 
 impl MetaV8 {
-    /// A fixed, valid sample value.
+    /// A fixed, valid `meta`, for tests of the encoding.
     #[cfg(feature = "simulation")]
     pub(crate) fn specimen() -> Self {
         Self {
@@ -271,12 +271,12 @@ impl MetaV8 {
         rules
     }
 
-    /// A shard's replica rules for the handshake, given `shards` shards.
+    /// The rules that give a shard's groups their replica ids, as sent in the handshake, given `shards` shards.
     pub(crate) fn rules_of(&self, shard: usize, shards: usize) -> Vec<ReplicaRule> {
         shard_map::rules_of_shard(&self.all_rules(), (shard, shards))
     }
 
-    /// The replica id of a group with this home that has never migrated.
+    /// The replica id of a group that has never migrated. `home`, modulo the shard count, is its default shard.
     pub(crate) fn replica_at(&self, home: u64) -> u128 {
         shard_map::named(&self.all_rules(), home)
     }
@@ -301,7 +301,7 @@ impl MetaV8 {
     }
 
     /// Reinstates a quarantined WAL. Its groups get the replica id `renewed` if that is given, or else the ids that
-    /// they had before the shard's first renewal.
+    /// they had before the shard's WAL was first replaced.
     pub(crate) fn undo_renewal(&mut self, shard: usize, log: u128, renewed: Option<u128>) {
         self.logs[shard] = LogIds::new(log);
         let (shards, shard) = (self.logs.len() as u32, shard as u32);
@@ -320,7 +320,7 @@ impl MetaV8 {
         groups_on(&self.moved, config.groups, (shard, self.logs.len()))
     }
 
-    /// The groups that are not on their default shard, and where they are.
+    /// The groups that have migrated away from their default shard, each with its current shard.
     pub(crate) fn places(&self, config: &Config) -> Vec<(GroupId, MigratedTo)> {
         places(&self.moved, config)
     }
@@ -363,7 +363,7 @@ impl MetaV8 {
     }
 }
 
-/// The groups that are not on their default shard, and where they are.
+/// The groups that have migrated away from their default shard, each with its current shard.
 pub(crate) fn places(moved: &[MigratedGroup], config: &Config) -> Vec<(GroupId, MigratedTo)> {
     let shard_map = config.shard_map();
     let is_known = |moved: &&MigratedGroup| moved.made.is_some() == (moved.group > shard_map.groups);
@@ -375,16 +375,15 @@ pub(crate) fn places(moved: &[MigratedGroup], config: &Config) -> Vec<(GroupId, 
 
 /// The static groups on a shard, sorted, given `groups` static groups.
 pub(crate) fn groups_on(moved: &[MigratedGroup], groups: u64, (shard, shards): (usize, usize)) -> Vec<GroupId> {
-    let of_these = |moved: &&MigratedGroup| moved.made.is_none() && moved.group <= groups;
-    let is_moved = |group: &GroupId| moved.iter().filter(of_these).any(|moved| moved.group == *group);
+    let is_static = |moved: &&MigratedGroup| moved.made.is_none() && moved.group <= groups;
+    let is_moved = |group: &GroupId| moved.iter().filter(is_static).any(|moved| moved.group == *group);
     let at_home = (1..=groups).filter(|group| group % shards as u64 == shard as u64 && !is_moved(group));
-    let here = moved.iter().filter(of_these).filter(|moved| moved.is_on(shard));
+    let here = moved.iter().filter(is_static).filter(|moved| moved.is_on(shard));
     let mut on: Vec<GroupId> = at_home.chain(here.map(|moved| moved.group)).collect();
     on.sort_unstable();
     on
 }
 
-/// A random replica id.
 fn random_replica_id(witness: bool) -> u128 {
     ReplicaId(random_u128()).of_kind(witness).0
 }
@@ -404,12 +403,12 @@ pub(crate) struct DataDir {
 
 /// Records the formats that an open data directory uses, from any thread.
 #[derive(Clone, Debug)]
-pub(crate) struct Marker {
+pub(crate) struct FormatRecorder {
     path: PathBuf,
     meta: Arc<Mutex<MetaV8>>,
 }
 
-impl Marker {
+impl FormatRecorder {
     /// Persists that the data directory uses `format`. Call it before writing anything in that format.
     pub(crate) fn require(&self, format: Format) -> Result<(), DirectoryError> {
         let mut meta = self.meta.lock().expect("no holder panics");
@@ -426,7 +425,7 @@ impl Marker {
 }
 
 impl DataDir {
-    /// Creates a new data directory. For `founding`, see [`peers::init`].
+    /// Creates a new data directory. `founding` lists the cluster's initial members: see [`peers::init`].
     pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
         fs::create_dir_all(path).map_err(io_error(path))?;
         for entry in fs::read_dir(path).map_err(io_error(path))? {
@@ -465,12 +464,12 @@ impl DataDir {
         }
         let logs = era_dir(path, meta.era);
         if !logs.try_exists().map_err(io_error(&logs))? {
-            // Resharding has opened all of this era's WALs, so they are lost, not new.
+            // Resharding creates and opens all its new WALs, so a missing directory means that they are lost.
             return Err(DirectoryError::Damaged(logs));
         }
         meta.boot += 1;
         write_meta(path, &meta)?;
-        // Finish any renewal that a crash interrupted.
+        // Finish any WAL replacement that a crash interrupted.
         for shard in 0..meta.logs.len() {
             if meta.logs[shard].aside != 0 {
                 RENEWAL[1..].iter().try_for_each(|step| step(path, &mut meta, shard))?;
@@ -481,15 +480,15 @@ impl DataDir {
         Ok((directory, lock))
     }
 
-    /// Deletes earlier eras and any incomplete new one. They are never read, so a failure only wastes space.
+    /// Deletes the WALs of earlier or incomplete reshardings. They are never read, so a failure only wastes space.
     pub(crate) fn remove_other_eras(&self) {
         if let Err(error) = remove_other_eras(&self.path, self.meta().era) {
             tracing::warn!(%error, "cannot delete the WALs left over from resharding");
         }
     }
 
-    pub(crate) fn marker(&self) -> Marker {
-        Marker { path: self.path.clone(), meta: Arc::clone(&self.meta) }
+    pub(crate) fn marker(&self) -> FormatRecorder {
+        FormatRecorder { path: self.path.clone(), meta: Arc::clone(&self.meta) }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -517,7 +516,7 @@ impl DataDir {
         self.meta().first.clone()
     }
 
-    /// The directory of the current era's WALs.
+    /// The directory of the current WALs; each resharding creates a new one.
     pub(crate) fn logs(&self) -> PathBuf {
         era_dir(&self.path, self.meta().era)
     }
@@ -529,12 +528,11 @@ impl DataDir {
         std::iter::once(self.path.join(LOCK)).chain(shards).collect()
     }
 
-    /// The id of a shard's WAL.
     pub(crate) fn log_id(&self, shard: usize) -> u128 {
         self.meta().logs[shard].log
     }
 
-    /// A shard's replica rules for the handshake; empty if all its replicas use the WAL's id.
+    /// The rules that give a shard's groups their replica ids, for the handshake; empty if all use the WAL's id.
     pub(crate) fn rules(&self, shard: usize) -> Vec<ReplicaRule> {
         let meta = self.meta();
         let rules = meta.rules_of(shard, meta.logs.len());
@@ -548,27 +546,27 @@ impl DataDir {
         names.with(named_on(&meta.moved, config, shard))
     }
 
-    /// Persists a group's shard. **This is the commit point** of a migration.
-    pub(crate) fn persist_migration(&self, noted: MigrationUpdate) -> Result<(), DirectoryError> {
+    /// Persists a group's shard. **This is the commit point** of a migration between shards.
+    pub(crate) fn persist_migration(&self, update: MigrationUpdate) -> Result<(), DirectoryError> {
         let mut meta = self.meta();
         let mut next = meta.clone();
-        apply_migration_update(&mut next.moved, noted);
+        apply_migration_update(&mut next.moved, update);
         write_meta(&self.path, &next)?;
         *meta = next;
         Ok(())
     }
 
-    /// The last sequence number of an earlier era's WAL, if it is remembered.
+    /// The last frame sequence number of a WAL from before a resharding, if it is remembered.
     pub(crate) fn past_end(&self, log: u128) -> Option<u64> {
         self.meta().past.iter().find(|past| past.log == log).map(|past| past.end)
     }
 
-    /// Whether a shard's WAL was renewed, and so holds nothing from an earlier era.
+    /// Whether a shard's WAL replaced a quarantined one, and so holds nothing from before a resharding.
     pub(crate) fn is_renewed(&self, shard: usize) -> bool {
         self.meta().is_renewed(shard)
     }
 
-    /// Whether a shard's WAL can be an initial member.
+    /// Whether the replicas in a shard's WAL can be initial members of their groups.
     pub(crate) fn is_founder(&self, shard: usize) -> bool {
         let meta = self.meta();
         !meta.replacement && meta.logs.len() == meta.first.len() && meta.logs[shard].log == meta.first[shard]
@@ -582,12 +580,11 @@ impl DataDir {
         Ok(meta.logs[shard].log)
     }
 
-    /// A copy of the current `meta`.
     pub(crate) fn snapshot(&self) -> MetaV8 {
         self.meta().clone()
     }
 
-    /// Switches to the next era, whose WALs must be durable.
+    /// Commits a resharding: switches to its new WALs, which must be durable.
     pub(crate) fn begin_era(&self, next: &MetaV8) -> Result<(), DirectoryError> {
         let mut meta = self.meta();
         assert_eq!(meta.era + 1, next.era, "eras follow each other");
@@ -609,7 +606,7 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
     whole.contains(&name) || ["aquota.", "..", ".nfs"].iter().any(|begin| name.starts_with(begin))
 }
 
-/// Takes the lock, with retries: a process that was just killed holds it until its last write completes.
+/// Locks the data directory, with retries: a process that was just killed holds the lock until its last write ends.
 fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DirectoryError> {
     let end = Instant::now() + LOCK_TIMEOUT;
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -633,7 +630,7 @@ pub(crate) fn open_stopped(
     }
     let lock_path = path.join(LOCK);
     let lock = match File::open(&lock_path) {
-        // Every start creates it.
+        // Every start of the node creates the lock file.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Err(DirectoryError::NeverStarted(path.to_owned()));
         }
@@ -663,7 +660,7 @@ pub(crate) fn is_initialised(path: &Path) -> Result<bool, DirectoryError> {
     path.join(META).try_exists().map_err(io_error(path))
 }
 
-/// Retires a data directory after a repair. `text` says where its groups continue.
+/// Retires a data directory after a repair. `text` says which data directory now has its groups.
 pub(crate) fn mark_repaired(path: &Path, text: &str) -> Result<(), DirectoryError> {
     sealed::replace(path, REPAIRED, text.as_bytes()).map_err(io_error(&path.join(REPAIRED)))
 }
@@ -682,9 +679,9 @@ fn refuse_repaired(path: &Path) -> Result<(), DirectoryError> {
 
 type RenewalStep = fn(&Path, &mut MetaV8, usize) -> Result<(), DirectoryError>;
 
-/// The steps of a WAL renewal. Each is idempotent, and durable before the next begins; recovery after a crash resumes
-/// at the second. The first makes the old WAL foreign, so that it can never vote again. The new WAL is created only
-/// after the last step, so it is never quarantined by mistake.
+/// The steps that replace a damaged WAL with an empty one. Each is idempotent, and durable before the next begins;
+/// recovery after a crash resumes at the second. The first changes the shard's WAL id, so that the old WAL can never
+/// vote again. The new WAL is created only after the last step, so it is never quarantined by mistake.
 const RENEWAL: [RenewalStep; 4] = [
     |path, meta, shard| {
         let mut next = meta.clone();
@@ -730,14 +727,14 @@ const RENEWAL: [RenewalStep; 4] = [
     },
 ];
 
-/// Gives all migrated groups on a shard the replica id of its renewed WAL.
+/// Gives all migrated groups on a shard the replica id of the empty WAL that replaces its damaged one.
 pub(crate) fn renew_migrated_groups(moved: &mut [MigratedGroup], shard: usize, replica: u128) {
     for moved in moved.iter_mut().filter(|moved| moved.is_on(shard)) {
         (moved.replica, moved.renewed) = (replica, true);
     }
 }
 
-/// The directory of an era's WALs.
+/// The directory of the WALs after `era` reshardings.
 pub(crate) fn era_dir(path: &Path, era: u64) -> PathBuf {
     if era == 0 { path.to_owned() } else { path.join(format!("{ERA}{era}")) }
 }
@@ -758,7 +755,7 @@ fn remove_other_eras(path: &Path, era: u64) -> Result<(), DirectoryError> {
     if removed { sealed::sync_dir(path).map_err(io_error(path)) } else { Ok(()) }
 }
 
-/// The era that an entry of the data directory belongs to, if any. Quarantined WALs belong to none.
+/// The era (number of reshardings) that a file in the data directory belongs to. Quarantined WALs belong to none.
 fn era_of(name: &str) -> Option<u64> {
     if let Some(era) = name.strip_prefix(ERA) {
         return era.parse().ok();
@@ -768,7 +765,7 @@ fn era_of(name: &str) -> Option<u64> {
     shard.parse::<usize>().ok().map(|_| 0)
 }
 
-/// The directory of a shard's WAL within its era's directory.
+/// The directory of a shard's WAL; `path` is the result of [`era_dir`].
 pub(crate) fn log_dir(path: &Path, shard: usize) -> PathBuf {
     path.join(format!("shard-{shard}"))
 }
@@ -827,7 +824,7 @@ pub(crate) fn mark_suspect(path: &Path, shard: usize, reason: &str) -> io::Resul
     sealed::replace(path, &suspect_name(shard), reason.as_bytes())
 }
 
-/// The reason why a shard's WAL is suspect, if it is.
+/// The reason why a shard's WAL must never vote again, if it was marked so.
 pub(crate) fn suspect_reason(path: &Path, shard: usize) -> io::Result<Option<String>> {
     match sealed::read(&suspect_file(path, shard)) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
@@ -842,7 +839,7 @@ fn read_meta(path: &Path) -> Result<MetaV8, DirectoryError> {
     decode_meta(&bytes).map_err(|broken| DirectoryError::broken(file, broken))
 }
 
-/// The archive of [`FORMAT_MARKED`].
+/// The content of a `meta` file of version [`FORMAT_MARKED`].
 #[derive(Archive, Serialize, Deserialize)]
 struct MetaV9 {
     meta: MetaV8,

@@ -31,7 +31,7 @@ use crate::data_dir::sealed::{self, Broken};
 const MAGIC: [u8; 8] = *b"SYNODPRS";
 const FORMAT: u32 = 2;
 pub(super) const PEERS: &str = "peers";
-/// How many replaced incarnations are remembered per peer; the oldest are evicted first.
+/// How many ids of replaced data directories are remembered per peer; the oldest are evicted first.
 const RETIRED_MAX: usize = 64;
 
 /// A shard's initial members as (node, replica id), sorted by node.
@@ -40,7 +40,7 @@ pub(crate) type Genesis = Vec<(NodeId, u128)>;
 /// The content of the `peers` file.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 struct PeersV2 {
-    /// The incarnation of the data directory that owns this file.
+    /// The random id (incarnation) of the data directory that owns this file.
     owner: u128,
     /// The initial members, sorted; empty if this node is not one of them.
     founding: Vec<NodeId>,
@@ -51,18 +51,18 @@ struct PeersV2 {
 struct PeerV1 {
     node: NodeId,
     incarnation: u128,
-    /// The highest boot count seen of this incarnation.
+    /// The highest boot count seen from the peer's current data directory.
     boot: u64,
-    /// The incarnations that were replaced, oldest first.
+    /// The ids (incarnations) of the peer's replaced data directories, oldest first.
     retired: Vec<u128>,
-    /// By shard.
+    /// The peer's initial replicas, indexed by shard.
     founders: Vec<FounderV1>,
 }
 
 /// A peer's initial replica in one shard.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct FounderV1 {
-    /// 0 until the first contact.
+    /// The replica id; 0 until the first handshake with the peer.
     replica: u128,
     /// Whether the peer has persisted this node's initial replica too.
     mutual: bool,
@@ -105,12 +105,12 @@ impl From<&Hello> for PeerIdentity {
 /// The result of a handshake with a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Contact {
-    /// The peer's initial replica as now recorded, or 0.
+    /// The id of the peer's initial replica as now recorded, or 0.
     pub(crate) founder: u128,
     /// Whether another handshake round is needed: the peer is an initial member, and has not yet confirmed this node's
     /// replica id.
     pub(crate) greet: bool,
-    /// The shard's initial members, if this handshake was with the last of them.
+    /// The shard's initial members, if this handshake completed the contact with all of them.
     pub(crate) genesis: Option<Genesis>,
 }
 
@@ -128,56 +128,56 @@ impl PeersV2 {
     }
 
     /// Records an accepted peer, and returns the state of its initial replica.
-    fn meet(&mut self, me: &LocalIdentity, said: &PeerIdentity, shards: usize) -> FounderV1 {
-        let at = self.peers.iter().position(|peer| peer.node == said.node).unwrap_or_else(|| {
+    fn meet(&mut self, me: &LocalIdentity, claimed: &PeerIdentity, shards: usize) -> FounderV1 {
+        let at = self.peers.iter().position(|peer| peer.node == claimed.node).unwrap_or_else(|| {
             self.peers.push(PeerV1 {
-                node: said.node,
-                incarnation: said.incarnation,
-                boot: said.boot,
+                node: claimed.node,
+                incarnation: claimed.incarnation,
+                boot: claimed.boot,
                 retired: Vec::new(),
                 founders: vec![FounderV1::default(); shards],
             });
             self.peers.len() - 1
         });
         let peer = &mut self.peers[at];
-        if peer.incarnation == said.incarnation {
-            peer.boot = peer.boot.max(said.boot);
+        if peer.incarnation == claimed.incarnation {
+            peer.boot = peer.boot.max(claimed.boot);
         } else {
-            assert!(!peer.retired.contains(&said.incarnation), "a replaced incarnation is never accepted");
+            assert!(!peer.retired.contains(&claimed.incarnation), "a replaced incarnation is never accepted");
             if peer.retired.len() == RETIRED_MAX {
                 peer.retired.remove(0);
             }
-            peer.retired.push(std::mem::replace(&mut peer.incarnation, said.incarnation));
-            peer.boot = said.boot;
+            peer.retired.push(std::mem::replace(&mut peer.incarnation, claimed.incarnation));
+            peer.boot = claimed.boot;
         }
         // A shard added by resharding has no initial members of its own.
         let Some(known) = peer.founders.get_mut(me.shard) else { return FounderV1::default() };
-        if me.founder && said.founder && known.replica == 0 {
-            known.replica = said.replica;
+        if me.founder && claimed.founder && known.replica == 0 {
+            known.replica = claimed.replica;
         }
-        let founders = me.founder && said.founder && known.replica == said.replica;
-        known.mutual |= founders && said.knows == me.replica;
+        let founders = me.founder && claimed.founder && known.replica == claimed.replica;
+        known.mutual |= founders && claimed.knows == me.replica;
         *known
     }
 
-    /// Processes a handshake without side effects. Returns the new state and the result.
+    /// Processes a handshake without side effects. Returns the updated peer table and the result.
     fn contact(
         &self,
         owner: &Owner,
         me: &LocalIdentity,
-        said: &PeerIdentity,
+        claimed: &PeerIdentity,
         judge: impl FnOnce(Option<&KnownPeer>) -> Result<(), Refusal>,
     ) -> Result<(Self, Contact), Refusal> {
-        judge(self.known(said.node).as_ref())?;
+        judge(self.known(claimed.node).as_ref())?;
         let mut next = self.clone();
-        let known = next.meet(me, said, owner.shards);
-        let founders = me.founder && said.founder && known.replica == said.replica;
+        let known = next.meet(me, claimed, owner.shards);
+        let founders = me.founder && claimed.founder && known.replica == claimed.replica;
         let new = self.genesis(owner, me.shard).is_none();
         let genesis = if new { next.genesis(owner, me.shard) } else { None };
-        Ok((next, Contact { founder: known.replica, greet: founders && said.knows == 0, genesis }))
+        Ok((next, Contact { founder: known.replica, greet: founders && claimed.knows == 0, genesis }))
     }
 
-    /// A shard's initial members, once contact with all of them is mutual.
+    /// A shard's initial members, once this node and each of them have persisted each other's replica id.
     fn genesis(&self, owner: &Owner, shard: usize) -> Option<Genesis> {
         if self.founding.is_empty() {
             return None;
@@ -213,8 +213,8 @@ pub(crate) struct Peers {
     table: Mutex<PeersV2>,
 }
 
-/// Creates the file for a new data directory. `founding` lists the initial members, sorted; it is empty if the cluster
-/// already exists.
+/// Creates the `peers` file for a new data directory. `founding` lists the initial members, sorted; it is empty if the
+/// cluster already exists.
 pub(crate) fn init(dir: &Path, incarnation: u128, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
     write(dir, &PeersV2 { owner: incarnation, founding, peers: Vec::new() }).map_err(io_error(&dir.join(PEERS)))
 }
@@ -226,7 +226,7 @@ pub(super) fn digest(founding: &[NodeId]) -> u32 {
 }
 
 impl Peers {
-    /// Loads the file. Without it the node refuses to start, because it would treat known peers as new.
+    /// Loads the `peers` file. Without it the node refuses to start, because it would treat known peers as new.
     pub(crate) fn open(dir: &Path, owner: Owner) -> Result<Self, DirectoryError> {
         let file = dir.join(PEERS);
         let bytes = match sealed::read(&file) {
@@ -243,7 +243,6 @@ impl Peers {
         Ok(Self { dir: dir.to_owned(), owner, table: Mutex::new(table) })
     }
 
-    /// Whether this node is an initial member.
     pub(crate) fn is_initial_member(&self) -> bool {
         !self.table().founding.is_empty()
     }
@@ -268,12 +267,12 @@ impl Peers {
         self.table().peer(node).and_then(|peer| peer.founders.get(shard)).map_or(0, |founder| founder.replica)
     }
 
-    /// A shard's initial members, once all are known. Always `None` for a replacement.
+    /// A shard's initial members, once all are known. Always `None` if this data directory replaces a lost one.
     pub(crate) fn genesis(&self, shard: usize) -> Option<Genesis> {
         self.table().genesis(&self.owner, shard)
     }
 
-    /// The initial members with which a shard has had no mutual contact yet.
+    /// The initial members with which a shard has not yet exchanged and persisted replica ids.
     pub(crate) fn missing(&self, shard: usize) -> Vec<NodeId> {
         let table = self.table();
         let met =
@@ -288,11 +287,11 @@ impl Peers {
     pub(crate) fn meet(
         &self,
         me: &LocalIdentity,
-        said: &PeerIdentity,
+        claimed: &PeerIdentity,
         judge: impl FnOnce(Option<&KnownPeer>) -> Result<(), Refusal>,
     ) -> Result<Contact, Refusal> {
         let mut table = self.table();
-        let (next, met) = table.contact(&self.owner, me, said, judge)?;
+        let (next, met) = table.contact(&self.owner, me, claimed, judge)?;
         if next != *table {
             write(&self.dir, &next).map_err(|error| {
                 let file = self.dir.join(PEERS);
@@ -303,10 +302,10 @@ impl Peers {
                 }
             })?;
         }
-        let before = table.known(said.node).filter(|known| known.incarnation != said.incarnation);
+        let before = table.known(claimed.node).filter(|known| known.incarnation != claimed.incarnation);
         if let Some(before) = before {
-            let (old, new) = (format!("{:032x}", before.incarnation), format!("{:032x}", said.incarnation));
-            tracing::warn!(node = said.node, old, new, "a peer's directory was replaced by a new one");
+            let (old, new) = (format!("{:032x}", before.incarnation), format!("{:032x}", claimed.incarnation));
+            tracing::warn!(node = claimed.node, old, new, "a peer's directory was replaced by a new one");
         }
         *table = next;
         Ok(met)

@@ -1,4 +1,4 @@
-//! The `pins` file of a data directory: readers' pins and cursors, which are restored at startup.
+//! The `pins` file of a data directory: *pins* keep a group's log from being trimmed for a reader, across restarts.
 //!
 //! Renewing a pin does not rewrite the file: after a restart, the log is retained from the pin's first stored index
 //! until the reader renews it. A *cursor* is a pin that never expires, and is persisted whenever it moves. One thread
@@ -19,49 +19,49 @@ use crate::data_dir::sealed::{self, Broken};
 const MAGIC: [u8; 8] = *b"SYNODPIN";
 const FORMAT: u32 = 1;
 const PINS: &str = "pins";
-/// Keeps the file below the read limit for sealed files.
+/// The size limit of the `pins` file; below the read limit of [`sealed::read`].
 const FILE_BYTES_MAX: usize = 8 << 20;
-/// An age with these upper bits (584 years) marks a cursor; the lower bits identify its group. The format has no other
-/// field for this, and a release without cursors still treats it as a pin and retains the log.
-const CURSOR: u64 = 0xfffe << 48;
-const CURSOR_MASK: u64 = 0xffff << 48;
-/// The minimum interval between two writes of cursors.
+/// An `age_ns` with these upper bits (584 years) marks a pin as a cursor, which never expires; the lower bits identify
+/// its group. The format has no other field for this, and a release without cursors still retains the log for it.
+const CURSOR_TAG: u64 = 0xfffe << 48;
+const CURSOR_TAG_MASK: u64 = 0xffff << 48;
+/// The minimum interval between two writes of readers' cursors (saved read positions).
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-/// The most cursor updates that may be queued.
+/// The most updates of readers' cursors that may wait to be written.
 const QUEUE_MAX: usize = 4096;
 
-/// A stored pin or cursor: retains a group's log from `index` on.
+/// A reader's stored pin, or cursor (a pin that never expires): retains a group's log from `index` on.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct StoredPin {
     pub(crate) group: GroupId,
     pub(crate) name: String,
     pub(crate) index: u64,
-    /// The time to live, unless renewed.
+    /// The pin's time to live, unless its reader renews it.
     pub(crate) age_ns: u64,
 }
 
 impl StoredPin {
-    /// A cursor in the group with this uid.
+    /// A reader's cursor (a pin that never expires) in the group with this unique id.
     fn cursor(group: GroupId, uid: u128, name: &str, index: u64) -> Self {
         Self { group, name: name.to_owned(), index, age_ns: cursor_age(uid) }
     }
 
     pub(crate) fn is_cursor(&self) -> bool {
-        self.age_ns & CURSOR_MASK == CURSOR
+        self.age_ns & CURSOR_TAG_MASK == CURSOR_TAG
     }
 
-    /// Whether this is a cursor in the group with this uid, and not in an earlier group with the same id.
+    /// Whether this is a cursor in the group with this unique id, and not in a dropped group with the same number.
     pub(crate) fn is_of(&self, uid: u128) -> bool {
         self.age_ns == cursor_age(uid)
     }
 }
 
-/// The age that marks a group's cursors. Successive groups with the same id differ in the upper half of their uids.
+/// The `age_ns` that marks a pin as a cursor of this group. Groups that reuse an id differ in their uid's upper half.
 fn cursor_age(uid: u128) -> u64 {
-    CURSOR | (uid >> 64) as u64 & !CURSOR_MASK
+    CURSOR_TAG | (uid >> 64) as u64 & !CURSOR_TAG_MASK
 }
 
-/// A request to set or delete a reader's cursor.
+/// A request to set or delete a reader's cursor: its saved position in a group's log.
 pub(crate) struct CursorUpdate {
     pub(crate) group: GroupId,
     pub(crate) name: String,
@@ -71,13 +71,12 @@ pub(crate) struct CursorUpdate {
     pub(crate) reply: Box<dyn FnOnce(Result<(), String>) + Send>,
 }
 
-/// The queue of the cursor writer thread.
+/// The queue of the thread that persists readers' cursors.
 #[derive(Default)]
-struct Waiting {
+struct UpdateQueue {
     updates: Vec<CursorUpdate>,
-    /// When the thread last took a batch.
-    taken: Option<Instant>,
-    /// The node is stopping.
+    /// When the writer thread last took a batch of updates.
+    last_batch_at: Option<Instant>,
     stopping: bool,
 }
 
@@ -86,18 +85,18 @@ struct PinsV1 {
     pins: Vec<StoredPin>,
 }
 
-/// The pins of a node's readers, and the file that stores them.
+/// The pins with which a node's readers keep logs from being trimmed, and the file that stores them.
 pub(crate) struct Pins {
     dir: PathBuf,
     /// Each pin with its expiry time.
-    noted: Mutex<Vec<(StoredPin, u64)>>,
-    waiting: Mutex<Waiting>,
+    stored: Mutex<Vec<(StoredPin, u64)>>,
+    waiting: Mutex<UpdateQueue>,
     /// Signaled when the queue changes.
     woken: Condvar,
 }
 
 impl Pins {
-    /// Loads the file. If it is damaged, readers lose their pins, but the node still starts.
+    /// Loads the `pins` file. If it is damaged, readers lose their pins, but the node still starts.
     pub(crate) fn open(dir: &Path) -> Self {
         let file = dir.join(PINS);
         let pins = match sealed::read(&file) {
@@ -108,23 +107,22 @@ impl Pins {
             }),
         };
         let now_ns = now_ns();
-        let noted = pins.into_iter().map(|pin| (now_ns.saturating_add(pin.age_ns), pin)).map(|(at, pin)| (pin, at));
-        let noted = Mutex::new(noted.collect());
-        Self { dir: dir.to_owned(), noted, waiting: Mutex::default(), woken: Condvar::new() }
+        let stored = pins.into_iter().map(|pin| (now_ns.saturating_add(pin.age_ns), pin)).map(|(at, pin)| (pin, at));
+        let stored = Mutex::new(stored.collect());
+        Self { dir: dir.to_owned(), stored, waiting: Mutex::default(), woken: Condvar::new() }
     }
 
-    /// All stored pins.
     pub(crate) fn all(&self) -> Vec<StoredPin> {
-        let noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
-        noted.iter().map(|(pin, _)| pin.clone()).collect()
+        let stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        stored.iter().map(|(pin, _)| pin.clone()).collect()
     }
 
     /// Persists a pin, and removes expired ones.
     pub(crate) fn persist(&self, pin: StoredPin) -> io::Result<()> {
         let now_ns = now_ns();
         let until_ns = now_ns.saturating_add(pin.age_ns);
-        self.change(|noted| {
-            let same = noted.iter_mut().find(|(of, _)| (of.group, &of.name) == (pin.group, &pin.name));
+        self.change(|stored| {
+            let same = stored.iter_mut().find(|(of, _)| (of.group, &of.name) == (pin.group, &pin.name));
             if let Some((of, until)) = same {
                 *until = until_ns;
                 if of.index <= pin.index && of.age_ns == pin.age_ns {
@@ -132,66 +130,66 @@ impl Pins {
                 }
                 *of = pin;
             } else {
-                noted.push((pin, until_ns));
+                stored.push((pin, until_ns));
             }
-            noted.retain(|(_, until)| *until > now_ns);
+            stored.retain(|(_, until)| *until > now_ns);
             true
         })
     }
 
     /// Durably removes a reader's pin.
     pub(crate) fn forget(&self, group: GroupId, name: &str) -> io::Result<()> {
-        self.change(|noted| {
-            let before = noted.len();
-            noted.retain(|(of, _)| (of.group, &*of.name) != (group, name));
-            noted.len() < before
+        self.change(|stored| {
+            let before = stored.len();
+            stored.retain(|(of, _)| (of.group, &*of.name) != (group, name));
+            stored.len() < before
         })
     }
 
-    /// Persists cursors in one write, each as (group, uid, reader, index). An index of `None` deletes the cursor.
+    /// Persists readers' cursors in one write, each as (group, its uid, reader, index). `None` deletes the cursor.
     pub(crate) fn persist_cursors<'a>(
         &self,
-        places: impl IntoIterator<Item = (GroupId, u128, &'a str, Option<u64>)>,
+        cursors: impl IntoIterator<Item = (GroupId, u128, &'a str, Option<u64>)>,
     ) -> io::Result<()> {
-        self.change(|noted| {
+        self.change(|stored| {
             let mut changed = false;
-            for (group, uid, name, index) in places {
-                let at = noted.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
-                let place = index.map(|index| StoredPin::cursor(group, uid, name, index));
-                changed |= at.map(|at| &noted[at].0) != place.as_ref();
+            for (group, uid, name, index) in cursors {
+                let at = stored.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
+                let cursor = index.map(|index| StoredPin::cursor(group, uid, name, index));
+                changed |= at.map(|at| &stored[at].0) != cursor.as_ref();
                 if let Some(at) = at {
-                    noted.swap_remove(at);
+                    stored.swap_remove(at);
                 }
-                noted.extend(place.map(|place| (place, u64::MAX)));
+                stored.extend(cursor.map(|cursor| (cursor, u64::MAX)));
             }
             changed
         })
     }
 
     /// Queues a cursor update for the writer thread.
-    pub(crate) fn queue_update(&self, mut placing: CursorUpdate) {
-        placing.index = placing.index.map(|index| index.max(1));
+    pub(crate) fn queue_update(&self, mut update: CursorUpdate) {
+        update.index = update.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
         let refusal = match &*waiting {
-            Waiting { stopping: true, .. } => "the node is stopping",
-            Waiting { updates, .. } if updates.len() == QUEUE_MAX => "too many cursor updates are queued",
+            UpdateQueue { stopping: true, .. } => "the node is stopping",
+            UpdateQueue { updates, .. } if updates.len() == QUEUE_MAX => "too many cursor updates are queued",
             _ => {
-                waiting.updates.push(placing);
+                waiting.updates.push(update);
                 return self.woken.notify_all();
             }
         };
         drop(waiting);
-        (placing.reply)(Err(refusal.into()));
+        (update.reply)(Err(refusal.into()));
     }
 
     /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
     pub(crate) fn next_updates(&self) -> Option<Vec<CursorUpdate>> {
-        let idle = |waiting: &mut Waiting| waiting.updates.is_empty() && !waiting.stopping;
+        let idle = |waiting: &mut UpdateQueue| waiting.updates.is_empty() && !waiting.stopping;
         let waiting = self.woken.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
-        let rest = waiting.taken.map_or(Duration::ZERO, |taken| WRITE_INTERVAL.saturating_sub(taken.elapsed()));
+        let rest = waiting.last_batch_at.map_or(Duration::ZERO, |at| WRITE_INTERVAL.saturating_sub(at.elapsed()));
         let rested = self.woken.wait_timeout_while(waiting, rest, |waiting| !waiting.stopping);
         let (mut waiting, _) = rested.unwrap_or_else(PoisonError::into_inner);
-        waiting.taken = Some(Instant::now());
+        waiting.last_batch_at = Some(Instant::now());
         let updates = std::mem::take(&mut waiting.updates);
         (!updates.is_empty()).then_some(updates)
     }
@@ -202,23 +200,23 @@ impl Pins {
         self.woken.notify_all();
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, UpdateQueue> {
         // Each change is a single step, so a thread that panics leaves the queue consistent.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies `change`, and rewrites the file if it returns true.
+    /// Applies `change` to the pins, and rewrites the file if it returns true.
     fn change(&self, change: impl FnOnce(&mut Vec<(StoredPin, u64)>) -> bool) -> io::Result<()> {
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = noted.clone();
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = stored.clone();
         if change(&mut next) {
             let bytes = encode(next.iter().map(|(pin, _)| pin.clone()).collect());
-            if bytes.len() > FILE_BYTES_MAX && next.len() > noted.len() {
+            if bytes.len() > FILE_BYTES_MAX && next.len() > stored.len() {
                 return Err(io::Error::other("this node has too many readers: drop the unused ones"));
             }
             sealed::replace(&self.dir, PINS, &bytes)?;
         }
-        *noted = next;
+        *stored = next;
         Ok(())
     }
 }
@@ -291,9 +289,9 @@ mod tests {
         pins.persist(pin("pinned", 5, u64::MAX)).unwrap();
         for index in [7, 9, 8] {
             pins.persist_cursors([(1, uid(3), "reader", Some(index))]).unwrap();
-            let [pinned, place] = &Pins::open(dir.path()).all()[..] else { panic!("there are two") };
-            assert!(!pinned.is_cursor() && place.is_cursor() && place.index == index);
-            assert!(place.is_of(uid(3)) && !place.is_of(uid(4)), "another group of this number has another uid");
+            let [pinned, cursor] = &Pins::open(dir.path()).all()[..] else { panic!("there are two") };
+            assert!(!pinned.is_cursor() && cursor.is_cursor() && cursor.index == index);
+            assert!(cursor.is_of(uid(3)) && !cursor.is_of(uid(4)), "another group of this number has another uid");
         }
         // A release that does not know places takes it for a pin of centuries.
         let centuries = Duration::from_secs(500 * 365 * 24 * 60 * 60).as_nanos();

@@ -10,19 +10,19 @@ use std::path::Path;
 use rkyv::util::AlignedVec;
 
 const HEAD_BYTES: usize = 16;
-/// The read limit, far above what the largest node needs.
+/// The most bytes read from a metadata file; far above what the largest node needs.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Why a sealed file is invalid.
+/// Why a checksummed metadata file is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Broken {
-    /// The magic, the checksum or the archive is wrong.
+    /// The magic, the checksum or the rkyv archive is wrong.
     Damaged,
-    /// Another release wrote it, in a different format.
+    /// Another release wrote the file, in a different format.
     Format,
 }
 
-/// Prepends the header to an archive.
+/// Prepends the magic, the checksum and the format version to an rkyv archive.
 pub(crate) fn seal(magic: [u8; 8], format: u32, archive: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES + archive.len());
     bytes.extend_from_slice(&magic);
@@ -32,7 +32,7 @@ pub(crate) fn seal(magic: [u8; 8], format: u32, archive: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Verifies the header and returns the archive.
+/// Verifies the magic, the checksum and the format version, and returns the rkyv archive.
 pub(crate) fn unseal(magic: [u8; 8], format: u32, bytes: &[u8]) -> Result<AlignedVec<16>, Broken> {
     let (head, archive) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Broken::Damaged)?;
     if head[..8] != magic || head[8..12] != crc32c::crc32c(archive).to_le_bytes() {

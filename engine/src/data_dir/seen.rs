@@ -10,12 +10,12 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
 /// By local shard and peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
-type Highest = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
+type WatermarkTable = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
 
-/// The table, shared by the node and its shards.
+/// The highest sequence number seen of each peer's WAL, shared by the node and its shards.
 #[derive(Default, Debug)]
 pub(crate) struct PeerWatermarks {
-    highest: Mutex<Highest>,
+    highest: Mutex<WatermarkTable>,
 }
 
 impl PeerWatermarks {
@@ -29,15 +29,15 @@ impl PeerWatermarks {
         all.push((peer, log, before.max(sequence)));
     }
 
-    /// The peer WAL that a shard saw last, and its watermark. If the peer has resharded since, this is a WAL that its
-    /// current one was copied from.
+    /// The id of the peer WAL that a shard saw last, and its highest sequence number seen. If the peer has resharded
+    /// since, this is a WAL that its current one was copied from.
     pub(crate) fn of(&self, shard: usize, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
         let highest = self.highest();
         let (_, log, sequence) = highest.get(&(shard, node))?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
         Some((*log, *sequence))
     }
 
-    fn highest(&self) -> MutexGuard<'_, Highest> {
+    fn highest(&self) -> MutexGuard<'_, WatermarkTable> {
         // No change can panic half way, so the table stays consistent.
         self.highest.lock().unwrap_or_else(PoisonError::into_inner)
     }

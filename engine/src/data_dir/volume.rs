@@ -18,7 +18,7 @@ pub(crate) struct EmptyVolume {
 }
 
 impl EmptyVolume {
-    /// Returns `None` if the directory is already initialized. Otherwise it must be mounted, writable and empty.
+    /// Locks a volume for bootstrap; it must be mounted, writable and empty. `None` if it is already initialized.
     pub(crate) fn claim(dir: &Path, allow_root_disk: bool) -> Result<Option<Self>, DirectoryError> {
         let has_node = || dir.join(META).try_exists().map_err(io_error(dir));
         if has_node()? {
@@ -32,8 +32,8 @@ impl EmptyVolume {
         if has_node()? {
             return Ok(None);
         }
-        // An interrupted initialization leaves only these. A data directory that was ever started also has a lock file
-        // and WALs.
+        // An interrupted initialization leaves only these files. A data directory that was ever started also has a lock
+        // file and WALs.
         let leftovers = [format!("{META}.new"), format!("{PEERS}.new"), PEERS.to_owned()].map(|name| dir.join(name));
         for entry in fs::read_dir(dir).map_err(io_error(dir))? {
             let entry = entry.map_err(io_error(dir))?;
@@ -41,7 +41,7 @@ impl EmptyVolume {
                 return Err(DirectoryError::NotEmpty(dir.to_owned()));
             }
         }
-        // Creating them first reports a read-only volume now, and not after the wait for peers.
+        // Creating these files reports a read-only volume now, and not after the wait for peers.
         for file in &leftovers {
             File::create(file).and_then(|_| fs::remove_file(file)).map_err(io_error(dir))?;
         }

@@ -12,7 +12,7 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// The exclusive upper bound of segment generations.
 const GENERATION_MAX: u64 = 1 << 63;
 
-/// Wraps a user-provided store.
+/// Wraps a user-provided log store, and validates its output.
 pub(crate) struct CheckedStore(pub(crate) Arc<dyn LogStore>);
 
 impl LogStore for CheckedStore {
@@ -63,46 +63,45 @@ impl SegmentSource for CheckedSource {
     }
 }
 
-/// Forwards only completions of submitted operations. Any other completion poisons the WAL with a write error.
+/// Forwards only completions of submitted operations. Any other completion stops the WAL with a write error.
 struct CheckedDisk {
     disk: Box<dyn Disk>,
     writes: HashSet<u64>,
     prepared: HashSet<u64>,
     reads: HashMap<u64, Vec<RecordPlace>>,
     /// A contract violation that has not been reported yet.
-    wrong: Option<String>,
-    raw: Vec<DiskDone>,
+    violation: Option<String>,
+    unchecked: Vec<DiskDone>,
 }
 
 impl CheckedDisk {
     fn new(disk: Box<dyn Disk>) -> Self {
         let (writes, prepared, reads) = Default::default();
-        Self { disk, writes, prepared, reads, wrong: None, raw: Vec::new() }
+        Self { disk, writes, prepared, reads, violation: None, unchecked: Vec::new() }
     }
 
-    fn pass(&mut self, done: &mut Vec<DiskDone>) {
-        for completion in std::mem::take(&mut self.raw) {
+    fn forward_completions(&mut self, done: &mut Vec<DiskDone>) {
+        for completion in std::mem::take(&mut self.unchecked) {
             match completion {
                 DiskDone::Written { ticket, .. } if !self.writes.remove(&ticket) => {
-                    self.wrong = Some(format!("it completed write {ticket}, which is not in flight"));
+                    self.violation = Some(format!("it completed write {ticket}, which is not in flight"));
                 }
                 DiskDone::Prepared { generation, .. } if !self.prepared.remove(&generation) => {
-                    self.wrong = Some(format!("it completed segment {generation}, which is not being prepared"));
+                    self.violation = Some(format!("it completed segment {generation}, which is not being prepared"));
                 }
                 DiskDone::Read { request, result } => match self.reads.remove(&request) {
                     Some(places) => done.push(DiskDone::Read { request, result: check_records(&places, result) }),
-                    None => self.wrong = Some(format!("it completed read {request}, which is not in flight")),
+                    None => self.violation = Some(format!("it completed read {request}, which is not in flight")),
                 },
                 completion => done.push(completion),
             }
         }
-        if let Some(wrong) = &self.wrong {
-            self.report_violation(&wrong.clone(), done);
-        }
+        self.report_violation(done);
     }
 
-    /// Reports a violation as a write error, which the WAL checks: fails the first completed write, or one in flight.
-    fn report_violation(&mut self, wrong: &str, done: &mut Vec<DiskDone>) {
+    /// Reports a contract violation to the WAL as a write error: fails the first completed write, or one in flight.
+    fn report_violation(&mut self, done: &mut Vec<DiskDone>) {
+        let Some(wrong) = &self.violation else { return };
         tracing::error!(wrong, "the log store breaks its contract");
         let error = DiskError::invalid("trust", "the log store", format!("it breaks its contract: {wrong}"));
         let first_write = done.iter_mut().find_map(|completion| match completion {
@@ -117,7 +116,7 @@ impl CheckedDisk {
         } else {
             return;
         }
-        self.wrong = None;
+        self.violation = None;
     }
 }
 
@@ -145,8 +144,8 @@ impl Disk for CheckedDisk {
     }
 
     fn poll(&mut self, done: &mut Vec<DiskDone>) {
-        self.disk.poll(&mut self.raw);
-        self.pass(done);
+        self.disk.poll(&mut self.unchecked);
+        self.forward_completions(done);
     }
 
     fn event_fd(&self) -> BorrowedFd<'_> {
@@ -154,8 +153,8 @@ impl Disk for CheckedDisk {
     }
 
     fn wait(&mut self, done: &mut Vec<DiskDone>) {
-        self.disk.wait(&mut self.raw);
-        self.pass(done);
+        self.disk.wait(&mut self.unchecked);
+        self.forward_completions(done);
     }
 
     fn in_flight(&self) -> usize {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, SegmentSource};
 
-/// Called once per operation. Returning an error fails the operation without executing it.
+/// Called once per disk operation. Returning an error fails the operation without executing it.
 type Fails = Arc<dyn Fn(&DiskOp) -> Option<DiskError> + Send + Sync>;
 
 /// Wraps a store, and fails its writes and segment preallocations on request.
@@ -18,7 +18,7 @@ pub struct FailingStore {
 }
 
 impl FailingStore {
-    /// Wraps `store`.
+    /// Wraps `store`; a write or preallocation fails if `fails` returns an error for it.
     pub fn new(store: Arc<dyn LogStore>, fails: impl Fn(&DiskOp) -> Option<DiskError> + Send + Sync + 'static) -> Self {
         Self { store, fails: Arc::new(fails) }
     }

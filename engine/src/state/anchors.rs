@@ -9,11 +9,11 @@ use std::ops::Range;
 use synod_core::Slot;
 use synod_wal::ops::RecordPlace;
 
-/// The initial value of [`Anchor::written`]. It is not zero because, after a restart, compacted copies count as written
-/// earlier.
+/// The initial value of [`Anchor::written`]. It is not zero because, after a restart, records that compaction copied
+/// count as written earlier.
 pub(crate) const WRITTEN_AT_START: u64 = 1 << 60;
 
-/// A record of a group's state after a slot.
+/// A WAL record of a group's apply state after a slot, from which the group's log can be replayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Anchor {
     pub(crate) slot: Slot,
@@ -26,12 +26,12 @@ pub(crate) struct Anchor {
     pub(crate) sequence: u64,
 }
 
-/// The anchors of one group, sorted by slot, at most one per slot.
+/// The WAL records of one group's apply state, sorted by slot, at most one per slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Anchors(VecDeque<Anchor>);
 
 impl Anchors {
-    /// Adds an anchor. If the slot already has one, the newer record wins.
+    /// Adds an apply state record. If its slot already has one, the newer record wins.
     pub(crate) fn insert(&mut self, anchor: Anchor) {
         let at = self.0.partition_point(|of| of.slot < anchor.slot);
         match self.0.get_mut(at).filter(|of| of.slot == anchor.slot) {
@@ -41,22 +41,21 @@ impl Anchors {
         }
     }
 
-    /// The first anchor at `slot` or later whose record is durable and in a newer segment than `generation`.
+    /// The first state record at `slot` or later that is durable and in a newer segment than `generation`.
     pub(crate) fn first_from(&self, slot: Slot, generation: u64, durable: u64) -> Option<&Anchor> {
         let from = self.0.partition_point(|of| of.slot < slot);
         self.0.range(from..).find(|of| of.location.generation > generation && of.sequence <= durable)
     }
 
-    /// The last anchor that satisfies the predicate.
-    pub(crate) fn last_that(&self, is_right: impl Fn(&Anchor) -> bool) -> Option<&Anchor> {
-        self.0.iter().rev().find(|of| is_right(of))
+    pub(crate) fn last_that(&self, predicate: impl Fn(&Anchor) -> bool) -> Option<&Anchor> {
+        self.0.iter().rev().find(|of| predicate(of))
     }
 
     pub(crate) fn at(&self, slot: Slot) -> Option<&Anchor> {
         self.0.binary_search_by_key(&slot, |of| of.slot).ok().map(|at| &self.0[at])
     }
 
-    /// The total record size of the anchors in a range of slots.
+    /// The total size of the apply state records in a range of slots.
     pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
         let from = self.0.partition_point(|of| of.slot < slots.start);
         self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.location.bytes)).sum()
@@ -66,14 +65,14 @@ impl Anchors {
         self.0.back()
     }
 
-    /// Removes the anchors before this slot, after which the log now starts.
+    /// Removes the state records before this slot, after which the log now starts.
     pub(crate) fn trim(&mut self, gone: Slot) {
         while self.0.front().is_some_and(|of| of.slot < gone) {
             self.0.pop_front();
         }
     }
 
-    /// Removes the anchors in reclaimed segments, up to and including `generation`.
+    /// Removes the state records in reclaimed WAL segments, up to and including `generation`.
     pub(crate) fn forget(&mut self, generation: u64) {
         self.0.retain(|of| of.location.generation > generation);
     }
@@ -83,7 +82,7 @@ impl Anchors {
     }
 }
 
-/// Each value's share of a WAL frame's padding. A lone entry occupies a whole page, and is charged for all of it.
+/// Each Paxos value's share of a WAL frame's padding. A frame's only entry is charged for the whole page.
 pub(crate) fn padding(frame_bytes: u64, used_bytes: u64, values: usize) -> u64 {
     frame_bytes.saturating_sub(used_bytes) / values.max(1) as u64
 }

@@ -18,11 +18,11 @@ use crate::state::requests::{RequestKey, RequestStatus, Requests};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
-/// Flags in the encoding: the epoch is open; a request table follows at the end.
-const OPEN: u64 = 1;
+/// Flags in the encoded state: the leader's epoch has no gap; a request deduplication table follows at the end.
+const EPOCH_OPEN: u64 = 1;
 const HAS_REQUESTS: u64 = 2;
 
-/// The state of one group after slot [`ApplyState::slot`].
+/// The replicated state of one group after applying slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ApplyState {
     /// The last slot applied.
@@ -31,17 +31,17 @@ pub(crate) struct ApplyState {
     pub(crate) next_index: u64,
     /// A checksum chained over all applied slots, to detect diverging replicas.
     pub(crate) chain: u32,
-    /// The number of batches that were chosen but void.
+    /// The number of batches that were chosen but took no effect, as after a leader change.
     pub(crate) void_batches: u64,
     epoch: EpochRun,
     /// A large entry of which only the first parts have been applied.
-    unfinished: Option<Unfinished>,
+    unfinished: Option<PartialEntry>,
     pub(crate) sessions: Sessions,
-    /// Present from the first request with an id on. Earlier releases cannot read a state that has it.
+    /// The deduplication table, from the first request with an id on. Earlier releases cannot read a state with it.
     pub(crate) requests: Option<Box<Requests>>,
     /// The last chosen configuration, if any.
     pub(crate) configuration: Option<Configuration>,
-    /// The catalog, if this is a catalog group. Other groups store only the placement version that they follow.
+    /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
     pub(crate) catalog: CatalogState,
     /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
     /// older releases must still be able to read.
@@ -50,17 +50,17 @@ pub(crate) struct ApplyState {
 
 /// A partly applied large entry. Unless the next slot holds its next part, it never takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Unfinished {
-    /// The slot of its first part.
+struct PartialEntry {
+    /// The slot of the large entry's first part.
     first: Slot,
-    /// The total number of parts.
+    /// The large entry's total number of parts.
     count: u16,
-    /// The chained checksum before the first part.
+    /// The log's chained checksum before the large entry's first part.
     chain: u32,
 }
 
-impl Unfinished {
-    /// Returns `self` if the part in `slot` is the entry's next part.
+impl PartialEntry {
+    /// Returns `self` if `slot` holds the large entry's next part.
     fn with(self, slot: Slot, part: PartOf) -> Option<Self> {
         (self.count == part.count && self.first.0 + u64::from(part.number) == slot.0).then_some(self)
     }
@@ -69,7 +69,7 @@ impl Unfinished {
 /// The effect of applying a chosen value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Effect {
-    /// Entries with the indexes from `first_index` on: those of a batch, or the large entry whose last part this is.
+    /// Entries with the indexes from `first_index` on: those of a batch, or a large entry that is now complete.
     Entries { first_index: u64 },
     /// A part of a large entry, but not the last.
     Part,
@@ -77,13 +77,13 @@ pub(crate) enum Effect {
     Duplicate(Option<(Slot, u64)>),
     /// A batch whose sequence number is out of order, or a request whose id is rejected.
     OutOfSession,
-    /// A batch of a session that has ended or never existed.
+    /// A batch of a client session that has ended or never existed.
     UnknownSession,
-    /// A session, retention or catalog command. An opened session's id is the slot.
+    /// A session, retention or catalog command. A newly opened session's id is the command's slot.
     Sessions,
-    /// A batch that does not take effect.
+    /// A batch that does not take effect, because a leader change left a gap before it.
     Void,
-    /// A no-op, an epoch start or a configuration.
+    /// A no-op, a new leader's epoch start, or a membership change: no entries.
     Nothing,
 }
 
@@ -133,7 +133,7 @@ impl ApplyState {
                 (Effect::Void, 0)
             }
             Body::Batch(batch) => match batch.part {
-                Some(part) => self.take_part(slot, batch, part, unfinished),
+                Some(part) => self.apply_part(slot, batch, part, unfinished),
                 None => (self.sequence(slot, batch), batch.crc),
             },
             Body::Configuration(configuration) => {
@@ -160,15 +160,15 @@ impl ApplyState {
     }
 
     /// Applies a part of a large entry. An entry takes effect with its last part, if all other parts come directly before it.
-    fn take_part(
+    fn apply_part(
         &mut self,
         slot: Slot,
         batch: &BatchHeader,
         part: PartOf,
-        unfinished: Option<Unfinished>,
+        unfinished: Option<PartialEntry>,
     ) -> (Effect, u32) {
         let unfinished = match part.number {
-            0 => Some(Unfinished { first: slot, count: part.count, chain: self.chain }),
+            0 => Some(PartialEntry { first: slot, count: part.count, chain: self.chain }),
             _ => unfinished.and_then(|unfinished| unfinished.with(slot, part)),
         };
         match unfinished {
@@ -184,7 +184,7 @@ impl ApplyState {
         }
     }
 
-    /// The ballot of the last epoch that was started.
+    /// The ballot of the latest leader whose epoch start (initial no-op) was applied.
     pub(crate) fn epoch(&self) -> Ballot {
         self.epoch.origin
     }
@@ -212,7 +212,7 @@ impl ApplyState {
     pub(crate) fn at_entry_boundary(&self) -> Self {
         match self.unfinished {
             Some(_) if is(Bug::HalfEntriesAreSaved) => Self { unfinished: None, ..self.clone() },
-            Some(Unfinished { chain, .. }) => {
+            Some(PartialEntry { chain, .. }) => {
                 mark(Mark::SettledState);
                 Self { slot: self.entry_boundary(), chain, unfinished: None, ..self.clone() }
             }
@@ -248,8 +248,8 @@ impl ApplyState {
             }
             None => {}
         }
-        if let Some(order) = CatalogCommand::of(batch.client, batch.sequence) {
-            self.catalog.apply(slot, order, self.configuration.as_ref());
+        if let Some(command) = CatalogCommand::of(batch.client, batch.sequence) {
+            self.catalog.apply(slot, command, self.configuration.as_ref());
             return Effect::Sessions;
         }
         match self.sessions.append(batch.client, batch.sequence, batch.entries, (slot, first_index)) {
@@ -270,7 +270,7 @@ impl ApplyState {
         self.requests.as_deref().map_or(0, Requests::len)
     }
 
-    /// Appends the encoded state.
+    /// Appends the encoded apply state to `out`.
     ///
     /// # Panics
     /// When a large entry is partly applied.
@@ -280,7 +280,7 @@ impl ApplyState {
         {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        let flags = (OPEN * u64::from(self.epoch.open)) | (HAS_REQUESTS * u64::from(self.requests.is_some()));
+        let flags = (EPOCH_OPEN * u64::from(self.epoch.open)) | (HAS_REQUESTS * u64::from(self.requests.is_some()));
         out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
@@ -296,14 +296,14 @@ impl ApplyState {
         let chain = u32::try_from(numbers.next()?).ok()?;
         let void_batches = numbers.next()?;
         let (origin, flags) = (Ballot::unpack(numbers.next()?), numbers.next()?);
-        let epoch = EpochRun { origin, open: flags & OPEN != 0 };
+        let epoch = EpochRun { origin, open: flags & EPOCH_OPEN != 0 };
         let small = |number: u64| number <= NUMBER_MAX;
         if next_index == 0 || ![slot.0, next_index, void_batches].into_iter().all(small) {
             return None;
         }
         let sessions = Sessions::decode(slot, next_index, numbers)?;
         let configuration = Some(configuration::take(numbers)?).filter(|c| *c != Configuration::default());
-        let directory = CatalogState::decode_words(slot, numbers)?;
+        let catalog = CatalogState::decode_words(slot, numbers)?;
         let requests = match flags & HAS_REQUESTS {
             0 => None,
             _ => Some(Box::new(Requests::take(slot, next_index, numbers)?)),
@@ -318,7 +318,7 @@ impl ApplyState {
             sessions,
             requests,
             configuration,
-            catalog: directory,
+            catalog,
             keep: None,
         })
     }

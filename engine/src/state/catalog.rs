@@ -22,21 +22,21 @@ use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
 use crate::api::outcome::GroupId;
 use crate::state::placements::{Piece, Placements};
 
-/// Reserved session ids, like those of the commands in [`crate::state::sessions`], encode catalog commands.
-const MAKE: u64 = u64::MAX - 8;
+/// Catalog commands are encoded as reserved session ids, like the commands in [`crate::state::sessions`].
+const CREATE: u64 = u64::MAX - 8;
 /// Creates a group with a given phase-2 quorum: the session id is this value plus the quorum.
-const MAKE_WITH: u64 = u64::MAX - 32;
-const MAKE_WITH_ALL: u64 = MAKE_WITH + synod_core::replica::VOTERS_MAX as u64;
-const END: u64 = u64::MAX - 9;
-const FORGET: u64 = u64::MAX - 10;
+const CREATE_QUORUM: u64 = u64::MAX - 32;
+const CREATE_QUORUM_LAST: u64 = CREATE_QUORUM + synod_core::replica::VOTERS_MAX as u64;
+const BEGIN_DROP: u64 = u64::MAX - 9;
+const FINISH_DROP: u64 = u64::MAX - 10;
 /// Assigns a static group to a shard: the session id is this value combined with the shard count and the shard.
-const PLACE: u64 = 3 << 62;
-const PLACE_LAST: u64 = PLACE | u32::MAX as u64;
-/// The same for a dynamic group.
-const PLACE_MADE: u64 = PLACE | 1 << 32;
-const PLACE_MADE_LAST: u64 = PLACE_MADE | u32::MAX as u64;
+const MIGRATE_STATIC: u64 = 3 << 62;
+const MIGRATE_STATIC_LAST: u64 = MIGRATE_STATIC | u32::MAX as u64;
+/// Like [`MIGRATE_STATIC`], for a dynamic group.
+const MIGRATE_DYNAMIC: u64 = MIGRATE_STATIC | 1 << 32;
+const MIGRATE_DYNAMIC_LAST: u64 = MIGRATE_DYNAMIC | u32::MAX as u64;
 
-/// A catalog command. Like a session command, it is encoded in the header of a batch with one empty entry.
+/// A change to the list of groups. It is encoded in the header of a batch with one empty entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CatalogCommand {
     /// Creates a group with the catalog's voters, if the id is free, the catalog has room, and there are enough voters
@@ -46,7 +46,7 @@ pub(crate) enum CatalogCommand {
         /// The initial phase-2 quorum; 0 means a majority.
         phase_2: u16,
     },
-    /// Starts dropping a group: it rejects proposals, and its leader proposes its last slot.
+    /// Starts dropping a group: the group rejects proposals, and its leader proposes its final slot.
     BeginDrop {
         /// The slot of the group's create command.
         made: Slot,
@@ -68,7 +68,7 @@ pub(crate) enum CatalogCommand {
     Piece(Piece),
 }
 
-/// A target shard, and the shard count at the time of the assignment.
+/// The shard that a group is assigned to, and the shard count at the time of the assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TargetShard {
     pub(crate) shard: u16,
@@ -76,7 +76,7 @@ pub(crate) struct TargetShard {
 }
 
 impl TargetShard {
-    /// The shard, if the number of shards is still the same.
+    /// The target shard, if the shard count is still the one of the assignment.
     pub(crate) fn among(self, shards: usize) -> Option<usize> {
         (usize::from(self.shards) == shards).then_some(self.shard.into())
     }
@@ -95,12 +95,12 @@ impl CatalogCommand {
     /// The session and sequence fields of the batch that encodes this command.
     pub(crate) fn header(self) -> (u64, u64) {
         match self {
-            Self::Create { id, phase_2: 0 } => (MAKE, id),
-            Self::Create { id, phase_2 } => (MAKE_WITH + u64::from(phase_2), id),
-            Self::BeginDrop { made } => (END, made.0),
-            Self::FinishDrop { made } => (FORGET, made.0),
-            Self::MigrateStatic { id, on } => (PLACE | on.pack(), id),
-            Self::MigrateDynamic { made, on } => (PLACE_MADE | on.pack(), made.0),
+            Self::Create { id, phase_2: 0 } => (CREATE, id),
+            Self::Create { id, phase_2 } => (CREATE_QUORUM + u64::from(phase_2), id),
+            Self::BeginDrop { made } => (BEGIN_DROP, made.0),
+            Self::FinishDrop { made } => (FINISH_DROP, made.0),
+            Self::MigrateStatic { id, on } => (MIGRATE_STATIC | on.pack(), id),
+            Self::MigrateDynamic { made, on } => (MIGRATE_DYNAMIC | on.pack(), made.0),
             Self::Piece(piece) => piece.header(),
         }
     }
@@ -108,15 +108,17 @@ impl CatalogCommand {
     /// The command that a batch encodes; `None` for any other batch.
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         match client {
-            MAKE => Some(Self::Create { id: sequence, phase_2: 0 }),
-            MAKE_WITH..=MAKE_WITH_ALL if client > MAKE_WITH => {
-                Some(Self::Create { id: sequence, phase_2: (client - MAKE_WITH) as u16 })
+            CREATE => Some(Self::Create { id: sequence, phase_2: 0 }),
+            CREATE_QUORUM..=CREATE_QUORUM_LAST if client > CREATE_QUORUM => {
+                Some(Self::Create { id: sequence, phase_2: (client - CREATE_QUORUM) as u16 })
             }
-            END => Some(Self::BeginDrop { made: Slot(sequence) }),
-            FORGET => Some(Self::FinishDrop { made: Slot(sequence) }),
-            PLACE..=PLACE_LAST => Some(Self::MigrateStatic { id: sequence, on: TargetShard::unpack(client - PLACE)? }),
-            PLACE_MADE..=PLACE_MADE_LAST => {
-                Some(Self::MigrateDynamic { made: Slot(sequence), on: TargetShard::unpack(client - PLACE_MADE)? })
+            BEGIN_DROP => Some(Self::BeginDrop { made: Slot(sequence) }),
+            FINISH_DROP => Some(Self::FinishDrop { made: Slot(sequence) }),
+            MIGRATE_STATIC..=MIGRATE_STATIC_LAST => {
+                Some(Self::MigrateStatic { id: sequence, on: TargetShard::unpack(client - MIGRATE_STATIC)? })
+            }
+            MIGRATE_DYNAMIC..=MIGRATE_DYNAMIC_LAST => {
+                Some(Self::MigrateDynamic { made: Slot(sequence), on: TargetShard::unpack(client - MIGRATE_DYNAMIC)? })
             }
             _ => Piece::of(client, sequence).map(Self::Piece),
         }
@@ -133,7 +135,7 @@ pub(crate) struct InitialConfig {
 }
 
 impl InitialConfig {
-    /// A fixed, valid sample value.
+    /// A fixed, valid sample, for tests of the encoding.
     #[cfg(feature = "simulation")]
     pub(crate) fn specimen() -> Self {
         Self { phase_2: 2, voters: vec![(1, 5), (2, 8)] }
@@ -145,7 +147,7 @@ impl InitialConfig {
         (!self.voters.is_empty()).then(|| self.sized(Configuration::genesis(voters)))
     }
 
-    /// `genesis` with the group's initial quorum, which was requested for this number of voters.
+    /// `genesis` (the initial configuration) with the phase-2 quorum that the group was created with.
     pub(crate) fn sized(&self, genesis: Configuration) -> Configuration {
         let phase_2 = self.phase_2.min(genesis.voters.len() as u16);
         // The proposing node has validated this quorum; a majority is always allowed.
@@ -157,7 +159,6 @@ impl InitialConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct DynamicGroup {
     pub(crate) id: GroupId,
-    /// The group is being dropped.
     pub(crate) dropping: bool,
     pub(crate) initial: InitialConfig,
     /// The latest shard assignment, if any: its command's slot, and the target.
@@ -173,23 +174,23 @@ pub(crate) struct ShardAssignment {
     pub(crate) on: TargetShard,
 }
 
-/// The state built by a catalog's log.
+/// The catalog: a shard's replicated list of dynamic groups and shard assignments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct CatalogState {
     /// The dynamic groups, by the slot of their create command.
     made: BTreeMap<Slot, DynamicGroup>,
     /// The latest shard assignment of each static group that has one: its command's slot, and the target.
     placed: BTreeMap<GroupId, (Slot, TargetShard)>,
-    /// The keys of the dynamic groups, by group id.
+    /// The slot of each dynamic group's create command, by group id.
     slots: BTreeMap<GroupId, Slot>,
-    /// Replica placement. While this is `None`, the encoding is the one that the first release reads.
+    /// Which nodes hold which groups. While this is `None`, the encoding is the one that the first release reads.
     placements: Option<Box<Placements>>,
 }
 
 impl CatalogState {
     /// Applies the command chosen in `slot`, under the configuration in force at that slot.
-    pub(crate) fn apply(&mut self, slot: Slot, order: CatalogCommand, configuration: Option<&Configuration>) {
-        match order {
+    pub(crate) fn apply(&mut self, slot: Slot, command: CatalogCommand, configuration: Option<&Configuration>) {
+        match command {
             CatalogCommand::Create { id, phase_2 } => {
                 let voters = configuration.map_or(&[][..], |configuration| &configuration.voters);
                 // No configuration yet: the proposing node has checked the quorum against the initial members.
@@ -197,8 +198,8 @@ impl CatalogState {
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
                 if enough && !self.is_full() && self.find(id).is_none() {
                     let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
-                    let birth = InitialConfig { phase_2, voters };
-                    self.insert(slot, DynamicGroup { id, dropping: false, initial: birth, placed: None });
+                    let initial = InitialConfig { phase_2, voters };
+                    self.insert(slot, DynamicGroup { id, dropping: false, initial, placed: None });
                 }
             }
             CatalogCommand::BeginDrop { made } => {
@@ -298,10 +299,10 @@ impl CatalogState {
 
     /// Encodes the catalog as 64-bit words.
     pub(crate) fn encode_words(&self) -> impl Iterator<Item = u64> + '_ {
-        self.compact_numbers().unwrap_or_else(|| self.plain_numbers().collect()).into_iter()
+        self.encode_with_placements().unwrap_or_else(|| self.encode_plain().collect()).into_iter()
     }
 
-    fn plain_numbers(&self) -> impl Iterator<Item = u64> + '_ {
+    fn encode_plain(&self) -> impl Iterator<Item = u64> + '_ {
         let group = |(slot, made): (&Slot, &DynamicGroup)| {
             let DynamicGroup { id, dropping: ending, initial: InitialConfig { phase_2, voters }, placed } = made;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
@@ -318,14 +319,14 @@ impl CatalogState {
     /// Decodes a catalog; `None` if commands up to `slot` could not have produced it.
     pub(crate) fn decode_words(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         match numbers.next()? {
-            placing::COMPACT => Self::take_compact(slot, numbers),
+            placing::COMPACT => Self::decode_with_placements(slot, numbers),
             count if count > GROUPS_MADE_MAX as u64 => None,
-            count => Self::take_plain(slot, count, numbers),
+            count => Self::decode_plain(slot, count, numbers),
         }
     }
 
-    fn take_plain(slot: Slot, count: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
-        let mut directory = Self::default();
+    fn decode_plain(slot: Slot, count: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+        let mut catalog = Self::default();
         let mut last = Slot::ZERO;
         for _ in 0..count {
             let (made, id, ending) = (Slot(numbers.next()?), numbers.next()?, numbers.next()?);
@@ -349,10 +350,10 @@ impl CatalogState {
             }
             let group =
                 DynamicGroup { id, dropping: ending == 1, initial: InitialConfig { phase_2, voters: of }, placed };
-            if directory.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {
+            if catalog.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {
                 return None;
             }
-            directory.insert(made, group);
+            catalog.insert(made, group);
             last = made;
         }
         let count = numbers.next()?;
@@ -361,13 +362,13 @@ impl CatalogState {
         }
         for _ in 0..count {
             let (id, ordered, on) = (numbers.next()?, Slot(numbers.next()?), TargetShard::unpack(numbers.next()?)?);
-            let follows = directory.placed.last_key_value().is_none_or(|(last, _)| *last < id);
+            let follows = catalog.placed.last_key_value().is_none_or(|(last, _)| *last < id);
             if !follows || ordered == Slot::ZERO || ordered > slot {
                 return None;
             }
-            directory.placed.insert(id, (ordered, on));
+            catalog.placed.insert(id, (ordered, on));
         }
-        Some(directory)
+        Some(catalog)
     }
 }
 
@@ -377,28 +378,28 @@ mod tests {
 
     use super::*;
 
-    const MAKE_7: CatalogCommand = CatalogCommand::Create { id: 7, phase_2: 0 };
+    const CREATE_7: CatalogCommand = CatalogCommand::Create { id: 7, phase_2: 0 };
 
     fn configuration() -> Configuration {
         Configuration::genesis([(4, ReplicaId(u128::MAX >> 1)), (9, ReplicaId(3))])
     }
 
-    fn ordered(orders: &[CatalogCommand]) -> CatalogState {
-        let mut directory = CatalogState::default();
-        for (at, order) in orders.iter().enumerate() {
-            directory.apply(Slot(at as u64 + 1), *order, Some(&configuration()));
+    fn ordered(commands: &[CatalogCommand]) -> CatalogState {
+        let mut catalog = CatalogState::default();
+        for (at, command) in commands.iter().enumerate() {
+            catalog.apply(Slot(at as u64 + 1), *command, Some(&configuration()));
         }
-        directory
+        catalog
     }
 
-    fn names(directory: &CatalogState) -> Vec<(u64, GroupId)> {
-        directory.iter().map(|(slot, made)| (slot.0, made.id)).collect()
+    fn names(catalog: &CatalogState) -> Vec<(u64, GroupId)> {
+        catalog.iter().map(|(slot, made)| (slot.0, made.id)).collect()
     }
 
     #[test]
     fn a_name_is_free_only_when_its_group_has_ended() {
         let (make, end, forget) =
-            (MAKE_7, CatalogCommand::BeginDrop { made: Slot(1) }, CatalogCommand::FinishDrop { made: Slot(1) });
+            (CREATE_7, CatalogCommand::BeginDrop { made: Slot(1) }, CatalogCommand::FinishDrop { made: Slot(1) });
         assert_eq!(names(&ordered(&[make, make])), [(1, 7)]);
         assert_eq!(names(&ordered(&[make, forget])), [(1, 7)], "nobody said that it is to end");
         assert_eq!(names(&ordered(&[make, end, make])), [(1, 7)]);
@@ -408,29 +409,29 @@ mod tests {
 
     #[test]
     fn there_are_no_more_groups_than_may_be() {
-        let orders: Vec<CatalogCommand> =
+        let commands: Vec<CatalogCommand> =
             (0..GROUPS_MADE_MAX as u64 + 5).map(|id| CatalogCommand::Create { id, phase_2: 0 }).collect();
-        assert_eq!(ordered(&orders).len(), GROUPS_MADE_MAX);
+        assert_eq!(ordered(&commands).len(), GROUPS_MADE_MAX);
     }
 
     #[test]
     fn a_group_begins_with_the_quorums_that_were_ordered() {
-        let directory =
+        let catalog =
             ordered(&[CatalogCommand::Create { id: 7, phase_2: 1 }, CatalogCommand::Create { id: 8, phase_2: 3 }]);
-        assert_eq!(names(&directory), [(1, 7)], "two cannot be three");
-        let genesis = directory.get(Slot(1)).unwrap().initial.genesis().unwrap();
+        assert_eq!(names(&catalog), [(1, 7)], "two cannot be three");
+        let genesis = catalog.get(Slot(1)).unwrap().initial.genesis().unwrap();
         assert_eq!(genesis.quorums(), synod_core::Quorums { phase_1: 2, phase_2: 1 });
         let most = CatalogCommand::Create { id: 7, phase_2: synod_core::replica::VOTERS_MAX as u16 };
         let (client, sequence) = most.header();
         assert_eq!(CatalogCommand::of(client, sequence), Some(most));
-        assert_eq!((CatalogCommand::of(MAKE_WITH, 7), CatalogCommand::of(MAKE_WITH_ALL + 1, 7)), (None, None));
+        assert_eq!((CatalogCommand::of(CREATE_QUORUM, 7), CatalogCommand::of(CREATE_QUORUM_LAST + 1, 7)), (None, None));
     }
 
     #[test]
     fn orders_and_directories_come_back() {
         let place = |id, shard| CatalogCommand::MigrateStatic { id, on: TargetShard { shard, shards: 3 } };
-        let orders = [
-            MAKE_7,
+        let commands = [
+            CREATE_7,
             CatalogCommand::Create { id: 8, phase_2: 2 },
             CatalogCommand::BeginDrop { made: Slot(2) },
             place(5, 2),
@@ -439,22 +440,19 @@ mod tests {
             CatalogCommand::MigrateDynamic { made: Slot(1), on: TargetShard { shard: 2, shards: 3 } },
             CatalogCommand::MigrateDynamic { made: Slot(3), on: TargetShard { shard: 2, shards: 3 } },
         ];
-        for order in orders {
-            let (client, sequence) = order.header();
-            assert_eq!(CatalogCommand::of(client, sequence), Some(order));
+        for command in commands {
+            let (client, sequence) = command.header();
+            assert_eq!(CatalogCommand::of(client, sequence), Some(command));
             assert_eq!(crate::state::sessions::command::Command::of(client, sequence), None);
             assert!(!crate::state::sessions::command::is_session(client), "no client can have it");
         }
-        let directory = ordered(&orders);
-        assert_eq!(directory.get(Slot(1)).unwrap().initial.genesis().unwrap().voters, configuration().voters);
-        let placed: Vec<_> = directory.placed().map(|of| (of.id, of.made.0, of.on.shard)).collect();
+        let catalog = ordered(&commands);
+        assert_eq!(catalog.get(Slot(1)).unwrap().initial.genesis().unwrap().voters, configuration().voters);
+        let placed: Vec<_> = catalog.placed().map(|of| (of.id, of.made.0, of.on.shard)).collect();
         assert_eq!(placed, [(4, 0, 0), (5, 0, 1), (7, 1, 2)], "the last order counts, of groups that there are");
-        assert_eq!(
-            (directory.placed_by(5, None), directory.placed_by(7, Some(Slot(1)))),
-            (Some(Slot(6)), Some(Slot(7)))
-        );
-        let numbers: Vec<u64> = directory.encode_words().collect();
-        assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers.iter().copied()), Some(directory));
+        assert_eq!((catalog.placed_by(5, None), catalog.placed_by(7, Some(Slot(1)))), (Some(Slot(6)), Some(Slot(7))));
+        let numbers: Vec<u64> = catalog.encode_words().collect();
+        assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers.iter().copied()), Some(catalog));
         assert_eq!(CatalogState::decode_words(Slot(6), &mut numbers.iter().copied()), None, "placed later than that");
         assert_eq!(CatalogState::decode_words(Slot(1), &mut numbers.iter().copied()), None, "made later than that");
         assert_eq!(CatalogState::decode_words(Slot(8), &mut numbers[..numbers.len() - 1].iter().copied()), None);
@@ -464,16 +462,16 @@ mod tests {
         let made = CatalogCommand::MigrateDynamic { made: Slot(9), on: last };
         let (client, sequence) = made.header();
         assert_eq!(CatalogCommand::of(client, sequence), Some(made));
-        assert_eq!(CatalogCommand::of(PLACE | 3 << 16 | 3, 1), None, "there are only three");
+        assert_eq!(CatalogCommand::of(MIGRATE_STATIC | 3 << 16 | 3, 1), None, "there are only three");
     }
 
     proptest! {
         #[test]
         fn random_numbers_never_panic(numbers in prop::collection::vec(0u64..20, 0..60)) {
             let mut rest = numbers.iter().copied();
-            if let Some(directory) = CatalogState::decode_words(Slot(100), &mut rest) {
+            if let Some(catalog) = CatalogState::decode_words(Slot(100), &mut rest) {
                 let taken = numbers.len() - rest.count();
-                prop_assert_eq!(directory.encode_words().collect::<Vec<_>>(), &numbers[..taken]);
+                prop_assert_eq!(catalog.encode_words().collect::<Vec<_>>(), &numbers[..taken]);
             }
         }
     }

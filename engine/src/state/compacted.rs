@@ -14,24 +14,24 @@ use synod_wal::index::{Index, SlotLocation};
 use crate::state::anchors::{Anchor, Anchors};
 use crate::state::indexes::Indexes;
 
-/// A value copied by compaction.
+/// A chosen Paxos value that compaction copied to the tail of the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CompactedValue {
     pub(crate) location: SlotLocation,
-    /// The number of slots of the entry that ends with this value.
+    /// How many slots the entry that ends with this value occupies: more than one for a large entry.
     pub(crate) slots: u64,
     /// The index of the value's first entry; 0 if the value had no effect.
     pub(crate) first_index: u64,
 }
 
-/// One group's copied values, and the base states from which its log may start.
+/// One group's values that compaction copied, and the apply states (bases) from which its log may start.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CompactedValues {
     pub(crate) values: BTreeMap<Slot, CompactedValue>,
     pub(crate) bases: BTreeMap<Slot, Anchor>,
 }
 
-/// The start of a group's log and its indexes, which [`Kept::restore`] extends backwards.
+/// The start of a group's log and its indexes, which [`CompactedValues::restore`] extends backwards.
 pub(crate) struct LogStart<'a> {
     pub(crate) gone: &'a mut Slot,
     pub(crate) indexes: &'a mut Indexes,
@@ -40,14 +40,14 @@ pub(crate) struct LogStart<'a> {
 }
 
 impl CompactedValues {
-    /// The content without WAL locations, for comparison.
+    /// The copied values and the base slots without their WAL locations, for comparison.
     pub(crate) fn digest(&self) -> (Vec<(Slot, u64, u64)>, Vec<Slot>) {
         let values = self.values.iter().map(|(slot, of)| (*slot, of.slots, of.first_index));
         (values.collect(), self.bases.keys().copied().collect())
     }
 
-    /// Extends a group's log backwards through contiguous copies, to the earliest base that they reach. Returns the
-    /// slot up to which all values in the log are copies.
+    /// Extends a group's log backwards through contiguous compaction copies, to the earliest apply state (base) that
+    /// they reach. Returns the slot up to which all values in the log are copies.
     pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Slot {
         if is(Bug::CopiesAreForgotten) {
             return *log.gone;

@@ -4,10 +4,10 @@ use crate::api::formats::Format;
 use crate::state::apply::ApplyState;
 use crate::state::requests::RequestKey;
 
-/// Batches with a request id, and apply states with a request table.
+/// The format of batches with a request id, and of apply states with a request deduplication table.
 const REQUESTS: Format = Format::new("synod.requests", 1);
 
-/// Checkpoints that consist of several files, or whose state machine was ahead of its log.
+/// The format of checkpoints that consist of several files, or whose state machine was ahead of its log.
 pub(crate) const EXTENDED_CHECKPOINTS: Format = Format::new("synod.checkpoint", 6);
 
 /// The highest version of each format that this release reads. The names begin with `synod.`.

@@ -13,9 +13,9 @@ use crate::api::outcome::{Overload, Rejection};
 /// Which part of a large entry a slot holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PartOf {
-    /// Counted from 0.
+    /// The part's position in the large entry, from 0.
     pub(crate) number: u16,
-    /// The number of parts: at least two.
+    /// The large entry's number of parts: at least two.
     pub(crate) count: u16,
 }
 
@@ -36,12 +36,12 @@ impl PartOf {
     }
 }
 
-/// The size limits for splitting entries into parts.
+/// The size limits for splitting large entries into parts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SplitLimits {
-    /// Larger entries are split.
+    /// Entries larger than this are split into parts.
     pub(crate) entry_bytes_max: usize,
-    /// The size of a part; the last one may be smaller.
+    /// The size of a large entry's parts; the last one may be smaller.
     pub(crate) part_bytes: usize,
 }
 
@@ -52,7 +52,7 @@ impl Default for SplitLimits {
 }
 
 impl SplitLimits {
-    /// Very small parts, for a simulator.
+    /// Limits that split entries into very small parts, for the simulator.
     #[cfg(feature = "simulation")]
     pub(crate) fn into(part_bytes: usize) -> Self {
         Self { entry_bytes_max: 2 * part_bytes, part_bytes }
@@ -75,7 +75,7 @@ pub(crate) struct LargePermit {
 }
 
 impl LargeBudget {
-    /// Reserves budget for `entries` if they are large.
+    /// Reserves memory budget for `entries` if they are a large entry.
     ///
     /// # Errors
     /// When the budget is exhausted.

@@ -12,16 +12,16 @@ use synod_wal::frame::{RecordSpan, SharedFrame};
 use crate::api::batch::Entries;
 use crate::state::large::PartOf;
 
-/// The kinds of value in a slot, as encoded in records and messages.
+/// The kinds of Paxos value in a slot, as encoded in records and messages.
 pub(crate) const NOOP: u8 = 0;
 pub(crate) const EPOCH_START: u8 = 1;
 pub(crate) const BATCH: u8 = 2;
 pub(crate) const CONFIGURATION: u8 = 3;
-/// A part of a large entry; the `entries` field says which.
+/// A part of a large entry; the header's `entries` field holds its number and the part count.
 pub(crate) const PART: u8 = 4;
 /// A witness's stub of a batch: the same header, and a body that holds the original body's length and checksum.
 pub(crate) const BATCH_STUB: u8 = 5;
-/// A witness's stub of a part.
+/// A witness's stub (header without payload) of a part of a large entry.
 pub(crate) const PART_STUB: u8 = 6;
 
 /// Where the bytes of a batch are.
@@ -29,13 +29,13 @@ pub(crate) const PART_STUB: u8 = 6;
 pub(crate) enum PayloadLocation {
     /// In the receive buffer that is being processed.
     Received(Range<usize>),
-    /// In a batch that was just closed.
+    /// In a batch of proposals that was just closed to further entries.
     Closed(Entries),
     /// A part of a large entry that is being proposed.
     Part(Rc<Vec<u8>>, Range<usize>),
     /// In a WAL frame.
     Framed(Rc<SharedFrame>, RecordSpan),
-    /// In its own allocation: read back from the WAL, or reported in phase 1.
+    /// In a separate allocation: the batch was read back from the WAL, or reported in phase 1.
     Owned(Box<[u8]>),
     /// Not on this node: a witness stores only the header.
     Stub,
@@ -96,13 +96,13 @@ impl Payload {
         visit(Rc::as_ptr(&self.0).cast::<u8>().wrapping_sub(COUNTS), COUNTS + size_of::<Inner>());
     }
 
-    /// The address of the body, once it is in a WAL frame.
+    /// The address of the batch's bytes, once they are in a WAL frame.
     pub(crate) fn framed_body(&self) -> Option<*const [u8]> {
         let PayloadLocation::Framed(frame, span) = &*self.0.place.borrow() else { return None };
         Some(frame.with_bytes(|bytes| &raw const bytes[span.body_start as usize..span.body_end as usize]))
     }
 
-    /// Passes the body to `f` as one or two slices. `received` is the current receive buffer.
+    /// Passes the batch's bytes to `f` as one or two slices. `received` is the current receive buffer.
     pub(crate) fn with_parts<R>(&self, received: &[u8], f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match &*self.0.place.borrow() {
             PayloadLocation::Received(range) => f(&[&received[range.clone()]]),
@@ -116,7 +116,7 @@ impl Payload {
         }
     }
 
-    /// Passes the body to `f` as one slice.
+    /// Passes the batch's bytes to `f` as one slice.
     pub(crate) fn with_body<R>(&self, f: impl FnOnce(&[u8]) -> R) -> R {
         match &*self.0.place.borrow() {
             PayloadLocation::Received(_) => unreachable!("a received batch is placed before it is used"),
@@ -136,7 +136,7 @@ impl Payload {
         self.0.place.replace(PayloadLocation::Owned(body));
     }
 
-    /// Points the handle at the batch's copy in a WAL frame. Returns the closed batch's buffers for reuse.
+    /// Points the handle at the batch's copy in a WAL frame. Returns the original buffers for reuse.
     pub(crate) fn set_framed(&self, frame: Rc<SharedFrame>, span: RecordSpan) -> Option<Entries> {
         match self.0.place.replace(PayloadLocation::Framed(frame, span)) {
             PayloadLocation::Closed(entries) => Some(entries),

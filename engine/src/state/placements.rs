@@ -16,19 +16,19 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
 use crate::state::compact;
 
-/// The highest byte of the session field of a [`Piece`].
-const PIECE: u8 = 0xd0;
+/// Marks a batch header as a fragment of a placement command, in the highest byte of its session field.
+const PIECE_TAG: u8 = 0xd0;
 const PIECE_BYTES: usize = 14;
-/// The maximum number of pieces in a command.
+/// The maximum number of fragments of a placement command.
 const PIECES_MAX: usize = 16;
-/// Flags the last piece. The same byte holds the piece's number, or, in the last piece, its length.
-const LAST: u8 = 0x80;
-/// Marks a piece that is a whole command.
-const ONLY: u8 = 0x40;
+/// Flags a command's last fragment. The same byte holds the fragment's number, or, in the last one, its length.
+const FLAG_LAST: u8 = 0x80;
+/// Flags a fragment that is a whole command.
+const FLAG_WHOLE: u8 = 0x40;
 
-/// The replica id of a WAL in the given replica incarnation. Incarnation 0 starts with the group.
-pub(crate) fn replica_in(log: ReplicaId, stay: u64) -> ReplicaId {
-    if is(Bug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
+/// A group's replica id in this WAL. The replica incarnation changes when a node gets a group back; the first is 0.
+pub(crate) fn replica_in(log: ReplicaId, incarnation: u64) -> ReplicaId {
+    if is(Bug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(incarnation) << 32) }
 }
 
 /// A placement command in a log. Add new variants at the end: the order is part of the encoding.
@@ -40,13 +40,13 @@ pub(crate) enum Command {
     Drain { node: NodeId, drained: bool },
     /// Creates a group with these nodes as its initial members.
     Create { id: GroupId, phase_2: u16, policy: Policy, nodes: Vec<NodeId> },
-    /// Reassigns a group, if its assignment still has this version. An empty list drops the group.
+    /// Assigns a group to other nodes, if its assignment still has this version. An empty list drops the group.
     Set { id: GroupId, version: u64, policy: Policy, nodes: Vec<NodeId> },
-    /// Completes a replica move: the nodes of this version are the group's voters, and have its log.
+    /// Completes a replica move: the nodes of this assignment version are the group's voters, and have its log.
     Settle { id: GroupId, version: u64 },
-    /// Fences the group's own log: from here on, its voters change only towards this version.
+    /// Fences the group's own log: from here on, its voters change only towards this assignment version.
     Follow { version: u64 },
-    /// After a repair: puts every existing group on all nodes again.
+    /// After a disaster repair: replicates every existing group on all nodes again.
     Reset,
 }
 
@@ -62,8 +62,8 @@ impl Command {
         assert!(count <= PIECES_MAX, "zones and lists of nodes are checked before");
         let piece = |(number, part): (usize, &[u8])| {
             let mut piece = [0; 16];
-            let end = if is_only { LAST | ONLY } else { LAST };
-            (piece[0], piece[1]) = (PIECE, if number + 1 == count { end | part.len() as u8 } else { number as u8 });
+            let end = if is_only { FLAG_LAST | FLAG_WHOLE } else { FLAG_LAST };
+            (piece[0], piece[1]) = (PIECE_TAG, if number + 1 == count { end | part.len() as u8 } else { number as u8 });
             piece[2..2 + part.len()].copy_from_slice(part);
             Piece(piece)
         };
@@ -78,7 +78,7 @@ pub(crate) struct Piece([u8; 16]);
 impl Piece {
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         let bytes = (u128::from(client) << 64 | u128::from(sequence)).to_be_bytes();
-        (bytes[0] == PIECE).then_some(Self(bytes))
+        (bytes[0] == PIECE_TAG).then_some(Self(bytes))
     }
 
     pub(crate) fn header(self) -> (u64, u64) {
@@ -95,7 +95,7 @@ pub(crate) struct Holder {
     pub(crate) incarnation: u64,
 }
 
-/// The progress of an [`Assignment`].
+/// The progress of moving a group's replicas to its assigned nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Stage {
     Settled,
@@ -150,7 +150,7 @@ impl Assignment {
 }
 
 /// Whether `nodes` is a valid voter set: no duplicates, and not too many.
-pub(super) fn are_voters(nodes: &[NodeId]) -> bool {
+pub(super) fn is_voter_set(nodes: &[NodeId]) -> bool {
     nodes.len() <= VOTERS_MAX && nodes.iter().enumerate().all(|(at, node)| !nodes[..at].contains(node))
 }
 
@@ -163,32 +163,32 @@ pub(crate) struct KnownNode {
     pub(crate) drained: bool,
 }
 
-/// The state built by a log's [`Command`]s.
+/// Which nodes hold which groups: the state built by a log's placement [`Command`]s.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placements {
     pub(crate) nodes: BTreeMap<NodeId, KnownNode>,
-    /// A dropped static group stays here, with no nodes.
+    /// Each group's assigned nodes. A dropped static group stays here, with no nodes.
     pub(crate) groups: BTreeMap<GroupId, Assignment>,
-    /// The group that the last command was about.
+    /// The group that the last placement command was about.
     pub(crate) last: GroupId,
-    /// See [`Command::Follow`].
+    /// The assignment version that the group's voters are changing towards: see [`Command::Follow`].
     pub(crate) followed: u64,
-    /// The pieces of an incomplete command.
+    /// The fragments received so far of an incomplete placement command.
     begun: Vec<u8>,
 }
 
 impl Placements {
-    /// Adds the next piece, and returns the command if it is now complete. A command with a missing piece is ignored.
+    /// Adds a command's next fragment, and returns the command once complete. One with a missing fragment is ignored.
     pub(super) fn join(&mut self, Piece([_, mark, part @ ..]): Piece) -> Option<Command> {
         let mut bytes = std::mem::take(&mut self.begun);
-        let number = usize::from(mark & !(LAST | ONLY));
-        if mark & LAST == 0 {
+        let number = usize::from(mark & !(FLAG_LAST | FLAG_WHOLE));
+        if mark & FLAG_LAST == 0 {
             bytes.truncate(number.min(PIECES_MAX - 1) * PIECE_BYTES);
             bytes.extend(part);
             self.begun = bytes;
             return None;
         }
-        if mark & ONLY != 0 {
+        if mark & FLAG_WHOLE != 0 {
             return compact::decode(part.get(..number)?);
         }
         bytes.extend(part.get(..number)?);
@@ -197,10 +197,12 @@ impl Placements {
     }
 
     /// Validates decoded state: whether commands up to `slot` could have produced it.
-    pub(super) fn is_possible(&self, slot: u64) -> bool {
-        let is_possible = |of: &Assignment| {
-            of.version <= slot && are_voters(&of.nodes()) && of.holders().all(|holder| holder.incarnation <= of.version)
+    pub(super) fn is_valid(&self, slot: u64) -> bool {
+        let is_valid = |of: &Assignment| {
+            of.version <= slot
+                && is_voter_set(&of.nodes())
+                && of.holders().all(|holder| holder.incarnation <= of.version)
         };
-        self.begun.len() <= PIECES_MAX * PIECE_BYTES && self.groups.values().all(is_possible)
+        self.begun.len() <= PIECES_MAX * PIECE_BYTES && self.groups.values().all(is_valid)
     }
 }

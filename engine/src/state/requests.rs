@@ -17,8 +17,8 @@ use crate::api::batch::Entries;
 use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::submit::RequestId;
 
-/// The top two bits of a key's client field. Session ids are lower, and commands higher.
-const TAG: u64 = 0b10;
+/// Marks a header's session field as a request's client id, in its top two bits. Sessions are lower, commands higher.
+const REQUEST_TAG: u64 = 0b10;
 const CLIENT_BITS: u32 = 62;
 
 /// A request id as stored in the log, with a checksum of the submitted entries.
@@ -33,14 +33,14 @@ impl RequestKey {
     pub(crate) fn new(id: RequestId, entries: &Entries) -> Self {
         // Client ids that differ only in their low bits, such as counters, never collide.
         let high = mix(mix((id.client >> 64) as u64).wrapping_add(id.client as u64 >> CLIENT_BITS));
-        let client = TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
+        let client = REQUEST_TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
         Self { client, sequence: id.sequence, checksum: entries.with_parts(body_crc) }
     }
 
-    /// The key in a batch's header, if it has one.
+    /// The request id in a batch's header, if it has one.
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         let key = Self { client, sequence: (sequence >> 32) as u32, checksum: sequence as u32 };
-        (client >> CLIENT_BITS == TAG).then_some(key)
+        (client >> CLIENT_BITS == REQUEST_TAG).then_some(key)
     }
 
     /// The session and sequence fields of the batch header.
@@ -49,42 +49,42 @@ impl RequestKey {
     }
 }
 
-/// The finalizer of SplitMix64. It is part of the format.
+/// The finalizer of SplitMix64, which hashes client ids. It is part of the on-disk format.
 fn mix(number: u64) -> u64 {
     let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ number >> 31
 }
 
-/// The result of looking a request up in the table.
+/// The result of looking a request up in the deduplication table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestStatus {
-    /// The client is new.
+    /// The client is not in the deduplication table.
     First,
-    /// The request is newer than the client's last one, which is at this index.
+    /// The request is newer than the client's last one, which is at this log index.
     Follows(u64),
     /// A retry of the request that took effect at this slot and index.
     Repeated(Slot, u64),
-    /// The id already took effect with different entries.
+    /// The request id already took effect with different entries.
     Reused,
     /// A later request of the client has taken effect.
     Outdated,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Last {
+struct LastRequest {
     key: RequestKey,
     first_index: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Requests {
-    by_slot: BTreeMap<Slot, Last>,
+    by_slot: BTreeMap<Slot, LastRequest>,
     slots: BTreeMap<u64, Slot>,
 }
 
 impl Requests {
-    /// The number of clients.
+    /// The number of clients in the deduplication table.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -94,7 +94,7 @@ impl Requests {
         self.by_slot.contains_key(&slot)
     }
 
-    /// The slot and index of the oldest request.
+    /// The slot and log index of the oldest request in the deduplication table.
     pub(crate) fn oldest(&self) -> Option<(Slot, u64)> {
         self.by_slot.first_key_value().map(|(slot, last)| (*slot, last.first_index))
     }
@@ -118,12 +118,12 @@ impl Requests {
         match self.status(key) {
             RequestStatus::First if self.len() < REQUEST_CLIENTS_MAX => {}
             RequestStatus::Follows(_) => {}
-            standing => return Err(standing),
+            status => return Err(status),
         }
         if let Some(previous) = self.slots.insert(key.client, slot) {
             self.by_slot.remove(&previous);
         }
-        self.by_slot.insert(slot, Last { key, first_index });
+        self.by_slot.insert(slot, LastRequest { key, first_index });
         Ok(())
     }
 
@@ -135,7 +135,7 @@ impl Requests {
     }
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
-        let words = |(slot, last): (&Slot, &Last)| {
+        let words = |(slot, last): (&Slot, &LastRequest)| {
             let (client, sequence) = last.key.header();
             [client, sequence, slot.0, last.first_index]
         };
@@ -153,7 +153,7 @@ impl Requests {
             if requests.slots.insert(key.client, Slot(at)).is_some() {
                 return None;
             }
-            requests.by_slot.insert(Slot(at), Last { key, first_index });
+            requests.by_slot.insert(Slot(at), LastRequest { key, first_index });
             before = (at, first_index);
         }
         Some(requests)

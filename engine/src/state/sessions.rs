@@ -26,7 +26,7 @@ pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
 /// The log position at which a session's batch took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Position {
-    /// The entry count. The batch's sequence numbers are derived from it and the later batches' counts.
+    /// The batch's entry count. Its sequence numbers are derived from this and the later batches' counts.
     entries: u64,
     slot: u64,
     first_index: u64,
@@ -36,9 +36,9 @@ pub(crate) struct Position {
 struct Session {
     /// The last sequence number that took effect; 0 before the first.
     last: u64,
-    /// The slot of the last use: open, append or retry.
+    /// The slot of the session's last use: open, append or retry.
     used: u64,
-    /// The last batches, oldest first; the newest ends at `last`.
+    /// The log positions of the session's latest batches, oldest first; the newest ends at sequence `last`.
     positions: VecDeque<Position>,
 }
 
@@ -55,13 +55,13 @@ pub(crate) enum SequenceCheck {
     Unknown,
 }
 
-/// All sessions of a group.
+/// All client sessions of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
     by_id: BTreeMap<u64, Session>,
-    /// Session ids by slot of last use. A slot uses at most one session.
+    /// Session ids by the slot of their last use, for LRU eviction. A slot uses at most one session.
     by_use: BTreeMap<u64, u64>,
-    /// Session ids by slot, for all cached positions except each session's last.
+    /// Session ids by slot, for all cached batch positions except each session's last.
     earlier: BTreeMap<u64, u64>,
 }
 
@@ -85,7 +85,7 @@ impl Sessions {
         self.by_id.get(&id).is_some_and(|session| end <= session.last)
     }
 
-    /// Applies the command chosen in `slot`.
+    /// Applies the session command chosen in `slot`.
     pub(crate) fn command(&mut self, slot: Slot, command: Command) {
         match command {
             Command::Open { sessions_max } => {

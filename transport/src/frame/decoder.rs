@@ -20,9 +20,9 @@ const _: () = assert!(SPACE_BYTES_MIN + FRAME_HEADER_BYTES <= BUFFER_BYTES);
 /// One received frame. The body is aligned to 16 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Frame<'a> {
-    /// Its header.
+    /// The frame's validated header.
     pub header: FrameHeader,
-    /// Its body, checked against the header's checksum unless it carries its own.
+    /// The frame's body, checked against the header's checksum unless it carries its own.
     pub body: &'a [u8],
 }
 
@@ -57,13 +57,13 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// For bodies of at most [`FRAME_BODY_BYTES_MAX`].
+    /// A decoder for bodies of at most [`FRAME_BODY_BYTES_MAX`].
     #[must_use]
     pub fn new() -> Self {
         Self::with_body_bytes_max(FRAME_BODY_BYTES_MAX)
     }
 
-    /// For bodies of at most `body_bytes_max` bytes; never more than [`FRAME_BODY_BYTES_MAX`].
+    /// A decoder for bodies of at most `body_bytes_max` bytes; never more than [`FRAME_BODY_BYTES_MAX`].
     #[must_use]
     pub fn with_body_bytes_max(body_bytes_max: u32) -> Self {
         Self {
@@ -86,7 +86,7 @@ impl Decoder {
             State::WantsHeader => FRAME_HEADER_BYTES,
             State::WantsBody(header) => header.frame_bytes(),
             State::Failed(_) => {
-                // The stream is dead; just keep a reader that continues from filling memory.
+                // Decoding has failed permanently. Discard the bytes, so that further reads cannot fill memory.
                 (self.start, self.end) = (0, 0);
                 FRAME_HEADER_BYTES
             }

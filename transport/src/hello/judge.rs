@@ -16,11 +16,11 @@ pub struct Identity<'a> {
     pub cluster: u128,
     /// The node id.
     pub node: u64,
-    /// The incarnation of the data directory.
+    /// The random id (incarnation) of the data directory.
     pub incarnation: u128,
-    /// As in [`Hello::replacement`].
+    /// Whether the data directory was created to replace a lost one.
     pub replacement: bool,
-    /// As in [`Hello::founding`].
+    /// A fingerprint of the cluster's initial members, as in [`Hello::founding`].
     pub founding: u32,
     /// The node's shard count.
     pub shard_count: u32,
@@ -28,7 +28,7 @@ pub struct Identity<'a> {
     pub first_shards: u32,
     /// The cluster's number of static groups.
     pub groups: u32,
-    /// As in [`Hello::phase_2`].
+    /// The initial phase-2 quorum size of the groups; 0 for a majority.
     pub phase_2: u16,
     /// The cluster's node ids, possibly including the local one.
     pub members: &'a [u64],
@@ -37,11 +37,11 @@ pub struct Identity<'a> {
 /// The state that a node persists about a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownPeer {
-    /// The incarnation of the peer's data directory.
+    /// The random id (incarnation) of the peer's data directory.
     pub incarnation: u128,
     /// The peer's highest boot count seen.
     pub boot: u64,
-    /// The incarnations that this one replaced.
+    /// The ids of the peer's earlier data directories, which were replaced.
     pub retired: Vec<u128>,
 }
 
@@ -113,7 +113,7 @@ fn judge_member(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
 
 fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Result<(), Refusal> {
     judge_member(hello, me)?;
-    // A node that dials a replacement may still know the lost directory.
+    // If this data directory replaces a lost one, the dialer may still expect the lost one.
     let means_this_directory =
         me.replacement || hello.target_incarnation == 0 || hello.target_incarnation == me.incarnation;
     refuse_unless(means_this_directory, HelloStatus::OtherIncarnation, || {
@@ -123,7 +123,8 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
             me.incarnation, me.node, hello.target_incarnation
         )
     })?;
-    let claims = Claims { node: hello.node, incarnation: hello.incarnation, boot: hello.boot, new: hello.replacement };
+    let claims =
+        Claims { node: hello.node, incarnation: hello.incarnation, boot: hello.boot, replaces: hello.replacement };
     judge_known(&claims, known)?;
     judge_founding(me.founding, hello.node, hello.founding)?;
     refuse_unless(hello.shard_count == me.shard_count, HelloStatus::ShardCountDiffers, || {
@@ -168,7 +169,7 @@ pub fn judge_reply(
         format!("node {} answers at the address of node {target_node}: correct that address", answer.node)
     })?;
     let claims =
-        Claims { node: answer.node, incarnation: answer.incarnation, boot: answer.boot, new: answer.replacement };
+        Claims { node: answer.node, incarnation: answer.incarnation, boot: answer.boot, replaces: answer.replacement };
     judge_known(&claims, known)?;
     judge_founding(founding, answer.node, answer.founding)
 }
@@ -188,20 +189,20 @@ struct Claims {
     node: u64,
     incarnation: u128,
     boot: u64,
-    /// Created to replace a lost one.
-    new: bool,
+    /// The data directory was created to replace a lost one.
+    replaces: bool,
 }
 
 fn judge_known(claims: &Claims, known: Option<&KnownPeer>) -> Result<(), Refusal> {
     let Some(known) = known else { return Ok(()) };
-    let Claims { node, incarnation, boot, new } = *claims;
+    let Claims { node, incarnation, boot, replaces } = *claims;
     refuse_unless(!known.retired.contains(&incarnation), HelloStatus::Replaced, || {
         format!(
             "directory {incarnation:032x} of node {node} was replaced by {:032x}: stop it and never start it again",
             known.incarnation
         )
     })?;
-    refuse_unless(new || incarnation == known.incarnation, HelloStatus::OtherIncarnation, || {
+    refuse_unless(replaces || incarnation == known.incarnation, HelloStatus::OtherIncarnation, || {
         format!(
             "node {node} is known with directory {:032x} and has {incarnation:032x} now, which holds none of its votes: restore \
              the old directory, or, if it is lost, run `synod init --replace` in an empty one",
@@ -217,8 +218,8 @@ fn judge_known(claims: &Claims, known: Option<&KnownPeer>) -> Result<(), Refusal
     })
 }
 
-fn refuse_unless(holds: bool, status: HelloStatus, text: impl FnOnce() -> String) -> Result<(), Refusal> {
-    if holds { Ok(()) } else { Err(Refusal { status, text: text() }) }
+fn refuse_unless(condition: bool, status: HelloStatus, text: impl FnOnce() -> String) -> Result<(), Refusal> {
+    if condition { Ok(()) } else { Err(Refusal { status, text: text() }) }
 }
 
 #[cfg(test)]

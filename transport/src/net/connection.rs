@@ -138,7 +138,7 @@ impl Drop for Connection {
     }
 }
 
-/// Reserves one direction of a connection.
+/// Asserts that a connection has only one reader, or one writer, at a time.
 struct DirectionGuard<'a>(&'a Cell<bool>);
 
 impl<'a> DirectionGuard<'a> {

@@ -35,7 +35,7 @@ impl DatagramSocket {
         Ok(Self { readable: Reactor::current().readiness(&socket, Direction::Read), socket, port })
     }
 
-    /// The port.
+    /// The local UDP port.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port

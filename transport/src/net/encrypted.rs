@@ -13,13 +13,13 @@ use super::reactor::Reactor;
 use super::socket::{ended, read_tcp_by, time_left};
 use crate::tls::{Inbox, Proof, Session, Tls};
 
-/// The most that the other end may send before it is authenticated.
+/// The most bytes that the other end may send before it is authenticated.
 const HANDSHAKE_BYTES_MAX: usize = 32 << 10;
 
-/// A blocking stream. One thread may read while another one writes.
+/// A blocking TLS connection. One thread may read while another one writes.
 pub struct TlsStream {
     socket: TcpStream,
-    /// Never held while the socket blocks.
+    /// This lock is never held while the socket blocks.
     session: Mutex<Session>,
     inbox: Mutex<Inbox>,
     proof: Option<Proof>,
@@ -68,7 +68,7 @@ impl TlsStream {
             inbox.filled(read);
             let taken = lock(&self.session).shake_hands(&mut inbox);
             self.socket.set_write_timeout(Some(time_left(deadline)?))?;
-            // Send after a failure too: the alert carries the reason.
+            // Send after a failure too: the TLS alert carries the reason.
             taken.and(self.send())?;
         }
         Ok(())
@@ -120,7 +120,7 @@ impl TlsStream {
     }
 }
 
-/// The stream on a thread with a [`Reactor`].
+/// A non-blocking TLS connection, driven by its thread's [`Reactor`].
 pub(super) struct PolledTls {
     pub(super) socket: PolledStream,
     session: RefCell<Session>,
@@ -144,7 +144,7 @@ impl PolledTls {
                 return Poll::Ready(Ok(0));
             }
             inbox.filled(bytes);
-            // The reader cannot tell from the plaintext that more is waiting, and would never yield.
+            // The reader cannot tell from the plaintext that more input is waiting, and would never yield its thread.
             self.socket.wait_before_reading();
         }
     }

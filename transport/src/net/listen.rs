@@ -28,24 +28,24 @@ use crate::tls::Tls;
 
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: i32 = 1024;
-/// How long to pause when the descriptor table is full.
+/// How long to pause accepting when the process is out of file descriptors.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// The cap on dial timeouts.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// The timeout for writing a reply. The socket's buffer is normally empty.
+/// The timeout for writing a handshake reply. The socket's buffer is normally empty.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits for the listener's side of the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandshakeLimits {
-    /// From accepting a connection to having its whole hello.
+    /// The time limit from accepting a connection to receiving its whole hello.
     pub timeout: Duration,
     /// The limit on concurrent handshakes; further dialers get [`HelloStatus::Busy`].
     pub at_once_max: usize,
 }
 
 impl Default for HandshakeLimits {
-    /// 5 seconds, 64 at once.
+    /// A timeout of 5 seconds, and 64 concurrent handshakes.
     fn default() -> Self {
         Self { timeout: Duration::from_secs(5), at_once_max: 64 }
     }
@@ -327,7 +327,7 @@ impl Handshakes {
         let mut running = self.running();
         running.stopping = true;
         for socket in running.sockets.values().flatten() {
-            // Wakes its thread.
+            // Wakes the handshake thread that is blocked on this socket.
             socket.shutdown();
         }
     }
@@ -357,7 +357,7 @@ impl Handshake {
         }
     }
 
-    /// The hello, its bytes and, with TLS, the encrypted stream to continue on.
+    /// Reads the hello. Also returns its raw bytes and, with TLS, the encrypted connection to continue on.
     fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
         let (deadline, tls) =
             (Instant::now() + self.handshakes.limits.timeout, self.handshakes.admission.tls.as_deref());
@@ -366,7 +366,7 @@ impl Handshake {
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
         let hello = Hello::decode(&body)?;
         if let Some(Err(why)) = tls.map(|tls| opening::admit(encrypted.as_mut(), tls, &hello)) {
-            // A status that all releases know.
+            // Reject with `UnknownNode`, a status that all releases know.
             refuse(encrypted.as_ref().unwrap_or(plain), hello.target_node, HelloStatus::UnknownNode, &why);
             return Err(opening::denied(why).into());
         }
@@ -392,10 +392,10 @@ impl Drop for Handshake {
     }
 }
 
-/// Sends a bare rejection, if that is possible without blocking.
+/// Sends a handshake rejection with only a status and a text, if that is possible without blocking.
 fn refuse(stream: &Socket, node: u64, status: HelloStatus, text: &str) {
     let reply = HelloReply::bare(status, node, text);
-    stream.write_now(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()));
+    stream.try_write_once(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()));
 }
 
 /// Replies to a hello. If the status is not [`HelloStatus::Ok`], drop the socket afterwards.
@@ -417,7 +417,7 @@ pub enum DialError {
     Connect {
         /// The dialled address.
         addr: SocketAddr,
-        /// The cause.
+        /// The I/O error.
         source: io::Error,
     },
     /// The connection was established, but the handshake failed or timed out.
@@ -425,7 +425,7 @@ pub enum DialError {
     Handshake {
         /// The dialled address.
         addr: SocketAddr,
-        /// The cause.
+        /// Why the handshake failed.
         source: HandshakeError,
     },
     /// The node rejected the hello.
@@ -454,9 +454,9 @@ pub enum HandshakeError {
     /// The first frame has the wrong kind.
     #[error("expected a frame of kind {wanted}, received kind {found}: the other end violates the protocol")]
     Kind {
-        /// The received kind.
+        /// The received wire frame kind.
         found: u8,
-        /// The expected kind.
+        /// The expected wire frame kind.
         wanted: u8,
     },
 }

@@ -10,20 +10,20 @@ use super::socket::Socket;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, append_frame, padded_len};
 use crate::tls::Proof;
 
-/// The longest message.
+/// The longest message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 512 << 20;
-/// The kind of every frame of a message but the last. Users of this module take the kinds after it.
+/// The wire frame kind of every fragment of a message but the last. Users of this module take higher kinds.
 pub const KIND_PART: u8 = 3;
 const PART_BYTES: usize = 1 << 20;
 
-/// A message.
+/// A request or response, which may span several wire frames.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// Greater than [`KIND_PART`].
+    /// The message type; greater than [`KIND_PART`].
     pub kind: u8,
     /// Pairs a response with its request.
     pub tag: u64,
-    /// At most [`MESSAGE_BYTES_MAX`] bytes.
+    /// The payload: at most [`MESSAGE_BYTES_MAX`] bytes.
     pub body: Vec<u8>,
 }
 

@@ -25,7 +25,7 @@ pub(super) fn denied(why: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, why.into())
 }
 
-/// The listener's side: the encrypted stream, or `None` if the dialer uses plaintext.
+/// The listener's side of protocol detection: the TLS connection, or `None` if the dialer uses plaintext.
 pub(super) fn accept(socket: &Socket, tls: Option<&Tls>, deadline: Instant) -> io::Result<Option<Socket>> {
     let Socket::Tcp(socket) = socket else { return Ok(None) };
     let mut first = [0; 4];
@@ -72,7 +72,7 @@ pub(super) fn admit(encrypted: Option<&mut Socket>, tls: &Tls, hello: &Hello) ->
     }
 }
 
-/// The dialer's side: the encrypted stream to `node`, or `None` if the listener does not support TLS.
+/// The dialer's side of the TLS handshake: the connection to `node`, or `None` if the listener has no TLS.
 pub(super) fn dial(socket: TcpStream, tls: &Tls, node: u64, deadline: Instant) -> io::Result<Option<Socket>> {
     socket.set_nodelay(true)?;
     let mut stream = TlsStream::new(socket, tls.dial(node)?);

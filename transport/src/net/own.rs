@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use super::socket::{check_count, check_written};
 use super::transport::ByteStream;
 
-/// The stream, and the tasks that wait for it.
+/// A custom transport's byte stream, and the tasks that wait for it.
 pub(super) struct CustomStream {
     stream: Box<dyn ByteStream>,
     reader: ProxyWaker,
@@ -64,7 +64,7 @@ impl CustomStream {
     }
 }
 
-/// A waker that the stream may use from any thread, and that forwards to the waiting task.
+/// A waker that a custom transport may use from any thread, and that forwards to the waiting task.
 struct ProxyWaker {
     task: Arc<Task>,
     waker: Waker,

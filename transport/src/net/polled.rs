@@ -12,18 +12,17 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, Shutdown};
 use super::platform::SEND_FLAGS;
 use super::reactor::{BUFFER_BYTES, Direction, Reactor, Readiness};
 
-/// After this many consecutive short reads, the stream returns to multishot receives.
+/// After this many consecutive short reads, the socket returns to io_uring multishot receives.
 const SHORT_READS: u8 = 16;
 
-/// A connected socket.
 pub(super) struct PolledStream {
-    // Declared first, so that they are dropped before the socket closes. A receive holds its own reference.
+    // Declared first, so that they are dropped before the socket closes. An active receive has its own reference.
     readable: Box<dyn Readiness>,
     writable: Box<dyn Readiness>,
     socket: Rc<TcpStream>,
     /// The next read asks the reactor first. Only the reactor's result clears this: it may have buffered earlier bytes.
     is_empty: Cell<bool>,
-    /// Short reads remaining until the stream returns to multishot receives.
+    /// Short reads remaining until the socket returns to io_uring multishot receives.
     short_reads_due: Cell<u8>,
 }
 
@@ -70,7 +69,7 @@ impl PolledStream {
         });
     }
 
-    /// The next read asks the reactor first.
+    /// Makes the next read wait for the reactor instead of trying the socket directly.
     pub(super) fn wait_before_reading(&self) {
         self.is_empty.set(true);
     }

@@ -19,7 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use super::platform;
 use super::reactor::{Backend, Direction, Readiness};
 
-/// The system keeps further events for the next call.
+/// The most events per poll. The system keeps further events for the next call.
 const EVENTS_MAX: usize = 4096;
 
 pub(super) struct Poller(RefCell<State>);
@@ -35,7 +35,7 @@ struct State {
 #[derive(Default)]
 struct Source {
     is_registered: bool,
-    /// By [`Direction`].
+    /// The read wait and the write wait, indexed by [`Direction`].
     waits: [Wait; 2],
 }
 
@@ -96,7 +96,7 @@ impl Backend for Poller {
     }
 
     fn is_ready(&self) -> bool {
-        // The next `enter` reports the error.
+        // An error counts as ready, so that the next `enter` reports it.
         self.enter(Duration::ZERO).is_err() || !self.0.borrow().ready.is_empty()
     }
 
@@ -109,7 +109,7 @@ impl Backend for Poller {
     }
 }
 
-/// The two directions of a descriptor are dropped together.
+/// One direction of a descriptor. Dropping it deregisters both directions, so they must be dropped together.
 struct Registration {
     poller: Rc<Poller>,
     fd: RawFd,
@@ -143,7 +143,7 @@ impl Readiness for Registration {
 
     fn poll_event(&self, context: &Context<'_>, fd: BorrowedFd<'_>) -> Poll<()> {
         ready!(self.poll(context));
-        // The descriptor blocks, and its owner may have reset it in the meantime.
+        // Poll before reading: the descriptor is blocking, and its owner may have drained it in the meantime.
         if rustix::event::poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&Timespec::default())) == Ok(1) {
             let _ = rustix::io::read(fd, &mut [0; 512]);
         }

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use super::platform::ring;
 use super::poller::Poller;
 
-/// From this length on, a separate read call is cheaper than a copy from the ring's buffers.
+/// The size of an io_uring receive buffer. From this length on, a separate read call is cheaper than a copy.
 pub(super) const BUFFER_BYTES: usize = 16 << 10;
 
 thread_local! {
@@ -29,7 +29,7 @@ pub(super) enum Direction {
     Write,
 }
 
-/// [`Reactor`] documents the methods.
+/// The io_uring or polling implementation of a [`Reactor`], which documents the methods.
 pub(super) trait Backend {
     fn receives(&self) -> bool;
     fn enter(&self, wait: Duration) -> io::Result<()>;
@@ -59,7 +59,7 @@ pub(super) trait Readiness {
     }
 }
 
-/// The receives and polls of one thread.
+/// One thread's I/O event loop backend: waits for its sockets and other descriptors.
 pub struct Reactor(Rc<dyn Backend>);
 
 impl Reactor {
@@ -102,7 +102,7 @@ impl Reactor {
         CURRENT.with_borrow(Clone::clone).expect("sockets need a reactor on their thread")
     }
 
-    /// Whether the backend receives short messages itself.
+    /// Whether io_uring delivers short messages directly, without a separate read call.
     pub fn receives(&self) -> bool {
         self.0.receives()
     }
@@ -125,13 +125,13 @@ impl Reactor {
         self.0.wake();
     }
 
-    /// `fd` must stay open until the result is dropped.
+    /// Registers one direction of `fd`, which must stay open until the result is dropped.
     pub(super) fn readiness(&self, fd: &impl AsRawFd, direction: Direction) -> Box<dyn Readiness> {
         Rc::clone(&self.0).readiness(fd.as_raw_fd(), direction)
     }
 }
 
-/// An eventfd or a pipe that other threads or rings raise.
+/// An eventfd or a pipe that other threads or io_uring instances signal.
 pub struct Event<'fd> {
     fd: BorrowedFd<'fd>,
     readiness: Box<dyn Readiness>,

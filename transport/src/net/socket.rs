@@ -12,11 +12,11 @@ use super::encrypted::TlsStream;
 use super::transport::ByteStream;
 use crate::tls::Proof;
 
-/// A connection.
+/// A connection over TCP, TLS or a custom transport.
 pub enum Socket {
-    /// A system socket.
+    /// A plaintext TCP socket.
     Tcp(TcpStream),
-    /// A system socket with TLS.
+    /// A TCP socket with TLS.
     Tls(Box<TlsStream>),
     /// A custom transport's stream.
     Own(Box<dyn ByteStream>),
@@ -115,7 +115,7 @@ impl Socket {
         }
     }
 
-    pub(super) fn write_now(&self, bytes: &[u8]) {
+    pub(super) fn try_write_once(&self, bytes: &[u8]) {
         // One non-blocking attempt: the connection is about to be closed anyway.
         match self {
             Self::Tcp(stream) => {
@@ -137,7 +137,7 @@ impl Socket {
         stream.set_read_timeout(None)
     }
 
-    /// Errors are ignored: they only mean that the connection is already closed.
+    /// Shuts down both directions. Errors are ignored: they only mean that the connection is already closed.
     pub(super) fn shutdown(&self) {
         match self {
             Self::Tcp(stream) => drop(stream.shutdown(Shutdown::Both)),

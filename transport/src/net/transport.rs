@@ -56,7 +56,7 @@ pub trait ByteStream: Send + Sync {
     /// Any error ends the connection.
     fn poll_read(&self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Writes a prefix of `parts`, at least one byte long, and returns its length.
+    /// Writes at least one byte from the start of the `parts` slices, and returns how many it wrote.
     ///
     /// # Errors
     /// Any error ends the connection.

@@ -16,7 +16,7 @@ use super::certificate::{Expiry, Proof, Revoked};
 use super::session::explain;
 use super::{Principal, Settings, TlsError};
 
-/// Room for a system's whole bundle of CAs.
+/// The size limit of a PEM file: room for a system's whole bundle of CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn file_error(file: &Path, why: impl ToString) -> TlsError {
@@ -65,7 +65,7 @@ impl Contents {
     }
 }
 
-/// The configurations for new connections. Replacing them invalidates the resumption tickets.
+/// The rustls configurations for new connections. Replacing them invalidates the resumption tickets.
 pub(super) struct Credentials {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
@@ -76,7 +76,7 @@ impl Credentials {
     pub(super) fn new(settings: &Settings, contents: &Contents) -> Result<Self, TlsError> {
         #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
         let mut provider = ring::default_provider();
-        // The fastest suite on CPUs with AES instructions.
+        // Prefer the fastest cipher suite on CPUs with AES instructions.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let provider = Arc::new(provider);
         let mut roots = RootCertStore::empty();
@@ -131,7 +131,7 @@ impl Credentials {
     }
 }
 
-/// Parses at least one certificate.
+/// Parses the certificates of a PEM file; fails if there is none.
 fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => {

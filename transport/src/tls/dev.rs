@@ -29,7 +29,7 @@ impl DevAuthority {
     /// The CA of `ca.pem` and `ca.key` in this directory. They are created if there is no `ca.pem`.
     ///
     /// # Errors
-    /// If they cannot be read or written, or are another CA's.
+    /// If the files cannot be read or written, or belong to another CA.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
         let (file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
         fs::create_dir_all(dir).map_err(|error| file_error(dir, error))?;
@@ -60,7 +60,7 @@ impl DevAuthority {
     /// Writes a new key and a certificate valid for a year, replacing earlier ones.
     ///
     /// # Errors
-    /// If they cannot be written.
+    /// If the files cannot be written.
     pub fn issue(&self, cluster: u128, principal: Principal) -> Result<(), TlsError> {
         self.issue_for(cluster, principal, from_now(YEAR))
     }

@@ -34,7 +34,7 @@ impl fmt::Display for Access {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Principal {
-    /// A node.
+    /// A node with this id.
     Node(u64),
     /// A client with this role.
     Client(Access),

@@ -38,7 +38,7 @@ impl Inbox {
     }
 }
 
-/// One end of a connection.
+/// The TLS state of one end of a connection.
 pub struct Session(Connection);
 
 impl Session {

@@ -12,13 +12,13 @@ pub struct Settings {
     pub cluster: u128,
     /// The local node id; `None` for a client.
     pub node: Option<u64>,
-    /// The certificate, followed by any intermediates.
+    /// The file with the certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// The private key.
+    /// The file with the private key.
     pub key: PathBuf,
-    /// The trusted CAs.
+    /// The file with the trusted CAs.
     pub ca: PathBuf,
-    /// The list of revoked principals and serial numbers.
+    /// The file that lists revoked principals and serial numbers.
     pub revoked: Option<PathBuf>,
     /// Maps DNS names in certificates to principals.
     pub names: BTreeMap<String, Principal>,
@@ -30,7 +30,7 @@ pub struct Settings {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}: {why}", file.display())]
 pub struct TlsError {
-    /// The file.
+    /// The certificate, key, CA or revocation file.
     pub file: PathBuf,
     /// The reason and, if known, the remedy.
     pub why: String,

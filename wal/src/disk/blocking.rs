@@ -12,7 +12,7 @@ use crate::{
     disk::{
         Disk, DiskConfig, SyncMode,
         files::SegmentFiles,
-        helper::{Helper, Job},
+        helper::{FileThread, Job},
         signal::Signal,
         writing::{OpenSegment, WriteCall},
     },
@@ -26,7 +26,7 @@ pub struct BlockingDisk {
     sync: SyncMode,
     open: OpenSegment,
     written: Vec<DiskDone>,
-    helper: Helper,
+    helper: FileThread,
     signal: Signal,
 }
 
@@ -39,7 +39,7 @@ impl BlockingDisk {
         let files = SegmentFiles::open(&config)?;
         let failed = |error: io::Error| DiskError::from_io("start", config.directory.display().to_string(), &error);
         let signal = Signal::new().map_err(failed)?;
-        let helper = Helper::start(files.clone(), signal.clone()).map_err(failed)?;
+        let helper = FileThread::start(files.clone(), signal.clone()).map_err(failed)?;
         Ok(Self { files, sync: config.sync, open: OpenSegment::default(), written: Vec::new(), helper, signal })
     }
 

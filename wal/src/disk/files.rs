@@ -22,10 +22,10 @@ use crate::{
     segment::{SEGMENT_BYTES_MIN, SegmentHeader, sealed_disk_usage, segment_generation, segment_name},
 };
 
-/// Suffix of a file that is still being created.
+/// Suffix of a segment file that is still being created.
 const UNFINISHED: &str = ".seg.tmp";
-/// On copy-on-write file systems, a segment is preallocated only if there is free space for this many: the existing
-/// spares and the new one.
+/// On copy-on-write file systems, a segment is preallocated only if there is free space for this many segments: the
+/// existing spare segments and the new one.
 const UNRESERVED_SEGMENTS: u64 = 3;
 /// The read size when scanning a segment's end for zeros.
 const ZEROS_READ_BYTES: usize = 1 << 20;
@@ -102,15 +102,15 @@ impl SegmentFiles {
                 self.shorten(end.generation, end.offset);
             }
         }
-        // A start needs a new segment. On a full disk, this may be the only space for it.
+        // Every start of the node needs a new segment. On a full disk, the newest one's tail may be the only space.
         if 0 < newest && generations.iter().all(|generation| *generation <= newest) {
-            self.free_zeros(newest);
+            self.punch_trailing_zeros(newest);
         }
         Ok(())
     }
 
     /// Punches a hole over the zeros at a segment's end. The file keeps its size and contents, so this is crash-safe.
-    fn free_zeros(&self, generation: u64) {
+    fn punch_trailing_zeros(&self, generation: u64) {
         let free = || {
             let file = File::options().read(true).write(true).open(self.path(generation))?;
             let size = file.metadata()?.len();
@@ -162,7 +162,7 @@ impl SegmentFiles {
         if let Err(error) = copy_frames(&file, bytes, &SegmentHeader { segment_bytes: wanted, ..header }, &unfinished) {
             tracing::debug!(file = self.file(generation), %error, "an old segment cannot be copied: it is made sparse");
             let _ = std::fs::remove_file(&unfinished);
-            // This needs no free space, so it works on a full disk.
+            // Making the file sparse needs no free space, so it works on a full disk.
             file.set_len(bytes)?;
             file.set_len(full)?;
             return file.sync_all();
@@ -179,7 +179,7 @@ impl SegmentFiles {
         self.kind.is_in_memory
     }
 
-    /// Whether a write can be durable by the time it returns.
+    /// Whether the file system honors `RWF_DSYNC`, so that one call both writes and syncs.
     pub(crate) fn writes_can_sync(&self) -> bool {
         self.kind.syncs_writes
     }
@@ -216,7 +216,7 @@ impl SegmentFiles {
         self.path(generation).display().to_string()
     }
 
-    /// Runs a probe on a temporary file.
+    /// Tests a file system capability on a temporary file.
     fn probe<R>(&self, tried: impl FnOnce(&Path) -> io::Result<R>) -> io::Result<R> {
         let path = self.directory.join(format!("probe{UNFINISHED}"));
         let tried = tried(&path);
@@ -269,7 +269,7 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    /// A source over `directory`.
+    /// Reads the segment files in `directory`.
     pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self { directory: directory.into(), open: None }
     }

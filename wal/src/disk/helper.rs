@@ -36,11 +36,11 @@ use crate::{
     segment::{End, SegmentHeader},
 };
 
-/// The channel's capacity; further jobs wait in the backlog.
+/// The capacity of the channel to the file thread; further jobs wait in the backlog.
 const JOBS_MAX: usize = 256;
 /// How many segments stay open between reads. Reads may be spread over many segments, but all shards share the
 /// process's file descriptors.
-const OPEN_MAX: usize = 8;
+const OPEN_SEGMENTS_MAX: usize = 8;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Lowers this thread's priority, so that shards run first when CPUs are scarce. Does nothing where the system does not
@@ -51,13 +51,13 @@ pub fn yield_to_shards() {
 
 /// The shard's handle to the file thread.
 #[derive(Debug)]
-pub(crate) struct Helper {
+pub(crate) struct FileThread {
     /// `None` only while being dropped.
     jobs: Option<Sender<Job>>,
     done: Option<Receiver<DiskDone>>,
     backlog: VecDeque<Job>,
     /// The previous segment's end, held until the open segment's first frame proves that its header is durable.
-    ended: Option<End>,
+    previous_end: Option<End>,
     completions_due: usize,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -83,7 +83,7 @@ pub(crate) enum Job {
     },
 }
 
-impl Helper {
+impl FileThread {
     pub(crate) fn start(files: SegmentFiles, signal: Signal) -> io::Result<Self> {
         let (jobs, jobs_out) = bounded(JOBS_MAX);
         let (done_in, done) = bounded(JOBS_MAX);
@@ -106,7 +106,7 @@ impl Helper {
             jobs: Some(jobs),
             done: Some(done),
             backlog: VecDeque::new(),
-            ended: None,
+            previous_end: None,
             completions_due: 0,
             stop,
             thread: Some(thread),
@@ -125,10 +125,10 @@ impl Helper {
     pub(crate) fn track_segment_end(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Write { data: WriteData::Page(page), .. } => {
-                self.ended = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
+                self.previous_end = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
             }
             DiskOp::Write { data: WriteData::Frame(_), .. } => {
-                if let Some(End { generation, offset, .. }) = self.ended.take() {
+                if let Some(End { generation, offset, .. }) = self.previous_end.take() {
                     self.submit(Job::Shorten { generation, bytes: offset });
                 }
             }
@@ -172,10 +172,10 @@ impl Helper {
     }
 }
 
-impl Drop for Helper {
+impl Drop for FileThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // Close both channels, so that the thread blocks on neither.
+        // Close both channels, so that the file thread blocks on neither.
         self.jobs = None;
         self.done = None;
         if let Some(thread) = self.thread.take()
@@ -190,7 +190,7 @@ struct Worker {
     files: SegmentFiles,
     stop: Arc<AtomicBool>,
     jobs: Receiver<Job>,
-    /// Jobs that reads have overtaken.
+    /// Jobs that were postponed so that reads could run while a file was zero-filled.
     deferred: VecDeque<Job>,
     done: Sender<DiskDone>,
     signal: Signal,
@@ -271,7 +271,7 @@ impl Worker {
         })
     }
 
-    /// Renames a file for a new generation; false if it was unsuitable and has been deleted.
+    /// Reuses an old segment's file by renaming it; false if the file was unsuitable and has been deleted.
     fn recycle(&mut self, old: u64, generation: u64) -> io::Result<bool> {
         self.close(old);
         let path = self.files.path(old);
@@ -310,8 +310,8 @@ impl Worker {
         let mut memory = MmapMut::map_anon(2 * HUGE_PAGE_BYTES)?;
         let zeros = huge_page(&mut memory);
         let (mut offset, mut read) = (0, 0);
-        // No pauses: each piece would still delay the syncs behind it, and more syncs would be affected (measured: p90
-        // rose by half).
+        // No pauses between writes: each would still delay the WAL syncs behind it, and more syncs would be affected
+        // (measured: p90 rose by half).
         while offset < self.files.segment_bytes {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "the node is stopping"));
@@ -319,7 +319,7 @@ impl Worker {
             let bytes = (self.files.segment_bytes - offset).min(PIECE_BYTES as u64);
             file.write_all_at(&zeros[..bytes as usize], offset)?;
             offset += bytes;
-            // Read at most as much as was written, so that reads at most double the WAL's wait for this file.
+            // Serve at most as many read bytes as zeros were written, so reads at most double the wait for this file.
             read += self.serve_reads(offset.saturating_sub(read));
         }
         file.sync_all()
@@ -370,7 +370,7 @@ impl Worker {
             Some(at) => at,
             None => {
                 let file = File::open(self.files.path(generation))?;
-                if self.open.len() == OPEN_MAX {
+                if self.open.len() == OPEN_SEGMENTS_MAX {
                     self.open.remove(0);
                 }
                 self.open.push((generation, file));

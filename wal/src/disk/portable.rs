@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::files::SegmentFiles;
-use super::helper::{Helper, Job};
-use super::writing::{LoneWrites, OpenSegment, WriteCall};
+use super::helper::{FileThread, Job};
+use super::writing::{BlockingPolicy, OpenSegment, WriteCall};
 use super::{Disk, DiskConfig, Signal};
 use crate::ops::{DiskDone, DiskError, DiskOp, WriteData};
 
@@ -27,10 +27,10 @@ pub struct PortableDisk {
     files: SegmentFiles,
     open: OpenSegment,
     call: WriteCall,
-    lone_writes: LoneWrites,
+    blocking_policy: BlockingPolicy,
     thread: WriterThread,
     completed: Vec<DiskDone>,
-    helper: Helper,
+    helper: FileThread,
     signal: Signal,
 }
 
@@ -61,25 +61,25 @@ impl PortableDisk {
         Ok(Self {
             open: OpenSegment::default(),
             call,
-            lone_writes: LoneWrites::default(),
+            blocking_policy: BlockingPolicy::default(),
             thread: WriterThread::start(call, signal.clone()).map_err(failed)?,
             completed: Vec::new(),
-            helper: Helper::start(files.clone(), signal.clone()).map_err(failed)?,
+            helper: FileThread::start(files.clone(), signal.clone()).map_err(failed)?,
             files,
             signal,
         })
     }
 
-    /// Forces lone writes to always block, or never. `None` decides by the disk's latency.
+    /// Whether a small write with nothing else in flight blocks the caller. `None` decides by the disk's latency.
     #[must_use]
     pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
-        self.lone_writes.force(blocks);
+        self.blocking_policy.force(blocks);
         self
     }
 
     fn write(&mut self, write: Write, offset: u64, alone: bool) {
         let completion = match self.open.file(&self.files, write.generation) {
-            Ok(file) if alone && self.thread.in_flight.is_empty() && self.lone_writes.block() => {
+            Ok(file) if alone && self.thread.in_flight.is_empty() && self.blocking_policy.block() => {
                 timed_write(self.call, &file, write.data.bytes(), offset)
             }
             Ok(file) => return self.thread.submit(write, file, offset),
@@ -89,7 +89,7 @@ impl PortableDisk {
     }
 
     fn complete(&mut self, write: &Write, (result, latency): Completion) {
-        self.lone_writes.record(write.data.bytes().len(), latency);
+        self.blocking_policy.record(write.data.bytes().len(), latency);
         let result = result.map_err(|error| DiskError::from_io("write", self.files.file(write.generation), &error));
         self.completed.push(DiskDone::Written { ticket: write.ticket, result });
     }
@@ -129,13 +129,13 @@ impl Disk for PortableDisk {
     }
 
     fn lone_write(&self) -> &'static str {
-        if self.lone_writes.block() { self.call.name() } else { "writer thread" }
+        if self.blocking_policy.block() { self.call.name() } else { "writer thread" }
     }
 }
 
-/// Writes frames without copying them. The log's writer bounds the queues: it has at most three writes in flight.
+/// A thread that writes WAL frames without copying them. Its queues are bounded: at most three writes are in flight.
 struct WriterThread {
-    /// Oldest first, as the completions arrive.
+    /// The submitted writes, oldest first: the order in which they complete.
     in_flight: VecDeque<Write>,
     completions: Receiver<Completion>,
     /// `None` only while being dropped.
@@ -144,7 +144,7 @@ struct WriterThread {
 
 struct Request {
     file: Arc<File>,
-    /// Owned by [`WriterThread::in_flight`].
+    /// The data to write, owned by [`WriterThread::in_flight`].
     bytes: *const [u8],
     offset: u64,
 }

@@ -10,7 +10,7 @@ use rustix::io::{Errno, read, write};
 
 use crate::platform::signal_ends;
 
-/// A descriptor that any thread or ring can raise, which makes it readable. Clones share it.
+/// A wake-up descriptor that any thread or io_uring can raise, which makes it readable. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Signal {
     ends: Arc<(OwnedFd, Option<OwnedFd>)>,
@@ -32,7 +32,7 @@ impl Signal {
         let _ = write(writer.as_ref().unwrap_or(reader), &1u64.to_ne_bytes());
     }
 
-    /// Waits until it is raised, and resets it. May return early.
+    /// Waits until the signal is raised, and resets it. May return early.
     pub(crate) fn wait(&self) {
         match read(self, &mut [0; 512]) {
             Ok(_) | Err(Errno::INTR) => {}

@@ -24,16 +24,16 @@ use crate::{
     disk::{
         Disk, DiskConfig, SyncMode,
         files::SegmentFiles,
-        helper::{Helper, Job},
+        helper::{FileThread, Job},
         signal::Signal,
-        writing::{LoneWrites, OpenSegment, WriteCall, short_write},
+        writing::{BlockingPolicy, OpenSegment, WriteCall, short_write},
     },
     ops::{DiskDone, DiskError, DiskOp, WriteData},
 };
 
-/// Entries of the ring: far more than the writer's two frames and a header need.
+/// Entries of the io_uring: far more than the writer's two WAL frames and a segment header need.
 const RING_ENTRIES: u32 = 64;
-/// Writes that may be in flight, two entries each.
+/// Writes that may be in flight; each takes two ring entries, the write and its sync.
 const WRITES_MAX: usize = RING_ENTRIES as usize / 2;
 /// The bit that marks a sync's `user_data`.
 const SYNC: u64 = 1 << 63;
@@ -48,7 +48,7 @@ pub struct UringDisk {
     pending: Vec<Pending>,
     /// Writes that ran within `submit`, or failed before reaching the ring.
     completed: Vec<DiskDone>,
-    lone_writes: LoneWrites,
+    blocking_policy: BlockingPolicy,
     open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
@@ -56,7 +56,7 @@ pub struct UringDisk {
     abandoned_at: Option<u64>,
     #[cfg(test)]
     submit_limit: Option<u32>,
-    helper: Helper,
+    helper: FileThread,
     signal: Signal,
 }
 
@@ -111,7 +111,7 @@ impl UringDisk {
         let ring = IoUring::new(RING_ENTRIES).map_err(failed)?;
         let signal = Signal::new().map_err(failed)?;
         ring.submitter().register_eventfd(signal.as_fd().as_raw_fd()).map_err(failed)?;
-        let helper = Helper::start(files.clone(), signal.clone()).map_err(failed)?;
+        let helper = FileThread::start(files.clone(), signal.clone()).map_err(failed)?;
         let mut link_flags = squeue::Flags::IO_LINK;
         link_flags.set(squeue::Flags::SKIP_SUCCESS, ring.params().is_feature_skip_cqe_on_success());
         Ok(Self {
@@ -119,7 +119,7 @@ impl UringDisk {
             link_flags,
             pending: Vec::with_capacity(WRITES_MAX),
             completed: Vec::new(),
-            lone_writes: LoneWrites::default(),
+            blocking_policy: BlockingPolicy::default(),
             open: OpenSegment::default(),
             files,
             sync: config.sync,
@@ -131,16 +131,16 @@ impl UringDisk {
         })
     }
 
-    /// Forces lone writes to always block, or never. `None` decides by the disk's latency.
+    /// Whether a small write with nothing else in flight blocks the caller. `None` decides by the disk's latency.
     #[must_use]
     pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
-        self.lone_writes.force(blocks);
+        self.blocking_policy.force(blocks);
         self
     }
 
     /// Whether a write runs as a blocking call.
     fn blocks(&self, alone: bool) -> bool {
-        self.abandoned_at.is_some() || alone && self.lone_writes.block()
+        self.abandoned_at.is_some() || alone && self.blocking_policy.block()
     }
 
     /// Submits a write to the ring.
@@ -195,7 +195,7 @@ impl UringDisk {
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
         let since = Instant::now();
         self.write_to(&file, generation, offset, data)?;
-        self.lone_writes.record(data.bytes().len(), since.elapsed());
+        self.blocking_policy.record(data.bytes().len(), since.elapsed());
         Ok(())
     }
 
@@ -237,7 +237,7 @@ impl UringDisk {
             let Some(entry) = next else {
                 return;
             };
-            // The second completion of a ticket that failed already.
+            // Ignore the second completion of a write that has already failed.
             let Some(at) = self.pending.iter().position(|pending| pending.ticket == entry.user_data() & !SYNC) else {
                 continue;
             };
@@ -247,7 +247,7 @@ impl UringDisk {
                 continue;
             }
             let pending = self.pending.swap_remove(at);
-            self.lone_writes.record(pending.data.bytes().len(), pending.since.elapsed());
+            self.blocking_policy.record(pending.data.bytes().len(), pending.since.elapsed());
             let result = self.outcome(&pending, entry.result(), of_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
         }
@@ -347,7 +347,7 @@ impl Drop for UringDisk {
             match self.enter(0, 1) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     tracing::error!(%error, "cannot wait for writes in flight");
-                    // The kernel may still read from them.
+                    // Leak the buffers: the kernel may still read from them.
                     self.pending.drain(..).for_each(std::mem::forget);
                 }
                 _ => self.reap(&mut done),
@@ -420,7 +420,7 @@ mod tests {
             let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
             let mut disk = UringDisk::new(config).unwrap().blocking_alone(set);
             execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
-            disk.lone_writes.record(PAGE_BYTES, speed);
+            disk.blocking_policy.record(PAGE_BYTES, speed);
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
             disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
             assert_eq!(disk.pending.is_empty(), blocks, "{set:?} at {speed:?}");

@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::SyncMode;
 use super::files::SegmentFiles;
 use crate::platform;
-use crate::writer::LONE_BYTES_MAX;
+use crate::writer::BLOCKING_WRITE_BYTES_MAX;
 
-/// Blocking saves about 0.1 ms, which does not justify stalling the shard's thread for longer than this.
+/// A blocking write saves about 0.1 ms, which does not justify stalling the shard's thread for longer than this.
 const BLOCKING_TIME_MAX: Duration = Duration::from_millis(2);
-/// The newest write's weight in the moving average is 1 / this.
-const AVERAGE_OVER: u32 = 16;
+/// The newest write's weight in the moving average of write latency is 1 / this.
+const LATENCY_AVERAGE_WRITES: u32 = 16;
 
 /// The newest segment that was written to.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl WriteCall {
         }
     }
 
-    /// For [`Disk::lone_write`](super::Disk::lone_write).
+    /// The method's name, as shown by [`Disk::lone_write`](super::Disk::lone_write).
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Synced => "blocking, RWF_DSYNC",
@@ -78,14 +78,14 @@ pub(super) fn short_write(written: usize, bytes: &[u8]) -> io::Error {
     io::Error::new(io::ErrorKind::WriteZero, format!("only {written} of {} bytes were written", bytes.len()))
 }
 
-/// Decides whether a lone write blocks the shard's thread: by default, only while the disk is fast.
+/// Decides whether a small write with nothing else in flight blocks the shard: by default, only on a fast disk.
 #[derive(Debug, Default)]
-pub(super) struct LoneWrites {
+pub(super) struct BlockingPolicy {
     average: Duration,
     forced: Option<bool>,
 }
 
-impl LoneWrites {
+impl BlockingPolicy {
     pub(super) fn force(&mut self, blocks: Option<bool>) {
         self.forced = blocks;
     }
@@ -95,8 +95,8 @@ impl LoneWrites {
     }
 
     pub(super) fn record(&mut self, bytes: usize, latency: Duration) {
-        if bytes <= LONE_BYTES_MAX {
-            self.average = (self.average * (AVERAGE_OVER - 1) + latency) / AVERAGE_OVER;
+        if bytes <= BLOCKING_WRITE_BYTES_MAX {
+            self.average = (self.average * (LATENCY_AVERAGE_WRITES - 1) + latency) / LATENCY_AVERAGE_WRITES;
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) const DIRECT_FLAG: i32 = OFlags::DIRECT.bits() as i32;
 /// The errors of a read from a lost sector. File systems report their own failed checks as the last two.
 pub(crate) const MEDIA_ERRORS: &[Errno] =
     &[Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
-/// The scheduler gives a thread of normal priority about ten times the weight.
+/// The nice value of background threads: a thread of normal priority gets about ten times their CPU share.
 const BACKGROUND_NICE: i32 = 10;
 
 const TMPFS_MAGIC: u64 = 0x0102_1994;
@@ -38,7 +38,7 @@ pub(crate) fn file_system(path: &Path) -> io::Result<FileSystem> {
     })
 }
 
-/// The file must be empty.
+/// Sets btrfs's NOCOW flag, so that overwrites need no new blocks. The file must be empty.
 pub(crate) fn disable_copy_on_write(file: &File) -> io::Result<()> {
     Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)?)
 }
@@ -89,7 +89,7 @@ pub(crate) fn lower_thread_priority() {
     let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
 }
 
-/// The read end and, if it is a different descriptor, the write end.
+/// Creates a wake-up descriptor: the read end and, if it is a different descriptor, the write end.
 pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
     // Blocking on purpose: io_uring fails a read of a non-blocking eventfd immediately with EAGAIN.
     Ok((eventfd(0, EventfdFlags::CLOEXEC)?, None))

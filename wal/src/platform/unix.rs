@@ -14,7 +14,7 @@ pub(crate) const DIRECT_FLAG: i32 = 0;
 pub(crate) const MEDIA_ERRORS: &[Errno] = &[Errno::IO];
 
 pub(crate) fn file_system(_: &Path) -> io::Result<FileSystem> {
-    // True of APFS and ZFS. Elsewhere it only keeps more free space than needed.
+    // APFS and ZFS copy on write. Elsewhere this assumption only keeps more free space than needed.
     Ok(FileSystem { copies_on_write: true, ..FileSystem::default() })
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn write_back(_: &File, _: u64, _: usize) -> io::Result<()> {
 
 pub(crate) fn advise_huge_pages(_: &MmapMut) {}
 
-/// Here `setpriority` would slow down the whole process.
+/// Does nothing: outside Linux, `setpriority` would slow down the whole process.
 pub(crate) fn lower_thread_priority() {}
 
 pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {

@@ -1,4 +1,4 @@
-//! Reads a WAL's files through one window of bounded size.
+//! Reads a WAL's files for recovery, through one buffer of bounded size: the *window*.
 //!
 //! Invariant: the window mirrors the file, with zeros after the file's end.
 
@@ -128,7 +128,7 @@ impl Window {
         self.generation == generation && self.start <= offset && offset + bytes as u64 <= end
     }
 
-    /// Moves the window to `offset`, keeping the bytes already buffered from there on.
+    /// Moves the buffered range to `offset`, keeping the bytes already buffered from there on.
     fn fill(
         &mut self,
         source: &mut dyn SegmentSource,
@@ -144,7 +144,7 @@ impl Window {
             have = self.buf.len() - at;
             self.buf.copy_within(at.., 0);
         }
-        // Read whole windows, except for a header page: for most files, nothing else is needed.
+        // Fill the whole buffer, except for a header page: for most files, nothing else is needed.
         let want = if offset == 0 { PAGE_BYTES } else { WINDOW_BYTES };
         let file_rest = file_bytes.saturating_sub(offset).next_multiple_of(PAGE);
         let want = want.min(file_rest as usize).max(bytes);
@@ -152,7 +152,7 @@ impl Window {
         self.start = offset;
         self.buf.resize(have);
         if self.buf.capacity() < want {
-            // Files have the same size, so this happens once or twice.
+            // Segment files have the same size, so the buffer grows only once or twice.
             let held = std::mem::replace(&mut self.buf, AlignedBuf::new(want));
             self.buf.extend_from_slice(&held);
         }

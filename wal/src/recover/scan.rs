@@ -19,14 +19,13 @@ use super::{
     files::{Files, PAGE},
 };
 
-/// The last frame seen.
+/// The sequence number and header CRC of the last frame read, which the next frame must follow.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chain {
     pub(super) sequence: u64,
     pub(super) crc: u32,
 }
 
-/// One segment being read.
 pub(super) struct Scan<'a, 'b> {
     pub(super) files: &'a mut Files<'b>,
     pub(super) header: &'a SegmentHeader,
@@ -35,7 +34,7 @@ pub(super) struct Scan<'a, 'b> {
 }
 
 impl Scan<'_, '_> {
-    /// Reads up to the end recorded in the successor's header; a bad frame before it is corruption.
+    /// Reads an older segment up to the end recorded in its successor's header; a bad frame before it is corruption.
     pub(super) fn read_sealed(&mut self, successor: &SegmentHeader, visit: &mut Visit<'_>) -> Result<(), RecoverError> {
         let end = successor.previous.expect("a header with generation over 1 states an end");
         assert_eq!(end.generation, self.header.generation, "checked by decoding and by the lack of gaps");
@@ -57,7 +56,7 @@ impl Scan<'_, '_> {
         Ok(())
     }
 
-    /// Reads up to the first bad frame, and classifies it.
+    /// Reads the newest segment up to the first bad frame, and decides whether that is a torn tail or corruption.
     pub(super) fn read_newest(&mut self, visit: &mut Visit<'_>) -> Result<Verdict, RecoverError> {
         loop {
             // No room for one more page: nothing can be torn.

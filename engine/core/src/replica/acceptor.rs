@@ -16,14 +16,14 @@ use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role};
 use crate::value::{Payload, Value};
 
-/// The votes of one replica.
+/// A replica's acceptor state: its promise and its accepted values.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Acceptor<P> {
     pub(crate) promised: Ballot,
     pub(crate) log: Log<P>,
     /// Caches the result of `run_up_to`.
     run: Option<(Ballot, Slot)>,
-    /// The gap last reported, so that a burst of Accepts after it gets one response.
+    /// The gap last reported to the leader, so that a burst of Accepts after it gets one response.
     gap: Option<(Ballot, Slot)>,
 }
 
@@ -32,7 +32,7 @@ impl<P: Payload> Acceptor<P> {
         Self { promised, log, run: None, gap: None }
     }
 
-    /// The end of the unbroken run from `first` of slots that are chosen or accepted at `ballot`. The chosen prefix
+    /// The last of the contiguous slots from `first` on that are chosen, or accepted at `ballot`. The chosen prefix
     /// must reach `first`.
     fn run_up_to(&mut self, ballot: Ballot, first: Slot) -> Slot {
         assert!(self.log.chosen().next() >= first);
@@ -40,7 +40,7 @@ impl<P: Payload> Acceptor<P> {
             Some((cached, up_to)) if cached == ballot => up_to.max(self.log.chosen()),
             _ => self.log.chosen(),
         };
-        // A slot held from an older ballot breaks the run.
+        // Stop at a slot that was accepted at an older ballot.
         while self
             .log
             .get(up_to.next())
@@ -105,7 +105,7 @@ impl<P: Payload> Replica<P> {
             mark(Mark::PrepareAgain);
         }
         assert!(!self.leads(), "a replica that promises another's ballot does not lead");
-        // The reports may cover any record appended so far, so they wait for the last one.
+        // The reported values may be in any WAL record appended so far, so the response waits for the last record.
         let seq = self.last_record();
         let (chosen, mut last) = (self.log().chosen(), self.log().last());
         if is(Bug::ReportsAreCutShort) {
@@ -192,7 +192,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Acknowledges the run at `ballot`, once record `seq` is durable.
+    /// Acknowledges the contiguous slots that are chosen or accepted at `ballot`, once WAL record `seq` is durable.
     pub(crate) fn acknowledge(&mut self, ballot: Ballot, first: Slot, seq: RecordSeq, out: Out<'_, P>) {
         if ballot < self.promised() || self.log().chosen().next() < first {
             return;
@@ -203,7 +203,7 @@ impl<P: Payload> Replica<P> {
         let seq = if unrecorded.into_iter().all(|slot| at_ballot(Slot(slot))) {
             seq
         } else {
-            // The run includes slots that are only known to be chosen, and no record says so yet. After a crash they
+            // Some acknowledged slots are only known to be chosen, and no WAL record says so yet. After a crash they
             // would count as accepted at their older ballots.
             self.persist(Record::Chosen, out)
         };

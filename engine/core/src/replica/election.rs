@@ -24,7 +24,7 @@ const ATTEMPTS_MAX: u32 = 3;
 
 const _: () = assert!(VOTERS_MAX <= u32::BITS as usize, "the pre-vote bitmap has a bit per voter");
 
-/// A received promise, with the reports that have arrived so far.
+/// A received promise, with the reports of accepted values that have arrived so far.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Promise<P> {
     chosen: Slot,
@@ -162,7 +162,7 @@ impl<P: Payload> Replica<P> {
             self.conclude_pre_vote(out);
         } else if promised.round <= self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
             mark(Mark::PreVoteRefused);
-            // The next campaign starts above that promise.
+            // The next campaign uses a ballot above the rejecting voter's promise.
             self.round_seen = self.round_seen.max(promised.round);
         }
     }
@@ -171,7 +171,7 @@ impl<P: Payload> Replica<P> {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::PreVote { granted } = &candidate.stage else { return };
         assert_eq!(granted >> self.electorate.voters.len(), 0, "only voters grant pre-votes");
-        // Require both quorums: a leader that can commit nothing is useless.
+        // Require both the phase-1 and the phase-2 quorum: a leader that can commit nothing is useless.
         if (granted.count_ones() as usize) < self.electorate.quorums.both() {
             return;
         }
@@ -249,7 +249,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         let Some(promise) = &mut promises[index] else { return };
-        // Reports follow their promise in slot order; drop any other.
+        // Reports of accepted values follow their promise in slot order; drop any that is out of order.
         if slot.0.checked_sub(promise.chosen.0) != Some(1 + promise.reports.len() as u64)
             || promise.reports.len() as u32 == promise.expected
         {
@@ -260,7 +260,7 @@ impl<P: Payload> Replica<P> {
         self.conclude_phase_1(out);
     }
 
-    /// Becomes leader once a phase-1 quorum of promises counts.
+    /// Becomes leader once a phase-1 quorum of complete promises has arrived.
     pub(crate) fn conclude_phase_1(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let Stage::Phase1 { own_durable: true, promises, .. } = &candidate.stage else { return };
@@ -277,7 +277,7 @@ impl<P: Payload> Replica<P> {
                 continue;
             }
             if promise.chosen > prefix && !is(Bug::PromisesAheadCount) {
-                // The promise counts only once its chosen prefix is learned: those slots must not be proposed again.
+                // Count the promise only after catching up to its commit index: never re-propose chosen slots.
                 let member = self.electorate.voters[index];
                 if behind.is_none() || !self.electorate.is_witness(member) {
                     behind = Some((member, promise.chosen));
@@ -341,7 +341,7 @@ impl<P: Payload> Replica<P> {
             }
             let better =
                 best.get(slot).is_none_or(|(highest, _)| (highest < accepted) != is(Bug::LowestBallotIsAdopted));
-            // One ballot has one value in a slot.
+            // A ballot proposes at most one value per slot, so equal ballots mean equal values.
             if value.is_stub() && best.get(slot).is_some_and(|(highest, held)| highest == accepted && !held.is_stub()) {
                 mark(Mark::StubMadeWhole);
             }
@@ -360,17 +360,17 @@ impl<P: Payload> Replica<P> {
         let mut adopted: Vec<(Slot, &Value<P>)> = (prefix.0 + 1..=last.0)
             .map(|slot| (Slot(slot), best.get(&Slot(slot)).map_or(&fill, |(_, value)| *value)))
             .collect();
-        // Slots after a configuration belong to that configuration.
+        // Stop at a membership change: later slots need a phase 1 under the new configuration.
         if let Some(at) = adopted.iter().position(|(_, value)| matches!(value.body, Body::Configuration(_))) {
             adopted.truncate(at + 1);
         }
-        let complete = adopted.into_iter().map(|(slot, value)| self.completed(promises, slot, value).cloned());
+        let complete = adopted.into_iter().map(|(slot, value)| self.find_payload(promises, slot, value).cloned());
         complete.collect()
     }
 
     /// Finds the payload of a slot's value. (slot, origin) identifies a value, so any copy will do, whatever its
     /// accepted ballot and whether or not its promise counts.
-    fn completed<'a>(
+    fn find_payload<'a>(
         &'a self,
         promises: &'a [Option<Promise<P>>],
         slot: Slot,

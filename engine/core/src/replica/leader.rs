@@ -45,21 +45,20 @@ struct Peer {
     next: Slot,
     flow: Flow,
     witness: bool,
-    /// The leader does not wait for this full voter: witnesses substitute for it.
+    /// The leader does not wait for this non-witness voter: witnesses vote in its place.
     unavailable: bool,
 }
 
-/// A leader's state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Leader {
     pub(crate) ballot: Ballot,
-    /// Whether the epoch start is chosen.
+    /// Whether this leader's epoch start (its initial no-op) is chosen.
     pub(crate) open: bool,
     first: Slot,
     epoch_start: Slot,
     /// The configuration to propose when nothing is in flight.
     pub(crate) next_configuration: Option<Box<Configuration>>,
-    /// Nothing may follow a configuration at the same ballot.
+    /// This leader has proposed a configuration, so it may propose nothing more at its ballot.
     pub(crate) configuration_proposed: bool,
     /// The last slot proposed at this ballot. While adopted values are being re-proposed, the log may hold later slots
     /// from older ballots, which must not be sent yet.
@@ -111,7 +110,7 @@ impl Leader {
         visit(self.pending_votes.as_slices().0.as_ptr().cast(), 1);
     }
 
-    /// Whether the epoch start is chosen and no configuration change is in progress.
+    /// Whether the epoch start (initial no-op) is chosen and no configuration change is in progress.
     pub(crate) fn takes_proposals(&self) -> bool {
         self.open && self.next_configuration.is_none() && !self.configuration_proposed
     }
@@ -146,8 +145,8 @@ impl Leader {
         acked[voters - 1]
     }
 
-    /// The highest slot whose payload enough full voters store (see the module docs). Nothing above it is chosen or
-    /// sent to witnesses.
+    /// The highest slot whose payload enough non-witness voters store (see the module docs). Nothing above it is chosen
+    /// or sent to witnesses.
     fn payloads_stored_through(&self, quorum: usize) -> Slot {
         let available = self.peers.iter().filter(|peer| !peer.witness && !peer.unavailable).count();
         self.acked_by(available.clamp(1, quorum), |peer| !peer.witness)
@@ -164,7 +163,7 @@ impl Leader {
 }
 
 impl<P: Payload> Replica<P> {
-    /// Becomes leader: re-proposes the adopted values, then proposes the epoch start.
+    /// Becomes leader: re-proposes the values found in phase 1, then proposes the epoch start (a no-op).
     pub(crate) fn lead(&mut self, leader: Leader, adopted: Vec<Value<P>>, out: Out<'_, P>) {
         assert!(matches!(self.role, Role::Candidate(_)), "only a candidate is elected");
         assert_eq!(leader.proposed, self.log().chosen(), "a ballot starts right after the chosen prefix");
@@ -180,7 +179,7 @@ impl<P: Payload> Replica<P> {
             self.propose_at(slot, value, out);
         }
         if self.leader_mut().configuration_proposed {
-            // The epoch start is proposed under the new configuration, once that is chosen.
+            // The epoch start (initial no-op) is proposed under the new configuration, once that is chosen.
             return;
         }
         slot = slot.next();
@@ -236,12 +235,12 @@ impl<P: Payload> Replica<P> {
             self.leader_mut().peers[me].acked = slot;
         }
         for index in 0..self.electorate.voters.len() {
-            self.pump(index, out);
+            self.send_accepts(index, out);
         }
     }
 
     /// Sends a peer its unsent Accepts.
-    fn pump(&mut self, index: usize, out: Out<'_, P>) {
+    fn send_accepts(&mut self, index: usize, out: Out<'_, P>) {
         let to = self.electorate.voters[index];
         if Some(to) == self.electorate.me {
             return;
@@ -280,7 +279,7 @@ impl<P: Payload> Replica<P> {
         let peer = &mut leader.peers[index];
         peer.next = next.min(proposed.next());
         peer.flow = Flow::Streaming;
-        self.pump(index, out);
+        self.send_accepts(index, out);
     }
 
     pub(crate) fn on_peer_connected(&mut self, member: MemberId, out: Out<'_, P>) {
@@ -350,13 +349,13 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Advances the chosen prefix, and sends witnesses the slots that enough full voters now store.
+    /// Advances the chosen prefix, and sends witnesses the slots that enough non-witness voters now store.
     fn count_votes(&mut self, out: Out<'_, P>) {
         self.choose_acknowledged(out);
         for index in 0..self.electorate.voters.len() {
             let Role::Leader(leader) = &self.role else { return };
             if leader.peers[index].witness {
-                self.pump(index, out);
+                self.send_accepts(index, out);
             }
         }
     }
@@ -462,7 +461,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The hint for [`Replica::receive_hint`], if this replica leads and has nothing in flight.
+    /// The commit index for followers' [`Replica::receive_hint`], if this replica leads and has nothing in flight.
     pub fn hint(&self) -> Option<Hint> {
         self.hint_in_flight().filter(|hint| hint.chosen == self.log().last())
     }
@@ -493,7 +492,7 @@ impl<P: Payload> Replica<P> {
         }
         if self.chosen_recorded < chosen {
             let seq = self.persist(Record::Chosen, out);
-            // The leader's own votes are durable up to here once this record is.
+            // Once this WAL record is durable, so are the leader's votes for all slots proposed so far.
             let leader = self.leader_mut();
             leader.pending_votes.push_back((seq, leader.proposed, chosen));
         }

@@ -19,10 +19,10 @@ use crate::value::{Body, Payload, Value};
 
 /// A learner that lags by fewer slots counts as caught up: the pipeline alone can be this long.
 const CAUGHT_UP_SLOTS: u64 = 256;
-/// A response below both of these sizes may be all that its sender has.
+/// A catch-up response below both of these sizes may be all that its sender has.
 const SMALL_RESPONSE_SLOTS: u64 = 32;
 const SMALL_RESPONSE_BYTES: u64 = 64 << 10;
-/// With large values, a learner switches peers at multiples of this many slots, so that the leader sees its progress.
+/// With large values, a learner catches up from a new peer at multiples of this slot, so the leader sees its progress.
 const SOURCE_SWITCH_SLOTS: u64 = 16;
 
 impl<P: Payload> Replica<P> {
@@ -42,7 +42,7 @@ impl<P: Payload> Replica<P> {
         self.configuration.voter(member).or_else(|| self.former.iter().find(|voter| voter.member == member))
     }
 
-    /// Whether this replica votes.
+    /// Whether this replica is a voter, and not a learner.
     pub fn votes(&self) -> bool {
         self.electorate.me.is_some()
     }
@@ -190,7 +190,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// On the leader: reports a learner whose request shows that it has caught up.
+    /// On the leader: emits [`Action::CaughtUp`] if a learner's catch-up request shows that it has caught up.
     pub(crate) fn report_caught_up(&mut self, from: MemberId, wants: Slot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role
             && leader.takes_proposals()
@@ -221,7 +221,7 @@ impl<P: Payload> Replica<P> {
         self.persist(Record::Installed { slot }, out);
         self.activate_configuration(configuration, slot, out);
         if let Some(learning) = self.learning.take() {
-            // That peer is up and likely has the following slots, so a learner keeps asking it.
+            // The catch-up source is up and likely has the following slots, so a learner keeps asking it.
             let further = if self.votes() { Slot::ZERO } else { self.log().chosen().next() };
             self.learn(learning.from, learning.target.max(further), out);
         }

@@ -42,8 +42,8 @@ impl FormatsInUse {
         self.refusal(path, KNOWN, |name| name.starts_with(ENGINE))
     }
 
-    /// The same for a state machine that reads the `known` formats. Other names may belong to other groups' state
-    /// machines.
+    /// Why a state machine that reads the `known` formats cannot use the data directory, if it cannot. Other format
+    /// names may belong to other groups' state machines.
     pub(crate) fn refusal_by_machine(&self, path: &Path, known: &[Format]) -> Option<String> {
         self.refusal(path, known, |name| known.iter().any(|format| format.name() == name))
     }

@@ -9,15 +9,15 @@ use synod_wal::frame::FRAME_BYTES_MAX;
 use super::{CatalogState, DynamicGroup, InitialConfig};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::state::compact;
-use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, are_voters};
+use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
 
 /// The version of the placement encoding.
 pub(crate) const VERSION: u64 = 1;
-/// Takes the position of the group count, so that the first release rejects this encoding.
+/// Marks an encoded catalog that has placements. It replaces the group count, so the first release rejects it.
 pub(super) const COMPACT: u64 = 1 << 63 | VERSION;
 
-/// Words above this are stored once, in a table, because every group repeats the halves of the same few replica ids.
-const SMALL_MAX: u64 = 1 << 32;
+/// Encoded words above this are stored once, in a table: every group repeats the halves of the same few replica ids.
+const INLINE_WORD_MAX: u64 = 1 << 32;
 
 impl CatalogState {
     pub(crate) fn placements(&self) -> Option<&Placements> {
@@ -40,7 +40,7 @@ impl CatalogState {
             || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
     }
 
-    /// The placement version that this group follows: see [`Command::Follow`].
+    /// The version of the node assignment that this group's voters are changing towards: see [`Command::Follow`].
     pub(crate) fn followed(&self) -> u64 {
         self.placements().map_or(0, |all| all.followed)
     }
@@ -60,14 +60,16 @@ impl CatalogState {
             }
             Command::Drain { node, drained } => self.all().nodes.entry(node).or_default().drained = drained,
             Command::Create { id, phase_2, policy, nodes } => {
-                let Some(birth) = self.birth(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else { return };
-                self.insert(slot, DynamicGroup { id, dropping: false, initial: birth, placed: None });
+                let Some(initial) = self.new_config(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else {
+                    return;
+                };
+                self.insert(slot, DynamicGroup { id, dropping: false, initial, placed: None });
                 let wanted = nodes.into_iter().map(|node| Holder { node, incarnation: 0 }).collect();
                 let first = Assignment { version: slot.0, policy, stage: Stage::Settled, wanted, leaving: Vec::new() };
                 self.all().groups.insert(id, first);
             }
             Command::Set { id, version, policy, nodes } => {
-                if self.version_of(id) == version && !self.is_dropping(id) && are_voters(&nodes) {
+                if self.version_of(id) == version && !self.is_dropping(id) && is_voter_set(&nodes) {
                     let (stage, wanted, leaving) = (Stage::Everywhere, Vec::new(), Vec::new());
                     let of =
                         self.all().groups.entry(id).or_insert(Assignment { version, policy, stage, wanted, leaving });
@@ -95,15 +97,15 @@ impl CatalogState {
         }
     }
 
-    fn birth(&self, nodes: &[NodeId], phase_2: u16) -> Option<InitialConfig> {
+    fn new_config(&self, nodes: &[NodeId], phase_2: u16) -> Option<InitialConfig> {
         let known = &self.placements()?.nodes;
         let voter = |node: &NodeId| Some((*node, known.get(node).filter(|of| of.replica != 0)?.replica));
-        let birth = InitialConfig { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
-        birth.genesis()?.with_phase_2(phase_2).map(|_| birth)
+        let initial = InitialConfig { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
+        initial.genesis()?.with_phase_2(phase_2).map(|_| initial)
     }
 
     /// Encodes a catalog that has placements: [`COMPACT`], a length in bytes, and those bytes, zero-padded.
-    pub(super) fn compact_numbers(&self) -> Option<Vec<u64>> {
+    pub(super) fn encode_with_placements(&self) -> Option<Vec<u64>> {
         let placements = self.placements()?;
         let (mut large, mut places) = (Vec::new(), BTreeMap::new());
         let mut place_of = |number: u64| {
@@ -112,24 +114,24 @@ impl CatalogState {
                 large.len() as u64 - 1
             })
         };
-        let short = |number| if number <= SMALL_MAX { 2 * number } else { 2 * place_of(number) + 1 };
-        let plain: Vec<u64> = self.plain_numbers().map(short).collect();
+        let short = |number| if number <= INLINE_WORD_MAX { 2 * number } else { 2 * place_of(number) + 1 };
+        let plain: Vec<u64> = self.encode_plain().map(short).collect();
         let mut bytes = compact::encode(&(large, plain, placements));
         let head = [COMPACT, bytes.len() as u64];
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         Some(head.into_iter().chain(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)).collect())
     }
 
-    pub(super) fn take_compact(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(super) fn decode_with_placements(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let length = usize::try_from(numbers.next()?).ok().filter(|length| *length <= FRAME_BYTES_MAX)?;
         let words: Vec<u64> = numbers.take(length.div_ceil(8)).collect();
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         let (large, plain, placements): (Vec<u64>, Vec<u64>, Placements) = compact::decode(bytes.get(..length)?)?;
         let whole = |short: u64| if short & 1 == 0 { Some(short / 2) } else { large.get(short as usize / 2).copied() };
         let mut plain = plain.into_iter().map_while(whole);
-        let mut directory = Self::take_plain(slot, plain.next()?, &mut plain)?;
-        directory.placements = placements.is_possible(slot.0).then(|| Box::new(placements));
-        (directory.compact_numbers()?[2..] == words).then_some(directory)
+        let mut catalog = Self::decode_plain(slot, plain.next()?, &mut plain)?;
+        catalog.placements = placements.is_valid(slot.0).then(|| Box::new(placements));
+        (catalog.encode_with_placements()?[2..] == words).then_some(catalog)
     }
 }
 

@@ -14,7 +14,7 @@ use super::{NUMBER_MAX, Position, Session, Sessions};
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_BYTES_MAX, SESSIONS_MAX};
 
 impl Sessions {
-    /// Appends the encoded table, for a state at `slot` whose next index is `next_index`.
+    /// Appends the encoded session table, for an apply state at `slot` whose next index is `next_index`.
     pub(crate) fn encode(&self, slot: Slot, next_index: u64, out: &mut Vec<u8>) {
         let mut bytes = Vec::new();
         let mut id_before = 0;
@@ -38,7 +38,7 @@ impl Sessions {
         out.extend_from_slice(&bytes);
     }
 
-    /// The inverse of [`Sessions::encode`]; `None` if the table is invalid for such a state.
+    /// The inverse of [`Sessions::encode`]; `None` if the table is invalid for this slot and next index.
     pub(crate) fn decode(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let (count, length) = (numbers.next()?, numbers.next()?);
         if count > SESSIONS_MAX as u64 || length > SESSIONS_BYTES_MAX as u64 {

@@ -8,7 +8,7 @@ use synod_core::Slot;
 use crate::api::keep::Keep;
 use crate::state::payload::{BATCH, PART};
 
-/// Session ids end here. Above come [request ids](crate::state::requests), then commands.
+/// The exclusive upper bound of session ids. Above come [request ids](crate::state::requests), then commands.
 const SESSIONS_END: u64 = 1 << 63;
 const COMMANDS_FROM: u64 = 3 << 62;
 const OPEN: u64 = u64::MAX;
@@ -22,7 +22,7 @@ const FORGET_REQUESTS: u64 = u64::MAX - 4;
 pub(crate) enum Command {
     /// Opens a session. If there would then be more than `sessions_max`, the least recently used ones end.
     Open {
-        /// The limit configured on the proposing leader.
+        /// The session limit configured on the proposing leader.
         sessions_max: u64,
     },
     /// Ends one session, if it exists.

@@ -32,13 +32,13 @@ use buffers::{Buffers, Filled};
 const RING_ENTRIES: u32 = 256;
 /// The completion queue's size: about one per connection at most. The kernel buffers any overflow.
 const COMPLETIONS: u32 = 4096;
-/// A call that yields this many completions may have left more: the kernel runs only about twenty deferred polls per
-/// call.
+/// An `io_uring_enter` that yields this many completions may have left more: the kernel runs only about twenty deferred
+/// polls per call.
 const FULL_BATCH: usize = 8;
 /// The `user_data` of completions to ignore.
 const IGNORED: u64 = u64::MAX;
 
-/// The receives and polls of one thread.
+/// One thread's io_uring, and the receives and polls in flight on it.
 struct Ring {
     ring: RefCell<IoUring>,
     waits: RefCell<Waits>,
@@ -57,16 +57,16 @@ impl Drop for Ring {
 struct Waits {
     all: Vec<Wait>,
     free: Vec<usize>,
-    /// None if the ring only polls.
+    /// The buffers for multishot receives; `None` if the ring only polls.
     buffers: Option<Buffers>,
 }
 
-/// One descriptor, in one direction.
+/// The state of waiting for one file descriptor, in one direction.
 #[derive(Default)]
 struct Wait {
     /// A poll or receive is active in the kernel.
     is_armed: bool,
-    /// Its cancellation was requested.
+    /// Cancellation of the active poll or receive was requested.
     is_cancelled: bool,
     has_fired: bool,
     /// The socket, while the kernel receives from it.
@@ -79,7 +79,7 @@ struct Wait {
     waker: Option<Waker>,
 }
 
-/// Without `may_receive`, the ring uses only features of Linux 5.15.
+/// Creates the io_uring backend. Without `may_receive`, it only polls, and needs only Linux 5.15.
 pub(in crate::net) fn open(may_receive: bool) -> io::Result<Rc<dyn Backend>> {
     let mut plain = IoUring::builder();
     plain.setup_cqsize(COMPLETIONS);
@@ -117,7 +117,7 @@ impl Ring {
         }
     }
 
-    /// Queues an entry for the next system call; false if there is no room.
+    /// Queues a submission entry for the next system call; false if there is no room.
     fn push(&self, entry: &squeue::Entry) -> bool {
         let mut ring = self.ring.borrow_mut();
         if ring.submission().is_full() && ring.submit().is_err() {
@@ -213,7 +213,7 @@ impl Registration {
         opcode::PollAdd::new(types::Fd(self.fd), self.events.bits().into())
     }
 
-    /// Polls the wait and, if it is not armed, submits the request that `entry` builds.
+    /// Ready if `wait` has fired. Otherwise submits the request that `entry` builds, unless one is active.
     fn poll_with(
         &self,
         wait: &mut Wait,
@@ -230,7 +230,7 @@ impl Registration {
             wait.socket = None;
             wait.is_armed = self.reactor.push(&entry(wait).user_data(self.at as u64));
             if !wait.is_armed {
-                // The queue is full: retry.
+                // The submission queue is full: retry.
                 context.waker().wake_by_ref();
             }
         }
@@ -239,7 +239,7 @@ impl Registration {
 
     fn cancel(&self, wait: &mut Wait) {
         if wait.is_armed && !wait.is_cancelled {
-            // If the push fails, the request ends with the connection.
+            // If the cancellation cannot be queued, the request ends with the connection.
             wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(IGNORED));
         }
     }
@@ -253,9 +253,9 @@ impl Readiness for Registration {
     fn poll_event(&self, context: &Context<'_>, fd: BorrowedFd<'_>) -> Poll<()> {
         let mut waits = self.reactor.waits.borrow_mut();
         let wait = &mut waits.all[self.at];
-        // A multishot poll reports each raise, whatever the counter's value.
+        // A multishot poll reports each write to the eventfd, whatever its counter's value.
         ready!(self.poll_with(wait, context, |_| self.poll_entry().multi(true).build()));
-        // The kernel ends the poll if another ring raises the event. Reset the counter, or the next poll fires
+        // The kernel ends the poll if another ring signals the eventfd. Reset its counter, or the next poll fires
         // immediately.
         if !wait.is_armed {
             let mut counter = [0; 8];
@@ -297,7 +297,7 @@ impl Readiness for Registration {
             return Poll::Ready(Err(error));
         }
         let entry = |wait: &mut Wait| {
-            if expects_long || buffers.as_ref().is_none_or(Buffers::are_all_held) {
+            if expects_long || buffers.as_ref().is_none_or(Buffers::are_exhausted) {
                 return self.poll_entry().build();
             }
             wait.socket = Some(Rc::clone(socket));

@@ -15,7 +15,7 @@ use crate::net::reactor::BUFFER_BYTES;
 
 /// The buffer group id.
 pub(super) const GROUP: u16 = 0;
-/// A power of two, and enough for an embedder's clients on the thread. While all are held, sockets use ordinary reads.
+/// Receive buffers: a power of two, enough for an embedder's clients. While all are in use, sockets use ordinary reads.
 const BUFFERS: u16 = 256;
 
 /// The memory shared with the kernel.
@@ -26,7 +26,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// The kernel requires page-aligned offers, and pages have 16 or 64 KiB on some CPUs.
+    /// The kernel requires a page-aligned buffer ring, and pages have 16 or 64 KiB on some CPUs.
     fn layout() -> Layout {
         Layout::new::<Self>().align_to(rustix::param::page_size()).expect("a page size is a power of two")
     }
@@ -47,7 +47,7 @@ impl Filled {
 /// All buffers of one ring. Their memory is freed only by [`Buffers::unregister`].
 pub(super) struct Buffers {
     memory: NonNull<Memory>,
-    /// The total number of offers, wrapping.
+    /// The buffer ring's tail: how many buffers were given to the kernel so far, wrapping.
     tail: u16,
     held: u16,
 }
@@ -83,7 +83,7 @@ impl Buffers {
         }
     }
 
-    pub(super) fn are_all_held(&self) -> bool {
+    pub(super) fn are_exhausted(&self) -> bool {
         self.held == BUFFERS
     }
 
@@ -106,7 +106,7 @@ impl Buffers {
         bytes
     }
 
-    /// Offers a buffer to the kernel again.
+    /// Returns a receive buffer to the kernel.
     pub(super) fn release(&mut self, filled: Filled) {
         let memory = self.memory.as_ptr();
         // SAFETY: the memory lives as long as `self`. There are as many offers as buffers, so the one at the tail is not in use.
