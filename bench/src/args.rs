@@ -14,7 +14,7 @@ use crate::verify::PAYLOAD_BYTES_MIN;
 
 /// The largest entry that the engine takes, in bytes.
 pub const PAYLOAD_BYTES_MAX: u64 = 64 << 20;
-/// The window per group of a closed loop when none is given.
+/// The default number of entries in flight per group, for a closed-loop load.
 pub const WINDOW_DEFAULT: u32 = 64;
 
 const RUN_SECONDS_MAX: f64 = 86_400.0;
@@ -159,19 +159,19 @@ pub struct LocalArgs {
     pub tls: bool,
 }
 
-/// The run directory when none is given: inside cargo's `target` directory if there is one, since an installed program
-/// may run anywhere.
+/// The default directory for a run's files: inside cargo's `target` directory if there is one, since an installed
+/// program may run anywhere.
 pub(crate) fn run_dir(here: &Path) -> PathBuf {
     // Not `synod-bench`, which would collide with the executable when run from its own directory.
     here.join(if here.join("target").is_dir() { "target/synod-bench" } else { "synod-bench-data" })
 }
 
-/// A validated run.
+/// The validated settings of a benchmark run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     /// What to measure.
     pub conditions: Conditions,
-    /// The run directory.
+    /// The directory for the replicas' data and logs.
     pub dir: PathBuf,
     /// Where the report goes.
     pub outputs: Outputs,
@@ -182,14 +182,14 @@ pub struct Plan {
 pub struct Outputs {
     /// The report as JSON.
     pub json: PathBuf,
-    /// The percentile text of HdrHistogram plotters.
+    /// The latency percentiles, in the text format of HdrHistogram plotters.
     pub hgrm: PathBuf,
     /// The HTML page.
     pub html: PathBuf,
 }
 
 impl Outputs {
-    /// Each file with its flag.
+    /// Each report file, with the name of the flag that sets it.
     #[must_use]
     pub fn named(&self) -> [(&'static str, &Path); 3] {
         [("json", &self.json), ("hgrm", &self.hgrm), ("html", &self.html)]
@@ -301,7 +301,7 @@ pub enum UsageError {
     OutOfRange {
         /// The flag, without dashes.
         flag: &'static str,
-        /// The given value.
+        /// The flag's value.
         given: String,
         /// The least legal value.
         least: String,
@@ -314,47 +314,47 @@ pub enum UsageError {
          without --kill-leader-after"
     )]
     PayloadFromOutside {
-        /// What was given, in bytes.
+        /// The value of `--payload`, in bytes.
         given: u32,
     },
-    /// An entry is too small for its stamp.
+    /// An entry is too small to hold its producer id and sequence number.
     #[error(
         "--payload {given} is too small: each entry has 16 bytes (producer, sequence) for the check after the run; \
          give at least 16"
     )]
     PayloadTooSmall {
-        /// What was given, in bytes.
+        /// The value of `--payload`, in bytes.
         given: i64,
     },
-    /// A shard would have nothing to do.
+    /// There are fewer groups than shards, so a shard would be idle.
     #[error(
         "--groups {groups} is less than --shards {shards}: each shard needs a group; give more groups or fewer shards"
     )]
     FewerGroupsThanShards {
-        /// The groups given.
+        /// The value of `--groups`.
         groups: u32,
-        /// The shards given.
+        /// The value of `--shards`.
         shards: u16,
     },
-    /// An open loop has no window.
+    /// `--rate` (open loop) conflicts with `--window` (closed loop).
     #[error(
         "--rate and --window {window} contradict each other: with --rate, entries are sent on a schedule, however many \
          are in flight; drop --window for an open loop, or --rate for a closed one"
     )]
     RateAndWindow {
-        /// The window given.
+        /// The value of `--window`.
         window: u32,
     },
-    /// Tasks await each entry, so they cannot follow a schedule.
+    /// Tokio tasks await each entry, so they cannot send at a fixed `--rate`.
     #[error("--client {client} makes a closed loop: give --window instead of --rate")]
     TasksAtARate {
-        /// The load given.
+        /// The value of `--client`.
         client: Client,
     },
-    /// The node that would submit may not know the group's leader.
+    /// With `--copies`, the node that calls `submit` may not know the group's leader.
     #[error("--client submit runs at a follower of every group: drop --copies")]
     SubmitWithCopies,
-    /// The load would die with the leader.
+    /// The load generator runs in a replica, and would die with the killed leader.
     #[error(
         "--kill-leader-after needs --client process: any other load runs in a replica and would die with it; drop \
          --client"
@@ -368,17 +368,17 @@ pub enum UsageError {
     KillOutsideTheRun {
         /// When the leader should die, in seconds.
         after: f64,
-        /// The measured time, in seconds.
+        /// The length of the measurement, in seconds.
         seconds: f64,
     },
-    /// One file would overwrite another.
+    /// Two reports have the same path.
     #[error("--{flag} and --{other} both name {}: give each report its own file", file.display())]
     OneFileForTwo {
-        /// One flag, without dashes.
+        /// The first conflicting flag, without dashes.
         flag: &'static str,
-        /// The other.
+        /// The second conflicting flag, without dashes.
         other: &'static str,
-        /// The file.
+        /// The path that both flags name.
         file: PathBuf,
     },
 }
@@ -400,7 +400,7 @@ impl UsageError {
     }
 }
 
-/// Narrows `given` to the type of the condition, after checking its range.
+/// Checks the range of a flag's value, and converts it to a narrower type.
 fn in_range<T, U>(flag: &'static str, given: T, least: T, most: T) -> Result<U, UsageError>
 where
     T: Copy + PartialOrd + ToString + TryInto<U>,

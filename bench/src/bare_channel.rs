@@ -22,7 +22,7 @@ pub(crate) struct BareChannel {
 struct ChannelProducer {
     proposals: Receiver<Proposal>,
     is_woken: Arc<AtomicBool>,
-    /// Per group: the next tag, and the waiting tasks in proposal order.
+    /// Per group: the next proposal's tag, and the waiting tasks in proposal order.
     waiting: Vec<(u64, VecDeque<oneshot::Sender<Outcome>>)>,
 }
 

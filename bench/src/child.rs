@@ -1,4 +1,4 @@
-//! A child process's side of the controller protocol.
+//! A child process's side of the protocol with the controller (the parent process, which runs the benchmark).
 //!
 //! Invariant: a child never outlives its controller. It exits as soon as stdin closes.
 
@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use crate::messages::{Request, Response};
 
 /// The exit status when the controller is gone or sends a malformed request.
-const ORPHANED: i32 = 3;
+const ORPHANED_EXIT_STATUS: i32 = 3;
 
 /// The controller's requests, as they arrive.
 #[must_use]
@@ -22,7 +22,7 @@ pub fn requests() -> Receiver<Request> {
                 break;
             }
         }
-        std::process::exit(ORPHANED);
+        std::process::exit(ORPHANED_EXIT_STATUS);
     });
     receive
 }
@@ -33,7 +33,7 @@ pub fn respond(response: &Response) {
     line.push('\n');
     let mut out = std::io::stdout().lock();
     if out.write_all(line.as_bytes()).and_then(|()| out.flush()).is_err() {
-        std::process::exit(ORPHANED);
+        std::process::exit(ORPHANED_EXIT_STATUS);
     }
 }
 

@@ -1,9 +1,9 @@
 //! Load from a separate process, over the client protocol.
 //!
 //! One driver thread per shard paces that shard's groups and sends requests; each connection has a receiver thread. A
-//! window is split into several requests, so that they are pipelined. A scout thread discovers unknown leaders.
+//! window is split into several requests, so that they are pipelined. A background thread discovers leaders.
 //!
-//! Invariants: an unknown outcome is never retried; only the driver updates streams and samples.
+//! Invariants: an unknown outcome is never retried; only the driver thread records outcomes and latencies.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -22,20 +22,17 @@ use crate::verify::{Acknowledged, Stamp};
 
 /// The size limit of a request, in bytes; a single entry may exceed it.
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
-/// A window is sent in at least this many requests.
+/// A group's window of entries is split into at least this many requests, for pipelining.
 const REQUESTS_PER_WINDOW: u64 = 4;
-/// How long a stopped load waits for entries in flight.
-const DRAIN_NS: u64 = 30_000_000_000;
-const CONNECT_MAX: Duration = Duration::from_secs(2);
-const INFO_MAX: Duration = Duration::from_millis(500);
-/// The driver's maximum sleep.
-const DRIVER_STEP: Duration = Duration::from_millis(20);
-/// The retry delay after backpressure.
-const OVERLOADED_STEP: Duration = Duration::from_millis(1);
-/// The pause between leader discoveries.
-const SCOUT_STEP: Duration = Duration::from_millis(10);
-/// How long a receiver blocks before it checks whether it is still needed.
-const RECEIVER_STEP: Duration = Duration::from_secs(1);
+/// How long a stopping load generator waits for entries in flight.
+const DRAIN_TIMEOUT_NS: u64 = 30_000_000_000;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_millis(500);
+const DRIVER_SLEEP_MAX: Duration = Duration::from_millis(20);
+const BACKPRESSURE_RETRY_DELAY: Duration = Duration::from_millis(1);
+const LEADER_DISCOVERY_PAUSE: Duration = Duration::from_millis(10);
+/// How long a connection's receiver thread blocks before it checks whether it is still needed.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the load until the controller exits. Returns only if the cluster file cannot be read.
 pub fn run(cluster: &Path) {
@@ -100,11 +97,11 @@ impl DriverHandle {
 }
 
 enum Event {
-    /// A response arrived at `now_ns`.
+    /// A node's response arrived at `now_ns`.
     Reply { link: u64, request: u64, reply: ReplyV1, now_ns: u64 },
     /// A connection is lost.
     Broken { link: u64 },
-    /// The scout found leaders.
+    /// The discovery thread found these group leaders.
     Leaders(HashMap<GroupId, NodeId>),
     /// Stop proposing.
     Stop,
@@ -123,7 +120,7 @@ struct Group {
     due: bool,
 }
 
-/// The requests for one write to a node, each with its group and chunk.
+/// The requests for one socket write to a node, and the group and entries of each.
 #[derive(Default)]
 struct Outgoing {
     requests: Vec<protocol::Request>,
@@ -137,16 +134,16 @@ struct Driver {
     shard: u64,
     groups: Vec<Group>,
     due: Vec<usize>,
-    /// Groups whose node was overloaded.
+    /// The indexes of the groups whose leader signalled backpressure.
     overloaded: Vec<usize>,
     links: HashMap<NodeId, Link>,
     next_link: u64,
-    /// Open loop: how many scheduled entries have been seen to be due.
+    /// Open loop: how many scheduled entries were due at the last check.
     seen: u64,
     noise: Noise,
     inbox: Sender<Event>,
-    scout: Sender<()>,
-    scouting: bool,
+    discovery_tx: Sender<()>,
+    is_discovering: bool,
     sample: Arc<Mutex<Sample>>,
 }
 
@@ -160,7 +157,7 @@ impl Driver {
         sample: Arc<Mutex<Sample>>,
     ) -> Self {
         let group = |group| Group { stream: Stream::new(group, plan.origin), leader: None, due: false };
-        let scout = start_scout(cluster.clone(), inbox.clone());
+        let discovery_tx = spawn_discovery_thread(cluster.clone(), inbox.clone());
         Self {
             cluster,
             pace,
@@ -174,8 +171,8 @@ impl Driver {
             seen: 0,
             noise: Noise::new(plan.payload),
             inbox,
-            scout,
-            scouting: false,
+            discovery_tx,
+            is_discovering: false,
             sample,
         }
     }
@@ -187,7 +184,7 @@ impl Driver {
             let mut event = events.recv_timeout(self.sleep_time());
             loop {
                 match event {
-                    Ok(Event::Stop) => stop_by_ns = Some(now_ns() + DRAIN_NS),
+                    Ok(Event::Stop) => stop_by_ns = Some(now_ns() + DRAIN_TIMEOUT_NS),
                     Ok(event) => self.on(event),
                     Err(RecvTimeoutError::Timeout) => break,
                     Err(RecvTimeoutError::Disconnected) => unreachable!("the driver holds a sender itself"),
@@ -204,9 +201,9 @@ impl Driver {
         }
     }
 
-    /// How long the driver may sleep without an event.
+    /// How long the driver thread may sleep without an event.
     fn sleep_time(&self) -> Duration {
-        let mut sleep_time = if self.overloaded.is_empty() { DRIVER_STEP } else { OVERLOADED_STEP };
+        let mut sleep_time = if self.overloaded.is_empty() { DRIVER_SLEEP_MAX } else { BACKPRESSURE_RETRY_DELAY };
         if let Pace::Open(schedule) = self.pace {
             let now_ns = now_ns();
             let next_ns = schedule.due_ns(schedule.due_count(now_ns));
@@ -229,11 +226,11 @@ impl Driver {
             Event::Broken { link } => {
                 let broken = self.links.iter().find(|(_, l)| l.number == link).map(|(node, _)| *node);
                 if let Some(node) = broken {
-                    self.lose(node);
+                    self.on_disconnect(node);
                 }
             }
             Event::Leaders(leaders) => {
-                self.scouting = false;
+                self.is_discovering = false;
                 for idx in 0..self.groups.len() {
                     let group = &mut self.groups[idx];
                     if group.leader.is_none()
@@ -277,7 +274,7 @@ impl Driver {
     }
 
     /// Handles a lost connection: its requests in flight have unknown outcomes.
-    fn lose(&mut self, node: NodeId) {
+    fn on_disconnect(&mut self, node: NodeId) {
         let Some(link) = self.links.remove(&node) else { return };
         let now_ns = now_ns();
         for (idx, chunk) in link.in_flight.into_values() {
@@ -289,8 +286,8 @@ impl Driver {
     }
 
     fn start_discovery(&mut self) {
-        if !self.scouting && self.groups.iter().any(|group| group.leader.is_none()) {
-            self.scouting = self.scout.send(()).is_ok();
+        if !self.is_discovering && self.groups.iter().any(|group| group.leader.is_none()) {
+            self.is_discovering = self.discovery_tx.send(()).is_ok();
         }
     }
 
@@ -300,8 +297,10 @@ impl Driver {
             return true;
         }
         let Some(member) = self.cluster.members.iter().find(|member| member.node == node) else { return false };
-        let connected =
-            self.cluster.connect(*member, self.shard, CONNECT_MAX).and_then(|sender| Ok((sender.try_clone()?, sender)));
+        let connected = self
+            .cluster
+            .connect(*member, self.shard, CONNECT_TIMEOUT)
+            .and_then(|sender| Ok((sender.try_clone()?, sender)));
         let (mut receiver, sender) = match connected {
             Ok(both) => both,
             Err(error) => {
@@ -313,7 +312,7 @@ impl Driver {
         self.next_link += 1;
         std::thread::spawn(move || {
             loop {
-                let event = match receiver.receive(RECEIVER_STEP) {
+                let event = match receiver.receive(RECEIVE_TIMEOUT) {
                     Ok(None) => continue,
                     Ok(Some((request, reply))) => Event::Reply { link: number, request, reply, now_ns: now_ns() },
                     Err(error) => {
@@ -359,9 +358,9 @@ impl Driver {
                 Ok(first) => link.in_flight.extend((first..).zip(chunks)),
                 Err(error) => {
                     tracing::info!(%error, "a connection is lost");
-                    // Some may have been sent.
+                    // Some requests may have been sent, so their outcome is unknown.
                     chunks.into_iter().for_each(|(idx, chunk)| self.complete(idx, chunk, Completion::Unknown, now_ns));
-                    self.lose(node);
+                    self.on_disconnect(node);
                 }
             }
         }
@@ -394,14 +393,14 @@ impl Driver {
     fn outcomes(mut self) -> Vec<(GroupId, Acknowledged)> {
         // Requests still in flight count as unknown.
         for node in self.links.keys().copied().collect::<Vec<_>>() {
-            self.lose(node);
+            self.on_disconnect(node);
         }
         self.groups.iter().map(|group| (group.stream.group, group.stream.outcomes().clone())).collect()
     }
 }
 
 /// Starts the leader discovery thread, which queries all nodes once per request.
-fn start_scout(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
+fn spawn_discovery_thread(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
     let (ask, asked) = channel();
     std::thread::spawn(move || {
         let members = cluster.members.clone();
@@ -409,7 +408,7 @@ fn start_scout(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
         for () in asked {
             let mut found: HashMap<GroupId, (u64, NodeId)> = HashMap::new();
             for member in &members {
-                let Ok(info) = client.info(member.node, INFO_MAX) else { continue };
+                let Ok(info) = client.info(member.node, INFO_TIMEOUT) else { continue };
                 for group in info.groups.iter().filter(|group| 0 < group.epoch) {
                     // An old leader may not know yet that it no longer leads.
                     let best = found.entry(group.group).or_insert((group.epoch, member.node));
@@ -420,7 +419,7 @@ fn start_scout(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
             if inbox.send(Event::Leaders(leaders)).is_err() {
                 return;
             }
-            std::thread::sleep(SCOUT_STEP);
+            std::thread::sleep(LEADER_DISCOVERY_PAUSE);
         }
     });
     ask

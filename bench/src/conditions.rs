@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use synod::IoDriver;
 
-/// The parameters of a run. Serialises to flat JSON keys.
+/// The parameters of a benchmark run. Serialises to flat JSON keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
     /// Replica processes; each is a voter of every group.
@@ -15,7 +15,7 @@ pub struct Conditions {
     /// Replicas per group; `None` means one in every process.
     #[serde(default)]
     pub copies: Option<u16>,
-    /// Replicated logs.
+    /// The number of groups (replicated logs).
     pub groups: u32,
     /// Shards (cores) of each replica.
     pub shards: u16,
@@ -30,7 +30,7 @@ pub struct Conditions {
     pub warmup: f64,
     /// The durability of an acknowledgement.
     pub sync: SyncMode,
-    /// Where the load runs.
+    /// Where the load generator runs.
     pub client: Client,
     /// Where the state machines run.
     #[serde(default)]
@@ -55,7 +55,7 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// The measured time.
+    /// The length of the measurement.
     ///
     /// # Panics
     /// If `seconds` is negative or not finite, which no command line yields.
@@ -64,7 +64,7 @@ impl Conditions {
         Duration::from_secs_f64(self.seconds)
     }
 
-    /// The time of load before the measurement.
+    /// The length of the warm-up.
     ///
     /// # Panics
     /// If `warmup` is negative or not finite, which no command line yields.
@@ -73,7 +73,7 @@ impl Conditions {
         Duration::from_secs_f64(self.warmup)
     }
 
-    /// When the leader is killed, counted from the start of the measured time.
+    /// When the leader is killed, counted from the start of the measurement.
     ///
     /// # Panics
     /// If `kill_leader_after` is negative or not finite, which no command line yields.

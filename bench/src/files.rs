@@ -23,17 +23,17 @@ synod-bench run directory, version 1
 All that is in here belongs to synod-bench, which removes it before its next run.
 ";
 
-/// A run directory, empty but for the marker, locked until dropped.
+/// A benchmark run's working directory. It starts with only the marker file, and is locked until dropped.
 #[derive(Debug)]
 pub struct RunDir {
     path: PathBuf,
     in_memory: bool,
-    /// Holds the lock.
+    /// Keeps the directory locked.
     _marker: File,
 }
 
 impl RunDir {
-    /// Creates the directory, or reuses one that is empty or marked, deleting the files of earlier runs.
+    /// Creates the directory, or reuses one that is empty or has the marker file, deleting earlier runs' files.
     ///
     /// # Errors
     /// When it is not a directory, holds other files, is in use by another run, or cannot be changed.
@@ -78,7 +78,7 @@ impl RunDir {
     }
 }
 
-/// Checks that the directory is empty or marked, and locks its marker.
+/// Checks that the directory is empty or has the marker file, and locks that file.
 fn take(path: &Path) -> Result<File, FilesError> {
     let marker_path = path.join(MARKER);
     let found = names(path)?;
@@ -140,7 +140,7 @@ fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
 /// Creates any missing report files, so that an unwritable path fails before the run instead of after it.
 ///
 /// # Errors
-/// When one cannot be written.
+/// When a file cannot be written.
 pub fn prepare_reports(outputs: &Outputs) -> Result<(), FilesError> {
     for (_, path) in outputs.named() {
         OpenOptions::new().append(true).create(true).open(path).map_err(failed("write", path))?;
@@ -151,7 +151,7 @@ pub fn prepare_reports(outputs: &Outputs) -> Result<(), FilesError> {
 /// Writes the report files.
 ///
 /// # Errors
-/// When one cannot be drawn or written; files already written stay.
+/// When a report cannot be rendered or written; files already written stay.
 pub fn write_reports(report: &Report, latencies: &LatencyHistogram, outputs: &Outputs) -> Result<(), FilesError> {
     let mut json = serde_json::to_string_pretty(report).expect("a report has string keys only");
     json.push('\n');
@@ -181,10 +181,10 @@ pub enum FilesError {
     /// There is a file where the directory should be.
     #[error("{} is not a directory: name another with --dir, or move it away", path.display())]
     NotADirectory {
-        /// Its path.
+        /// The file's path.
         path: PathBuf,
     },
-    /// The directory has files but no marker.
+    /// The directory has files, but no marker file from an earlier run.
     #[error(
         "{} is neither empty nor a run directory of synod-bench (it holds `{found}` and no {MARKER}): nothing was \
          touched; name an empty or new directory with --dir",
@@ -193,10 +193,10 @@ pub enum FilesError {
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// One of the files.
+        /// The name of a file in the directory.
         found: String,
     },
-    /// Another run is using it.
+    /// Another run is using the directory.
     #[error("{} is in use by another synod-bench: wait for it to end, or name another directory with --dir", path.display())]
     InUse {
         /// The directory.
@@ -212,7 +212,7 @@ pub enum FilesError {
         /// The cause.
         source: io::Error,
     },
-    /// The page could not be drawn.
+    /// The HTML report could not be rendered.
     #[error(transparent)]
     Html(#[from] html::HtmlError),
 }

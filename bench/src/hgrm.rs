@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use crate::histogram::LatencyHistogram;
 
-/// Steps between a percentile and half way to 100%, as other tools write them.
+/// Output lines between a percentile and half way to 100%, as in other HdrHistogram tools.
 const STEPS_PER_HALF: u32 = 5;
 const NS_PER_MS: f64 = 1e6;
 
@@ -19,7 +19,7 @@ pub fn render(histogram: &LatencyHistogram) -> String {
         let quantile = step.quantile_iterated_to();
         let value_ms = step.value_iterated_to() as f64 / NS_PER_MS;
         write!(out, "{value_ms:12.6} {quantile:14.12} {total:10}").expect("a String takes any text");
-        // The last line has no reciprocal: it would be infinite.
+        // The line for 100% omits the column 1/(1-percentile), which would be infinite.
         if quantile < 1.0 {
             write!(out, " {:14.2}", 1.0 / (1.0 - quantile)).expect("a String takes any text");
         }

@@ -67,7 +67,7 @@ impl LatencyHistogram {
         self.saturated = 0;
     }
 
-    /// Recorded entries.
+    /// The number of recorded latencies.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.len()
@@ -79,7 +79,7 @@ impl LatencyHistogram {
         self.counts.is_empty()
     }
 
-    /// Entries above [`VALUE_NS_MAX`], which are recorded as that value.
+    /// The number of latencies above [`VALUE_NS_MAX`], which are recorded as that value.
     #[must_use]
     pub const fn saturated(&self) -> u64 {
         self.saturated
@@ -155,10 +155,10 @@ impl LatencyHistogram {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The text does not begin like a histogram.
+    /// The text lacks the version header.
     #[error("not a latency histogram: the text must begin with `v1;SATURATED;`; are both sides of the same version?")]
     Head,
-    /// A pair is not a number, a colon and a number, or not in order.
+    /// A `value:count` pair is malformed or out of order.
     #[error("damaged latency histogram: expected pairs `NANOSECONDS:COUNT`, ascending, at most two minutes each")]
     Pair,
     /// The counts overflow or are inconsistent.

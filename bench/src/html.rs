@@ -14,7 +14,7 @@ use crate::report::{Phase, Report, setting, stalls, verdict_lines};
 
 const STYLE: &str = include_str!("html/style.css");
 
-/// The page could not be drawn.
+/// A plot of the HTML report could not be drawn.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw the plot of {plot}: {reason}; the other reports hold the same numbers")]
 pub struct HtmlError {
@@ -22,7 +22,7 @@ pub struct HtmlError {
     reason: String,
 }
 
-/// Renders the page.
+/// Renders the report as an HTML page.
 ///
 /// # Errors
 /// When the plotting library fails.

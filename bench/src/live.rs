@@ -15,9 +15,9 @@ const ERASE: &str = "\x1b[K";
 pub enum Stage {
     /// Starting processes and electing leaders.
     Start,
-    /// Load, not yet measured.
+    /// Under load, before the measurement.
     WarmUp,
-    /// Load, measured.
+    /// Under load, during the measurement.
     Measure,
     /// Waiting for replicas and comparing them.
     Verify,
@@ -39,13 +39,13 @@ impl Stage {
 pub struct Sample {
     /// The current stage.
     pub stage: Stage,
-    /// Since this stage began.
+    /// The time since the stage began.
     pub elapsed: Duration,
     /// Recent throughput.
     pub commits_per_second: Option<f64>,
-    /// Their median latency, in microseconds.
+    /// The recent median commit latency, in microseconds.
     pub p50_us: Option<f64>,
-    /// Their 99% latency, in microseconds.
+    /// The recent p99 commit latency, in microseconds.
     pub p99_us: Option<f64>,
     /// Proposals refused or of unknown outcome so far.
     pub errors: u64,

@@ -1,7 +1,7 @@
-//! In-process load: one producer per shard, which proposes again in the same turn in which entries complete.
+//! In-process load generator: one producer per shard, which replaces completed entries in the same event loop turn.
 //!
-//! The hot path is refilling a group's window. Per entry, it only stamps a payload and proposes it; everything else is
-//! done once per chunk. Each shard's state is thread-local, and is accessed through `Handle::on_shard`.
+//! The hot path is refilling a group's window. Per entry, it only numbers a payload and proposes it; everything else is
+//! done once per chunk of entries. Each shard's state is thread-local, and is accessed through `Handle::on_shard`.
 //!
 //! Invariants: a turn visits only groups that have work; a group's outcomes arrive in proposal order.
 
@@ -25,12 +25,12 @@ thread_local! {
 /// cost.
 const RECHECK_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
 const RECHECK_GROUP_NS: u64 = 50_000;
-/// How long a stopped load waits for entries in flight.
-pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// The minimum timer interval of an open loop.
-const PACER_STEP_NS: u64 = 100_000;
+/// How long a stopping load generator waits for entries in flight.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum timer interval of a fixed-rate load.
+const TIMER_INTERVAL_MIN_NS: u64 = 100_000;
 
-/// The load of a node, usable from any thread.
+/// A node's in-process load generator, usable from any thread.
 pub struct InsideLoad {
     handle: Handle,
     shards: u64,
@@ -62,7 +62,7 @@ impl InsideLoad {
         (0..self.shards).filter_map(move |shard| self.handle.on_shard(shard, on_shard).ok())
     }
 
-    /// The results since the last call.
+    /// The counts and latencies since the last call.
     #[must_use]
     pub fn sample(&self) -> Sample {
         let mut sum = Sample::default();
@@ -84,7 +84,7 @@ impl InsideLoad {
     pub fn stop(&self) -> Vec<(GroupId, Acknowledged)> {
         let start = Instant::now();
         self.on_all(|load| load.stopping = true).for_each(drop);
-        while 0 < self.on_all(|load| load.outstanding()).sum::<u64>() && start.elapsed() < DRAIN_MAX {
+        while 0 < self.on_all(|load| load.outstanding()).sum::<u64>() && start.elapsed() < DRAIN_TIMEOUT {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.on_all(ShardLoad::outcomes).flatten().collect()
@@ -93,18 +93,18 @@ impl InsideLoad {
 
 struct Group {
     stream: Stream,
-    /// The chunks in flight, in proposal order.
+    /// The chunks of entries in flight, in proposal order.
     in_flight: VecDeque<Chunk>,
-    /// The tag of the next entry, and of the first outstanding one.
+    /// The next proposal's tag. `completed_tag` is that of the oldest proposal in flight.
     next_tag: u64,
     completed_tag: u64,
     /// Whether the group is in [`ShardLoad::due`], to be visited in the next turn.
     due: bool,
-    /// Whether this node is not the leader.
+    /// Whether this node is not the group's leader.
     not_led: bool,
 }
 
-/// The load of one shard.
+/// The load generator's state on one shard.
 struct ShardLoad {
     pace: Pace,
     shards: u64,
@@ -113,7 +113,7 @@ struct ShardLoad {
     due: Vec<u32>,
     not_led_count: usize,
     recheck_ns: u64,
-    /// Open loop: how many scheduled entries have been seen to be due.
+    /// Open loop: how many scheduled entries were due at the last check.
     seen: u64,
     noise: Noise,
     sample: Sample,
@@ -219,7 +219,7 @@ impl ShardLoad {
             }
             self.seen = seen;
             if self.not_led_count < self.groups.len() && !self.stopping {
-                shard.wake_at(schedule.due_ns(seen).max(now_ns + PACER_STEP_NS));
+                shard.wake_at(schedule.due_ns(seen).max(now_ns + TIMER_INTERVAL_MIN_NS));
             }
         }
         for idx in std::mem::take(&mut self.due) {

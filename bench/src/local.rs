@@ -29,13 +29,13 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// The sampling interval of the progress line and the timeline.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A run failed before verification.
+/// A benchmark run failed before verification.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
     /// The I/O driver cannot be used.
     #[error("--io: {0}")]
     Io(#[from] ConfigError),
-    /// A directory or file.
+    /// The run directory or a report file cannot be used.
     #[error(transparent)]
     Files(#[from] FilesError),
     /// A child process or the cluster failed.
@@ -78,7 +78,7 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
     Ok(verdict.is_clean())
 }
 
-/// Chooses one driver for all replicas, so that the report can name it. The reason for a fallback goes to stderr.
+/// Chooses one I/O driver for all replicas, so that the report can name it. The reason for a fallback goes to stderr.
 fn resolve_io(conditions: &Conditions) -> Result<Io, ConfigError> {
     let shards = usize::from(conditions.replicas) * usize::from(conditions.shards);
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).without_time().with_target(false);
@@ -90,12 +90,12 @@ struct Run<'a> {
     plan: &'a Plan,
     report: Report,
     live: Live<std::io::Stderr>,
-    /// Excludes the warm-up.
+    /// The commit latencies, excluding the warm-up.
     latencies: LatencyHistogram,
     errors: u64,
 }
 
-/// A planned kill.
+/// The state of the leader kill that `--kill-leader-after` schedules.
 #[derive(Clone, Copy)]
 enum Kill {
     None,

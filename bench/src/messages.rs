@@ -9,7 +9,7 @@ use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::verify::{Acknowledged, Observer};
 
-/// A request to a child.
+/// A request from the benchmark's controller to a child process.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
@@ -29,10 +29,10 @@ pub enum Request {
     Evidence,
 }
 
-/// The parameters of a load.
+/// The parameters of a load generator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoadPlan {
-    /// The first group to load. An open loop must start at 1.
+    /// The first group to propose to. Must be 1 for a fixed-rate load.
     pub first_group: u64,
     /// Groups of the cluster, numbered from 1.
     pub groups: u64,
@@ -43,7 +43,7 @@ pub struct LoadPlan {
     /// How proposals are paced.
     #[serde(flatten)]
     pub load: Load,
-    /// The upper half of this load's producer numbers; no two loads of a run share it.
+    /// The upper 32 bits of this load generator's producer ids; unique within a run.
     pub origin: u32,
     /// How the entries are proposed.
     pub client: Client,
@@ -70,7 +70,7 @@ pub enum Response {
     },
     /// The request succeeded.
     Done,
-    /// The load's recent results.
+    /// The load generator's counts and latencies since the last sample.
     Sample(Sample),
     /// The outcomes of all proposals, by group.
     Outcomes(Vec<(u64, Acknowledged)>),
@@ -82,7 +82,7 @@ pub enum Response {
     Evidence(Vec<Applied>),
 }
 
-/// A load's results over some period.
+/// A load generator's counts and latencies over one sampling period.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
     /// Entries committed.
@@ -96,7 +96,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Adds another load's results for the same period.
+    /// Adds another load generator's results for the same period.
     pub fn merge(&mut self, other: &Self) {
         self.commits += other.commits;
         self.unknown += other.unknown;
@@ -110,7 +110,7 @@ impl Sample {
 pub struct PhaseTimes {
     /// The latencies of the commits that this replica led, by phase name.
     pub phases: Vec<(String, LatencyHistogram)>,
-    /// Elections that it won.
+    /// The number of elections that this replica won.
     pub elections: u64,
 }
 
@@ -125,7 +125,7 @@ pub struct GroupStatus {
     pub slot: u64,
     /// Entries applied.
     pub applied: u64,
-    /// Entries that the observer has seen; fewer than `applied` while a restarted replica replays its log.
+    /// Entries recorded for verification; fewer than `applied` while a restarted replica replays its log.
     pub observed: u64,
 }
 
@@ -134,11 +134,11 @@ pub struct GroupStatus {
 pub struct Applied {
     /// The group.
     pub group: u64,
-    /// The state machine's record of the entries.
+    /// The state machine's record of the applied entries, for verification.
     pub observer: Observer,
     /// The engine's own count of applied entries.
     pub applied: u64,
-    /// The engine's chained checksum.
+    /// The engine's running checksum over the applied entries.
     pub chain: u32,
 }
 

@@ -1,7 +1,7 @@
-//! Pacing and outcome tracking: the transport-independent part of a load. Each group has one stream of entries.
+//! Pacing and outcome tracking for all load generators. A *stream* is the sequence of entries proposed to one group.
 //!
 //! Invariants: a closed loop has at most `window` entries in flight per group; an open loop's schedule never waits, so
-//! latency counts from the due time (no coordinated omission); each entry completes exactly once; a producer number is
+//! latency counts from the due time (no coordinated omission); each entry completes exactly once; a producer id is
 //! retired at its first uncommitted entry.
 
 use crate::conditions::Load;
@@ -10,19 +10,19 @@ use crate::verify::{Acknowledged, Stamp};
 
 const NS_PER_SECOND: u128 = 1_000_000_000;
 
-/// When entries are due.
+/// When the load generator proposes entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
     /// Closed loop: when an earlier entry completes.
     Closed {
-        /// Entries in flight per stream.
+        /// Entries in flight per group.
         window: u64,
     },
     /// Open loop: at fixed times.
     Open(Schedule),
 }
 
-/// Evenly spaced due times, assigned to the streams round-robin.
+/// Evenly spaced proposal times, assigned to the groups round-robin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schedule {
     start_ns: u64,
@@ -34,7 +34,7 @@ impl Pace {
     /// The pace of `load` over `streams` groups, from `now_ns` on.
     ///
     /// # Panics
-    /// Without streams, or at a rate of 0.
+    /// If `streams` or the rate is 0.
     #[must_use]
     pub fn new(load: Load, streams: u64, now_ns: u64) -> Self {
         assert!(0 < streams, "a load has at least one group");
@@ -49,14 +49,14 @@ impl Pace {
 }
 
 impl Schedule {
-    /// The time when entry `number` (over all streams, from 0) is due.
+    /// The time when entry `number` (counted over all groups, from 0) is due.
     #[must_use]
     pub fn due_ns(&self, number: u64) -> u64 {
         let after = u128::from(number) * NS_PER_SECOND / u128::from(self.rate);
         self.start_ns.saturating_add(u64::try_from(after).unwrap_or(u64::MAX))
     }
 
-    /// How many entries, over all streams, are due at `now_ns`.
+    /// How many entries, over all groups, are due at `now_ns`.
     #[must_use]
     pub fn due_count(&self, now_ns: u64) -> u64 {
         let Some(since_ns) = now_ns.checked_sub(self.start_ns) else { return 0 };
@@ -64,7 +64,7 @@ impl Schedule {
         u64::try_from(behind_the_first).unwrap_or(u64::MAX - 1) + 1
     }
 
-    /// The streams in which entries became due after the first `seen` ones, each at most once; `seen` is updated.
+    /// The zero-based groups in which entries became due after the first `seen`, each at most once. Updates `seen`.
     pub fn newly_due(&self, seen: &mut u64, now_ns: u64) -> impl Iterator<Item = u64> + use<> {
         let due = self.due_count(now_ns);
         let first = (*seen).max(due.saturating_sub(self.streams));
@@ -73,7 +73,7 @@ impl Schedule {
         (first..due).map(move |number| number % streams)
     }
 
-    /// How many entries of `stream` are due at `now_ns`.
+    /// How many entries of the zero-based group `stream` are due at `now_ns`.
     fn stream_due(&self, stream: u64, now_ns: u64) -> u64 {
         let due = self.due_count(now_ns);
         if due <= stream { 0 } else { (due - 1 - stream) / self.streams + 1 }
@@ -83,11 +83,11 @@ impl Schedule {
 /// Entries that were proposed together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk {
-    /// The first one; the others follow in sequence.
+    /// The first entry's producer and sequence number; the other entries follow in sequence.
     pub first: Stamp,
-    /// How many.
+    /// The number of entries.
     pub count: u64,
-    /// Closed loop: the time of the proposal. Open loop: the first entry's position in its stream's schedule.
+    /// Closed loop: the time of the proposal. Open loop: the first entry's position in its group's schedule.
     from: u64,
 }
 
@@ -116,14 +116,14 @@ impl Chunk {
     }
 }
 
-/// The outcome of a chunk.
+/// The outcome of proposed entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Completion {
     /// Committed.
     Committed,
-    /// It may have been committed or not.
+    /// The entries may or may not have been committed.
     Unknown,
-    /// Rejected: it will never take effect.
+    /// Rejected: the entries will never take effect.
     Refused,
 }
 
@@ -140,20 +140,20 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// The stream of a group; `origin` is the upper half of its producer numbers.
+    /// Starts a group's stream of entries. `origin` is the upper 32 bits of its producer ids.
     #[must_use]
     pub fn new(group: u64, origin: u32) -> Self {
         let next = Stamp { producer: u64::from(origin) << 32, sequence: 1 };
         Self { group, next, outstanding: 0, position: 0, outcomes: Acknowledged::new() }
     }
 
-    /// The stream's number: groups count from 1, streams from 0.
+    /// The zero-based index of this stream's group.
     #[must_use]
     pub const fn number(&self) -> u64 {
         self.group - 1
     }
 
-    /// The stamp of the next entry; later ones follow in sequence.
+    /// The next entry's producer and sequence number.
     #[must_use]
     pub const fn next(&self) -> Stamp {
         self.next
@@ -174,7 +174,7 @@ impl Stream {
         }
     }
 
-    /// Skips all entries due so far, because another load has proposed them.
+    /// Skips all entries due so far, because another load generator has proposed them.
     pub fn skip(&mut self, pace: &Pace, now_ns: u64) {
         if let Pace::Open(schedule) = pace {
             self.position = schedule.stream_due(self.number(), now_ns).max(self.position);
@@ -198,7 +198,7 @@ impl Stream {
         chunk
     }
 
-    /// Records a chunk's outcome, known at `now_ns`.
+    /// Records the outcome of a chunk of entries, received at `now_ns`.
     ///
     /// # Panics
     /// If the chunk is larger than the number of entries in flight.
@@ -229,20 +229,20 @@ impl Stream {
             }
             Completion::Refused => sample.refused += chunk.count,
         }
-        // Switch producers, so that verification does not order new entries relative to failed ones.
+        // Switch to a new producer id, so that verification does not order new entries relative to failed ones.
         if producer == self.next.producer {
             self.next = Stamp { producer: producer + 1, sequence: 1 };
         }
     }
 
-    /// The outcomes of all entries, as reported to the load.
+    /// The outcomes of all entries, as the cluster reported them.
     #[must_use]
     pub const fn outcomes(&self) -> &Acknowledged {
         &self.outcomes
     }
 }
 
-/// Generates payloads: a stamp followed by incompressible bytes.
+/// Generates payloads: a producer id and a sequence number, followed by incompressible bytes.
 #[derive(Debug)]
 pub struct Noise {
     block: Vec<u8>,
@@ -250,10 +250,10 @@ pub struct Noise {
 }
 
 impl Noise {
-    /// Where entries may start in the block.
+    /// The number of offsets in the random block at which a payload may start.
     const STARTS: usize = 4096;
 
-    /// Entries of `payload` bytes.
+    /// A generator for entries of `payload` bytes.
     #[must_use]
     pub fn new(payload: u32) -> Self {
         let payload = payload as usize;
@@ -267,7 +267,7 @@ impl Noise {
         Self { block: (0..payload + Self::STARTS).map(|_| next()).collect(), payload }
     }
 
-    /// The entry with this `stamp`.
+    /// A payload that begins with `stamp`.
     #[inline]
     pub fn entry(&mut self, stamp: Stamp) -> &[u8] {
         // Advance by a cache line per entry, so that consecutive payloads differ.

@@ -1,4 +1,4 @@
-//! A replica process: a node whose state machines record the applied entries, and its in-process load.
+//! A replica process: a node whose state machines record the applied entries, and its in-process load generator.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Respo
 use crate::task_load::{Call, TaskLoad};
 use crate::watch::Observers;
 
-/// How often the observers are saved.
+/// How often the record of applied entries is saved to disk.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Runs the node of a config file until the controller is gone. Returns only when the node cannot start.
+/// Runs the node of a config file until the parent process is gone. Returns only when the node cannot start.
 pub fn run(config: &Path, machine: Machine) {
     log();
     match Replica::start(config, machine) {
@@ -36,7 +36,7 @@ enum Load {
 }
 
 struct Replica {
-    // Dropping it would stop the node.
+    // Dropping this field would stop the node.
     _node: Node,
     handle: Handle,
     groups: u64,
@@ -44,7 +44,7 @@ struct Replica {
     observers: Observers,
     nodes: u64,
     load: Option<Load>,
-    /// Elections won before the measured time.
+    /// Elections won before the measurement.
     elections: u64,
 }
 

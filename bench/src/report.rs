@@ -22,44 +22,44 @@ pub struct Report {
     pub version: String,
     /// The command line that repeats the run.
     pub command: String,
-    /// The parameters, as flat keys.
+    /// The run's parameters, as flat JSON keys.
     #[serde(flatten)]
     pub conditions: Conditions,
     /// The effective durability of an acknowledgement, given the directory's file system.
     pub durability: Durability,
-    /// The host.
+    /// The host that ran the benchmark.
     pub machine: Host,
     /// Seconds actually measured.
     pub measured_seconds: Option<f64>,
-    /// Entries committed in that time.
+    /// Entries committed during the measurement.
     pub commits: Option<u64>,
     /// Entries committed per second.
     pub commits_per_second: Option<f64>,
     /// Megabytes (10^6 bytes) of entries committed per second.
     pub megabytes_per_second: Option<f64>,
-    /// Latency of the entries committed in the measured time.
+    /// Latency of the entries committed during the measurement.
     pub latency_us: LatencyUs,
-    /// That latency by commit phase.
+    /// The commit latency, broken down by phase.
     pub phases_us: PhasesUs,
     /// Proposals that were rejected, and so never took effect.
     pub refused: Option<u64>,
     /// The verification results for the whole run, including the warm-up, as flat keys.
     #[serde(flatten)]
     pub verification: Verification,
-    /// Elections won in the measured time.
+    /// Elections won during the measurement.
     pub elections: Option<u64>,
-    /// CPU time of all replica processes in the measured time.
+    /// CPU time of all replica processes during the measurement.
     pub cpu_seconds: Option<f64>,
-    /// Bytes that all replica processes wrote to disk in the measured time; `None` if one was killed.
+    /// Bytes that all replica processes wrote to disk during the measurement; `None` if one was killed.
     #[serde(default)]
     pub written_bytes: Option<u64>,
-    /// Host stalls in the measured time.
+    /// Scheduling stalls of the host during the measurement.
     pub stalls: Option<Stalls>,
     /// Memory of each replica process.
     pub memory: Vec<ReplicaMemory>,
-    /// Each second of the measured time.
+    /// Throughput and latency for each second of the measurement.
     pub timeline: Vec<Second>,
-    /// Node kills and restarts in the measured time.
+    /// Node kills and restarts during the measurement.
     pub events: Vec<Event>,
 }
 
@@ -173,27 +173,27 @@ impl From<&LatencyHistogram> for PhaseUs {
 pub struct PhasesUs {
     /// From the proposal until the shard dequeues it.
     pub queue: PhaseUs,
-    /// Until its batch is closed.
+    /// From dequeuing the proposal until its batch is closed.
     pub batch: PhaseUs,
-    /// From there until the leader's own record is durable.
+    /// From closing the batch until the leader's own WAL record is durable.
     pub wal: PhaseUs,
-    /// From sending the frame to the acknowledgement that completes the quorum.
+    /// From sending the batch to the followers until the acknowledgement that completes the quorum.
     pub remote: PhaseUs,
     /// The part of `remote` that the follower spent on its disk.
     pub remote_wal: PhaseUs,
-    /// The rest of `remote`.
+    /// The part of `remote` that the follower did not spend on its disk.
     pub network: PhaseUs,
-    /// From the closed batch until its slot is chosen.
+    /// From closing the batch until its slot is chosen.
     pub quorum: PhaseUs,
-    /// Until it is applied.
+    /// From the slot being chosen until the entry is applied.
     pub apply: PhaseUs,
-    /// Until the proposer is notified.
+    /// From applying the entry until the proposer is notified.
     pub complete: PhaseUs,
     /// From the proposal to its completion.
     pub total: PhaseUs,
 }
 
-/// The name of a phase.
+/// A phase of the commit latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each is explained at the field of PhasesUs that bears its name")]
 pub enum Phase {
@@ -224,7 +224,7 @@ impl Phase {
         Self::Total,
     ];
 
-    /// Its key in JSON.
+    /// The phase's JSON key.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -258,7 +258,7 @@ impl Phase {
         }
     }
 
-    /// How deeply it is nested in other phases.
+    /// How deeply this phase is nested in other phases.
     #[must_use]
     pub const fn depth(self) -> usize {
         match self {
@@ -297,7 +297,7 @@ impl PhasesUs {
     }
 }
 
-/// The verdict; all `None` before there is one.
+/// The results of verifying the replicas' logs; all `None` before verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
     /// Entries acknowledged.
@@ -310,7 +310,7 @@ pub struct Verification {
     pub lost: Option<u64>,
     /// Entries that took effect more than once.
     pub duplicated: Option<u64>,
-    /// Entries that came after a later one of their producer.
+    /// Entries applied after a later entry from the same producer.
     pub reordered: Option<u64>,
     /// Applied entries that were never proposed, or were rejected.
     pub alien: Option<u64>,
@@ -348,35 +348,35 @@ impl From<&Verdict> for Verification {
 /// Memory of a replica process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaMemory {
-    /// Its node.
+    /// The node id.
     pub node: u64,
-    /// Resident bytes at the end of the measured time.
+    /// Resident bytes at the end of the measurement.
     pub rss_bytes: Option<u64>,
     /// Highest number of resident bytes so far.
     pub rss_peak_bytes: Option<u64>,
 }
 
-/// One second of the measured time.
+/// Throughput and latency in one second of the measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Second {
-    /// Its number; the first is 0.
+    /// Seconds since the measurement began; the first is 0.
     pub second: u32,
-    /// Entries committed within it.
+    /// Entries committed in this second.
     pub commits: u64,
-    /// Their median latency, in microseconds.
+    /// The median commit latency in this second, in microseconds.
     pub p50_us: Option<f64>,
-    /// Their 99% latency, in microseconds.
+    /// The p99 commit latency in this second, in microseconds.
     pub p99_us: Option<f64>,
-    /// Proposals refused or of unknown outcome within it.
+    /// Proposals rejected or of unknown outcome in this second.
     pub errors: u64,
 }
 
 /// A node kill or restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// When, in seconds of measured time.
+    /// Seconds since the measurement began.
     pub at_seconds: f64,
-    /// The description.
+    /// A description of the event.
     pub what: String,
 }
 

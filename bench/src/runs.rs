@@ -1,6 +1,6 @@
-//! Run-length encoded sets of sequence numbers. A load without failures needs a single run, whatever its length.
+//! Sets of sequence numbers, stored as ranges (*runs*). A benchmark without failures needs only a single range.
 //!
-//! Invariants: runs are sorted, disjoint and not adjacent; sequences start at 1.
+//! Invariants: runs are sorted, disjoint and not adjacent; sequence numbers start at 1.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "(u64, u64)", from = "(u64, u64)")]
 pub struct Run {
-    /// The lowest.
+    /// The lowest sequence number.
     pub first: u64,
-    /// The highest.
+    /// The highest sequence number.
     pub last: u64,
 }
 
 impl Run {
-    /// How many sequences it holds.
+    /// How many sequence numbers the range holds.
     #[must_use]
     pub const fn count(self) -> u64 {
         self.last - self.first + 1
@@ -54,33 +54,33 @@ impl RunSet {
         Self { runs: Vec::new() }
     }
 
-    /// The runs, lowest first.
+    /// The set's ranges, lowest first.
     #[must_use]
     pub fn runs(&self) -> &[Run] {
         &self.runs
     }
 
-    /// Whether nothing is in it.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// How many sequences are in it.
+    /// How many sequence numbers the set holds.
     #[must_use]
     pub fn count(&self) -> u64 {
-        // Disjoint runs within 1..=u64::MAX cannot overflow the sum.
+        // Disjoint ranges within 1..=u64::MAX cannot overflow the sum.
         self.runs.iter().map(|run| run.count()).sum()
     }
 
-    /// The highest sequence, 0 if there is none.
+    /// The highest sequence number, or 0 if the set is empty.
     #[must_use]
     #[inline]
     pub fn last(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.last)
     }
 
-    /// Whether `sequence` is in it.
+    /// Whether the set contains `sequence`.
     #[must_use]
     pub fn contains(&self, sequence: u64) -> bool {
         let at = self.runs.partition_point(|run| run.last < sequence);
@@ -117,7 +117,7 @@ impl RunSet {
                 return last - first + 1;
             }
         }
-        // Every run that overlaps or touches the new one merges into it.
+        // Every range that overlaps or touches the new one merges into it.
         let from = self.runs.partition_point(|run| run.last < first - 1);
         let to = self.runs.partition_point(|run| run.first <= last.saturating_add(1));
         let Some((low, high)) = self.runs.get(from..to).and_then(|touched| Some((touched.first()?, touched.last()?)))
@@ -137,7 +137,7 @@ impl RunSet {
         let mut all = Self::new();
         let (mut left, mut right) = (self.runs.as_slice(), other.runs.as_slice());
         loop {
-            // Taking the lower run first keeps each insert at the upper end.
+            // Taking the lower range first keeps each insert at the end of the set.
             let run = match (left.first(), right.first()) {
                 (Some(a), Some(b)) if a.first <= b.first => (*a, &mut left),
                 (Some(a), None) => (*a, &mut left),
@@ -155,7 +155,7 @@ impl RunSet {
         let mut rest = Vec::new();
         let mut cuts = other.runs.as_slice();
         for run in &self.runs {
-            // The first sequence of the run not judged yet; `None` when a cut reached its end.
+            // The range's first unprocessed number; `None` once a subtracted range has reached its end.
             let mut open = Some(run.first);
             while let (Some(first), Some(cut)) = (open, cuts.first()) {
                 if run.last < cut.first {
@@ -167,7 +167,7 @@ impl RunSet {
                 open = cut.last.checked_add(1).map(|behind| behind.max(first));
                 open = open.filter(|&first| first <= run.last);
                 if run.last < cut.last {
-                    // This cut may reach into the next run as well.
+                    // This subtracted range may overlap the next range of `self` as well.
                     break;
                 }
                 cuts = &cuts[1..];
@@ -188,7 +188,7 @@ impl TryFrom<Vec<Run>> for RunSet {
     type Error = &'static str;
 
     fn try_from(runs: Vec<Run>) -> Result<Self, Self::Error> {
-        // The first sequence at which a run may begin; `None` after the highest numbers.
+        // The lowest number at which the next range may begin; `None` on overflow.
         let mut free_from = Some(1);
         for run in &runs {
             if !free_from.is_some_and(|free| free <= run.first && run.first <= run.last) {

@@ -17,13 +17,13 @@ const SLEEP: Duration = Duration::from_millis(1);
 pub struct Stalls {
     /// Stalls of more than a millisecond.
     pub count: u64,
-    /// Their share of the time, in percent.
+    /// The share of time spent stalled, in percent.
     pub percent: f64,
-    /// The longest one, in milliseconds.
+    /// The longest stall, in milliseconds.
     pub max_ms: f64,
 }
 
-/// A thread that measures stalls until it is ended or dropped.
+/// A thread that measures the host's scheduling stalls until it is ended or dropped.
 #[derive(Debug)]
 pub struct StallMonitor {
     /// The thread ends when this is dropped.
@@ -32,7 +32,7 @@ pub struct StallMonitor {
 }
 
 impl StallMonitor {
-    /// Starts watching.
+    /// Starts the measuring thread.
     #[must_use]
     pub fn start() -> Self {
         let (until, over) = channel();

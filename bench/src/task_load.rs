@@ -1,6 +1,6 @@
 //! In-process load as a database would generate it: tokio tasks that each await one entry at a time.
 //!
-//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in stamp order.
+//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in sequence order.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -10,13 +10,13 @@ use tokio::runtime::Runtime;
 
 use crate::bare_channel::BareChannel;
 use crate::conditions::Load;
-use crate::load::DRAIN_MAX;
+use crate::load::DRAIN_TIMEOUT;
 use crate::messages::{LoadPlan, Sample};
 use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
 use crate::verify::Acknowledged;
 
 /// How long a task waits after a failure.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The API that the tasks call.
@@ -24,16 +24,16 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Call {
     /// `propose`, for the groups that this node leads.
     Propose,
-    /// The same through a bare channel to a producer.
+    /// Like `Propose`, but through a bare channel to a `Producer` on the shard.
     Bare,
     /// `submit`, for the groups led by the preceding node (by id, wrapping around).
     Submit {
-        /// How many nodes there are.
+        /// The number of nodes in the cluster.
         nodes: u64,
     },
 }
 
-/// The tasks of a node.
+/// A node's load generator, made of tokio tasks.
 pub struct TaskLoad {
     shards: Vec<(Runtime, Arc<ShardTasks>)>,
 }
@@ -94,7 +94,7 @@ impl TaskLoad {
         self.shards.iter().map(|(_, tasks)| tasks.state())
     }
 
-    /// The results since the last call.
+    /// The counts and latencies since the last call.
     #[must_use]
     pub fn sample(&self) -> Sample {
         let mut sum = Sample::default();
@@ -105,13 +105,13 @@ impl TaskLoad {
     /// Stops proposing, waits for entries in flight, and returns all outcomes.
     ///
     /// # Errors
-    /// When some have no outcome after half a minute.
+    /// When some entries have no outcome after 30 seconds.
     pub fn stop(&self) -> Result<Vec<(GroupId, Acknowledged)>, String> {
         let start = Instant::now();
         self.states().for_each(|mut state| state.stopping = true);
         while self.states().any(|state| state.streams.iter().any(|stream| stream.outstanding() > 0)) {
-            if start.elapsed() > DRAIN_MAX {
-                return Err(format!("some entries have no outcome {} s after the load", DRAIN_MAX.as_secs()));
+            if start.elapsed() > DRAIN_TIMEOUT {
+                return Err(format!("some entries have no outcome {} s after the load", DRAIN_TIMEOUT.as_secs()));
             }
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -161,13 +161,13 @@ impl ShardTasks {
                 Ok(_) => last = Some(chunk),
                 Err(completion) => {
                     self.fail(idx, chunk, completion);
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Records the `committed` entry, and makes the next call unless the load is stopping.
+    /// Records the `committed` entry, and proposes the next one unless the load generator is stopping.
     fn next<F>(&self, idx: usize, committed: Option<Chunk>, call: impl Fn(GroupId, &[u8]) -> F) -> Option<(Chunk, F)> {
         let (State { streams, noise, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
         let stream = &mut streams[idx];

@@ -12,7 +12,7 @@ use synod::{GroupId, MembershipChange, MembershipError};
 
 use crate::args::run_dir;
 use crate::conditions::Load;
-use crate::local::process::{cpu_seconds, kibibytes};
+use crate::local::process::{cpu_seconds, proc_bytes};
 use nodes::{Nodes, POLL};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -136,7 +136,7 @@ fn usage() -> Option<(f64, u64, u64)> {
     let devices = read("/proc/net/dev")?;
     let loopback = devices.lines().find_map(|line| line.trim().strip_prefix("lo:"))?;
     let packets = loopback.split_whitespace().nth(1)?.parse().ok()?;
-    Some((cpu_seconds(&read("/proc/self/stat")?)?, kibibytes(&read("/proc/self/status")?, "VmRSS:")?, packets))
+    Some((cpu_seconds(&read("/proc/self/stat")?)?, proc_bytes(&read("/proc/self/status")?, "VmRSS:")?, packets))
 }
 
 fn idle(dir: &Path, groups: u64, seconds: u64, learner: bool) -> Result {
@@ -217,11 +217,11 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
     /// Groups 1 to `LOADED` are measured. Group 1 is also checkpointed.
     const LOADED: GroupId = 8;
     /// An otherwise idle group in which node 3 falls 256 MiB behind.
-    const LAGGING: GroupId = LOADED + 1;
+    const LAGGING_GROUP: GroupId = LOADED + 1;
     const PAYLOAD: u32 = 128;
-    /// Polling costs the shards CPU time, so it is slower during a measurement.
+    /// Polling costs the shards CPU time, so poll less often during a measurement.
     const SLOW_POLL: Duration = Duration::from_millis(100);
-    let mut nodes = Nodes::start(dir, LAGGING, 16 * MIB, |config| {
+    let mut nodes = Nodes::start(dir, LAGGING_GROUP, 16 * MIB, |config| {
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (16, 2048, 8192);
         (config.checkpoint_mib, config.checkpoint_entries, config.spare_segments) = (0, 0, 8);
         config.learn_mib_per_second = learn_mib.unwrap_or(config.learn_mib_per_second);
@@ -229,7 +229,7 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
     let warm_up = |nodes: &Nodes| nodes.load(1..=LOADED, load, PAYLOAD).inspect(|_| sleep(SECOND));
     // With fresh checkpoints, node 3 does not replay its own WAL when it restarts.
     let stop_follower = |nodes: &mut Nodes| {
-        let checkpoints = (1..=LAGGING).try_for_each(|group| nodes.handle(3).checkpoint(group).wait().map(drop));
+        let checkpoints = (1..=LAGGING_GROUP).try_for_each(|group| nodes.handle(3).checkpoint(group).wait().map(drop));
         checkpoints.map(|()| nodes.stop(3))
     };
     let mut results = Vec::new();
@@ -251,7 +251,7 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
         stop_follower(&mut nodes)?;
         let (away, ()) = load.measure(|| sleep(2 * time));
         nodes.serve(&[3])?;
-        // Under load the lag never reaches 0.
+        // Under load the follower's lag never reaches 0.
         let mut lag_max = 0;
         let is_close =
             || nodes.lag(3, 1..=LOADED).inspect(|lag| lag_max = lag_max.max(*lag)).is_some_and(|lag| lag < 10_000);
@@ -259,13 +259,13 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
         let (took, lag_mib) = (took?, lag_max * u64::from(PAYLOAD) / MIB);
         drop(load.stop());
 
-        nodes.catch_up(3, 1..=LAGGING, POLL)?;
+        nodes.catch_up(3, 1..=LAGGING_GROUP, POLL)?;
         stop_follower(&mut nodes)?;
-        nodes.fill(LAGGING, 256, PAYLOAD)?;
+        nodes.fill(LAGGING_GROUP, 256, PAYLOAD)?;
         nodes.serve(&[3])?;
         nodes.catch_up(3, 1..=LOADED, POLL)?;
         let load = warm_up(&nodes)?;
-        let (fetch, fetch_took) = load.measure(|| nodes.catch_up(3, LAGGING..=LAGGING, SLOW_POLL));
+        let (fetch, fetch_took) = load.measure(|| nodes.catch_up(3, LAGGING_GROUP..=LAGGING_GROUP, SLOW_POLL));
         drop(load.stop());
         eprintln!(
             "run {run} of {runs}: catch-up of {lag_mib} MiB took {took:.1?}, fetch of 256 MiB {:.1?}",

@@ -1,4 +1,4 @@
-//! Verification: compares the outcomes that the load received with the entries that each replica applied.
+//! Verification: compares the outcomes that the load generator received with the entries that each replica applied.
 //!
 //! Every entry carries a [`Stamp`]: its producer and the producer's own sequence. A producer numbers its proposals of
 //! one group 1, 2, 3 and so on; a refused proposal may leave a gap. The load keeps an [`Acknowledged`] per group, each
@@ -15,13 +15,13 @@ pub use acknowledged::Acknowledged;
 pub use observer::{Observer, PRODUCERS_MAX, ProducerLog, RUNS_MAX};
 pub use verdict::{DETAILS_MAX, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 
-/// Bytes of a stamp, and so the size of the smallest entry.
+/// The smallest entry size: each entry begins with its producer id and sequence number (a [`Stamp`]).
 pub const PAYLOAD_BYTES_MIN: usize = 16;
 
 /// An entry's producer and sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// The producer's number; no two producers of a run share one.
+    /// The producer id, unique within a benchmark run.
     pub producer: u64,
     /// The producer's count of proposals to this group; the first is 1.
     pub sequence: u64,
@@ -38,7 +38,7 @@ impl Stamp {
         entry[8..PAYLOAD_BYTES_MIN].copy_from_slice(&self.sequence.to_le_bytes());
     }
 
-    /// Reads the stamp of an entry; `None` if it has none (too short, or a sequence of 0).
+    /// Reads an entry's producer id and sequence number; `None` if it is too short or the sequence number is 0.
     #[must_use]
     #[inline]
     pub fn read(entry: &[u8]) -> Option<Self> {

@@ -1,7 +1,7 @@
 //! The benchmark's state machine: it records the applied entries, and saves that record across restarts.
 //!
-//! A shard's observers are thread-local, and are accessed through `Handle::on_shard`. Another thread saves them about
-//! once a second, off the commit path.
+//! Each group's record is an [`Observer`]. A shard's records are thread-local, and are accessed through
+//! `Handle::on_shard`. Another thread saves them about once a second, off the commit path.
 //!
 //! Invariant: `durable_index` matches the saved file, so that after a kill the engine replays all later entries.
 
@@ -17,25 +17,25 @@ use synod::{CommittedBatch, GroupId, Handle, MachineFactory, StateMachine};
 use crate::verify::Observer;
 
 thread_local! {
-    static WATCHES: RefCell<Vec<Arc<Watch>>> = const { RefCell::new(Vec::new()) };
+    static GROUPS: RefCell<Vec<Arc<ObservedGroup>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// One group's observer, and its saved entry count.
+/// One group's record of applied entries, and how many of them are saved to disk.
 #[derive(Debug)]
-struct Watch {
+struct ObservedGroup {
     group: GroupId,
-    /// Contended only between a save and an apply thread.
+    /// Contended only between the saving thread and an apply thread.
     observer: Mutex<Observer>,
     saved: AtomicU64,
 }
 
-impl Watch {
+impl ObservedGroup {
     fn observer(&self) -> MutexGuard<'_, Observer> {
         self.observer.lock().expect("no holder panics")
     }
 }
 
-struct Machine(Arc<Watch>);
+struct Machine(Arc<ObservedGroup>);
 
 impl StateMachine for Machine {
     fn durable_index(&self) -> u64 {
@@ -53,13 +53,13 @@ impl StateMachine for Machine {
     }
 }
 
-/// The observers of one shard, as they are saved.
+/// The file contents for one shard: each group's record of applied entries.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Save {
+struct SavedShard {
     groups: BTreeMap<GroupId, Observer>,
 }
 
-/// A save that cannot be read or written.
+/// A file that records applied entries cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {reason}; remove the run directory and start again", path.display())]
 pub struct SaveError {
@@ -71,7 +71,7 @@ fn failed(path: &Path) -> impl FnOnce(&dyn std::fmt::Display) -> SaveError + '_ 
     move |reason| SaveError { path: path.to_owned(), reason: reason.to_string() }
 }
 
-/// The observers of a node.
+/// A node's records of applied entries, one per group, for verification.
 #[derive(Debug, Clone)]
 pub struct Observers {
     dir: PathBuf,
@@ -79,7 +79,7 @@ pub struct Observers {
 }
 
 impl Observers {
-    /// The observers of a node with `shards` shards, saved in `dir`.
+    /// Keeps the records in `dir`, in one file for each of `shards` shards.
     #[must_use]
     pub fn new(dir: &Path, shards: usize) -> Self {
         Self { dir: dir.to_owned(), shards: shards as u64 }
@@ -89,10 +89,10 @@ impl Observers {
         self.dir.join(format!("observers-{shard}.json"))
     }
 
-    /// The state machine factory. Each state machine resumes from its saved observer.
+    /// The state machine factory. Each state machine resumes from its saved record of applied entries.
     ///
     /// # Errors
-    /// When a save is damaged.
+    /// When a saved file is damaged.
     pub fn machines(&self) -> Result<MachineFactory, SaveError> {
         let mut saved = BTreeMap::new();
         for shard in 0..self.shards {
@@ -102,41 +102,41 @@ impl Observers {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(failed(&path)(&error)),
             };
-            let save: Save = serde_json::from_slice(&text).map_err(|error| failed(&path)(&error))?;
+            let save: SavedShard = serde_json::from_slice(&text).map_err(|error| failed(&path)(&error))?;
             saved.extend(save.groups);
         }
         Ok(Arc::new(move |group| {
             let observer = saved.get(&group).cloned().unwrap_or_default();
             let saved = AtomicU64::new(observer.entries());
-            let watch = Arc::new(Watch { group, observer: Mutex::new(observer), saved });
-            WATCHES.with_borrow_mut(|watches| watches.push(Arc::clone(&watch)));
+            let watch = Arc::new(ObservedGroup { group, observer: Mutex::new(observer), saved });
+            GROUPS.with_borrow_mut(|watches| watches.push(Arc::clone(&watch)));
             Ok(Some(Box::new(Machine(watch))))
         }))
     }
 
-    /// A copy of all observers, by group; without those of a shard that is stopping.
+    /// A copy of each group's record of applied entries. Omits the groups of a stopping shard.
     #[must_use]
     pub fn copy(&self, handle: &Handle) -> BTreeMap<GroupId, Observer> {
         (0..self.shards).flat_map(|shard| copy_shard(handle, shard)).collect()
     }
 
-    /// How many entries each observer has seen, by group.
+    /// How many applied entries are recorded, by group.
     #[must_use]
     pub fn observed(&self, handle: &Handle) -> BTreeMap<GroupId, u64> {
-        let one = |watch: &Arc<Watch>| (watch.group, watch.observer().entries());
+        let one = |watch: &Arc<ObservedGroup>| (watch.group, watch.observer().entries());
         let shard =
-            |shard| handle.on_shard(shard, move |_| WATCHES.with_borrow(|all| all.iter().map(one).collect::<Vec<_>>()));
+            |shard| handle.on_shard(shard, move |_| GROUPS.with_borrow(|all| all.iter().map(one).collect::<Vec<_>>()));
         (0..self.shards).filter_map(|number| shard(number).ok()).flatten().collect()
     }
 
-    /// Saves all observers. Written and renamed, not synced: it only has to survive the process, and a sync would
-    /// disturb the measurement.
+    /// Saves each group's record of applied entries. The files are renamed into place but not synced: they only have to
+    /// survive a process crash, and a sync would disturb the measurement.
     ///
     /// # Errors
     /// When a file cannot be written.
     pub fn save(&self, handle: &Handle) -> Result<(), SaveError> {
         for shard in 0..self.shards {
-            let save = Save { groups: copy_shard(handle, shard) };
+            let save = SavedShard { groups: copy_shard(handle, shard) };
             let path = self.path(shard);
             let text = serde_json::to_vec(&save).expect("an observer has string keys only");
             let new = path.with_extension("new");
@@ -144,19 +144,19 @@ impl Observers {
                 .and_then(|()| std::fs::rename(&new, &path))
                 .map_err(|error| failed(&path)(&error))?;
             let counts: BTreeMap<GroupId, u64> = save.groups.iter().map(|(g, o)| (*g, o.entries())).collect();
-            let note = move |watch: &Arc<Watch>| {
+            let note = move |watch: &Arc<ObservedGroup>| {
                 if let Some(entries) = counts.get(&watch.group) {
                     watch.saved.store(*entries, Ordering::Relaxed);
                 }
             };
-            // A stopping shard no longer trims, so the error does not matter.
-            let _ = handle.on_shard(shard, move |_| WATCHES.with_borrow(|all| all.iter().for_each(note)));
+            // A stopping shard no longer trims its log, so the error does not matter.
+            let _ = handle.on_shard(shard, move |_| GROUPS.with_borrow(|all| all.iter().for_each(note)));
         }
         Ok(())
     }
 }
 
 fn copy_shard(handle: &Handle, shard: u64) -> BTreeMap<GroupId, Observer> {
-    let one = |watch: &Arc<Watch>| (watch.group, watch.observer().clone());
-    handle.on_shard(shard, move |_| WATCHES.with_borrow(|all| all.iter().map(one).collect())).unwrap_or_default()
+    let one = |watch: &Arc<ObservedGroup>| (watch.group, watch.observer().clone());
+    handle.on_shard(shard, move |_| GROUPS.with_borrow(|all| all.iter().map(one).collect())).unwrap_or_default()
 }

@@ -110,7 +110,7 @@ struct Session {
     group: GroupId,
     id: u64,
     appender: Appender,
-    /// Entries acknowledged in earlier sessions.
+    /// Entries acknowledged in earlier client sessions.
     before: u64,
     /// Entries read from the input.
     lines_read: u64,

@@ -38,10 +38,10 @@ deleted. A group placed with --zones stays in those zones. A group placed with -
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retries of a rejected admin command while the layout is unchanged: a concurrent command may be in flight.
+/// Retries of a rejected admin command while the placement is unchanged: a concurrent command may be in flight.
 const RETRIES: u32 = 2;
 /// The sampling period for commit rates.
-const SAMPLE: Duration = Duration::from_secs(1);
+const SAMPLING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Balance replicas and leaders across the nodes, or drain a node
 #[derive(clap::Args)]
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Applies `--drain` and `--undrain`, if the resulting layout has a feasible plan.
+/// Applies `--drain` and `--undrain`, if the replicas can still be placed afterwards.
 fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result<(), ToolError> {
     let (mut refusals, mut tried) = (0, None);
     while args.flags().next().is_some() {
@@ -110,7 +110,7 @@ fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result
         if refusals > RETRIES || may_have_taken_effect(&error) {
             return Err(error.into());
         }
-        std::thread::sleep(SAMPLE / 2);
+        std::thread::sleep(SAMPLING_PERIOD / 2);
     }
     Ok(())
 }
@@ -134,7 +134,7 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
         if is_done {
             return Ok(count);
         }
-        // The first plan omits groups that were already moving. Only that plan uses the loads, which go stale.
+        // The first plan omits groups that were already moving. Only that plan uses the measured loads, which go stale.
         count += execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
     }
 }
@@ -150,7 +150,7 @@ impl Args {
     }
 }
 
-/// The layout with `--drain` and `--undrain` applied.
+/// The cluster's replica layout with `--drain` and `--undrain` applied.
 fn with_flags(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     let mut layout = layout.clone();
     for (node, drained) in args.flags() {
@@ -181,7 +181,7 @@ fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
         (logs, Instant::now())
     };
     let (before, start) = sample();
-    std::thread::sleep(SAMPLE);
+    std::thread::sleep(SAMPLING_PERIOD);
     let (after, end) = sample();
     let load = |(group, (next_index, bytes)): (GroupId, (u64, u64))| {
         let entries = before.get(&group).map_or(0, |(earlier, _)| next_index.saturating_sub(*earlier));
@@ -217,7 +217,7 @@ fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
     say(format_args!("group {group}: {from} -> {}\n", list(nodes)));
 }
 
-/// Executes the moves, `--at-once` at a time. Returns the number of moves started.
+/// Executes the replica moves, `--at-once` at a time. Returns the number of moves started.
 fn execute(
     client: &mut Client,
     (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
@@ -233,7 +233,7 @@ fn execute(
             && free <= Instant::now()
             && let Some(step) = moves.pop_front()
         {
-            let Some(version) = order(client, layout, &step, args.timeout())? else {
+            let Some(version) = start_move(client, layout, &step, args.timeout())? else {
                 // A concurrent move or drain has made the plan stale.
                 moves.clear();
                 break;
@@ -265,13 +265,13 @@ fn execute(
     Ok(started)
 }
 
-/// Starts a move and returns the group's new placement version, or `None` if the plan is stale.
-fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
+/// Starts a replica move and returns the group's new placement version, or `None` if the plan is stale.
+fn start_move(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
     // The version check makes retries safe, for example after a leader change.
     let mut place = || retry_unknown(limit, None, || client.place(&order));
     let placed = place().or_else(|_| {
-        std::thread::sleep(SAMPLE);
+        std::thread::sleep(SAMPLING_PERIOD);
         place()
     });
     match placed {
@@ -284,7 +284,7 @@ fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> 
     }
 }
 
-/// Moves the catalog votes of the `loses_vote` nodes to other nodes, preferring zones with few voters.
+/// Replaces the catalog voters that match `loses_vote` with other nodes, preferring zones with few voters.
 fn drain_catalog(
     client: &mut Client,
     layout: &Layout,
@@ -312,10 +312,10 @@ fn drain_catalog(
         });
         match client.change_membership(directory, now.version, change) {
             Ok(next) => say(format_args!("directory {number}: {} -> {}\n", list(&now.voters), list(&next.voters))),
-            // The leader or the version may have changed in between.
+            // The catalog's leader or membership version may have changed since it was read.
             Err(_) if failures < RETRIES => {
                 failures += 1;
-                std::thread::sleep(SAMPLE);
+                std::thread::sleep(SAMPLING_PERIOD);
             }
             Err(error) => return Err(ToolError::Failed(format!("directory {number}: {error}"))),
         }

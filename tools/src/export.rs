@@ -63,7 +63,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         check_node(&cluster, node)?;
     }
     let start = Instant::now();
-    let unfinished = if args.out == Path::new("-") { None } else { Some(Unfinished::begin(&args.out)?) };
+    let unfinished = if args.out == Path::new("-") { None } else { Some(TempFile::begin(&args.out)?) };
     let mut log = Log::open(&cluster, args.group, args.node)?;
     log.pin(args.from.unwrap_or(1));
     let last_index = log.last_index()?;
@@ -146,14 +146,14 @@ fn copy(log: &mut Log, origin: Origin, last: u64, out: impl Write, what: &str) -
 }
 
 /// A temporary file that replaces `target` when it is complete.
-struct Unfinished {
+struct TempFile {
     path: PathBuf,
     target: PathBuf,
     file: File,
     renamed: bool,
 }
 
-impl Unfinished {
+impl TempFile {
     fn begin(out: &Path) -> Result<Self, ToolError> {
         // If `out` is a symbolic link, replace the file that it points to.
         let target = match out.canonicalize() {
@@ -192,10 +192,10 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if !self.renamed {
-            // A leftover has no trailer, so it is never mistaken for a complete export.
+            // A leftover file has no trailer, so it is never mistaken for a complete export.
             let _ = fs::remove_file(&self.path);
         }
     }

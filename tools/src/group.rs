@@ -189,7 +189,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Creates a group. The retention is set only if this command created it, and is addressed to that group's uid.
+/// Creates a group. Only if this command created it, sets its retention, by unique id (group numbers can be reused).
 fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError> {
     let (mut client, group, replicas) = (target.client()?, target.group, on.replicas());
     let _waiting = waiting_for_catalog(&client, format!("to create group {group}"));
@@ -215,7 +215,7 @@ fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError
     Ok(())
 }
 
-/// Whether a layout matches the requested placement. Balancing preserves a group's policy and replica count.
+/// Whether a group is placed as requested. Balancing preserves a group's placement policy and replica count.
 fn satisfies(layout: &GroupLayout, replicas: &Replicas) -> bool {
     let is = |policy, copies| layout.policy == Some(policy) && layout.nodes.len() == copies;
     match replicas {

@@ -132,7 +132,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 struct Session {
     id: u64,
-    /// The group's entry count when the session was opened.
+    /// The group's entry count when the client session was opened.
     opened: u64,
     appender: Appender,
 }
@@ -151,13 +151,13 @@ struct Import {
     retention: Retention,
     /// The approximate remaining size of the export, if known.
     bytes_left: Option<u64>,
-    /// Whether [`Retention::prepare`] has run. It waits for the first append, so that a rejected import changes
+    /// Whether [`Retention::prepare`] has run. It is deferred until the first append, so that a rejected import changes
     /// nothing.
     is_prepared: bool,
 }
 
 impl Import {
-    /// Closes the session of an interrupted import, and then reads the group's commit index.
+    /// Closes the client session of an interrupted import, and then reads the group's commit index.
     fn begin(cluster: &Connector, args: &Args, origin: Origin, note: ProgressFile) -> Result<Self, ToolError> {
         let group = args.group;
         let mut log = Log::open(cluster, group, None)?;

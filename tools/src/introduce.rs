@@ -12,7 +12,7 @@ use crate::target::{ClusterFile, check_node};
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
 
-/// Allows for a disk sync on the node.
+/// Long enough for the node to sync its disk.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     witness: bool,
 }
 
-/// Registers the node with every reachable node, to report on each. One would be enough.
+/// Registers the new node with every reachable node, to report each result. One would be enough.
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
@@ -92,7 +92,7 @@ fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec
     knowing
 }
 
-/// The nodes that any node has forgotten.
+/// The permanently removed nodes (`synod member forget`), according to any node.
 fn forgotten(cluster: &Connector) -> BTreeSet<NodeId> {
     let mut client = cluster.client();
     cluster.members.iter().flat_map(|member| client.forgotten(member.node, TIMEOUT).unwrap_or_default()).collect()
@@ -102,7 +102,7 @@ fn was_forgotten(node: NodeId) -> ToolError {
     ToolError::Failed(format!("node {node} was forgotten, which is permanent: a new node needs a new node id"))
 }
 
-/// Prints the registered and the forgotten nodes.
+/// Prints the nodes registered at run time, and the permanently removed ones.
 pub(crate) fn show(cluster: &Connector) {
     let (introductions, forgotten) = (introductions(cluster), forgotten(cluster));
     forgotten.iter().for_each(|node| say(format_args!("node {node} is forgotten\n")));
@@ -115,7 +115,7 @@ pub(crate) fn show(cluster: &Connector) {
     }
 }
 
-/// Fails unless the node is in the cluster file or registered.
+/// Fails unless the node is in the cluster file or was registered at run time.
 pub(crate) fn check_member(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
     check_node(cluster, node).or_else(|unknown| {
         let introduced = introductions(cluster).into_keys().any(|(id, ..)| id == node);

@@ -51,7 +51,7 @@ impl Lines {
             }
             match self.take(end, &mut batch) {
                 Ok(()) => batch_bytes += line_bytes,
-                // Return the preceding lines first.
+                // Return the lines before the overlong one first.
                 Err(_) if !batch.is_empty() => break,
                 Err(error) => return Err(error),
             }

@@ -21,7 +21,7 @@ use crate::error::{ToolError, at};
 use crate::survey::Survey;
 use crate::terminal::{complain, say};
 use crate::waiting::{REPORT_AFTER, report_wait};
-use layout::{Layout, Wanted};
+use layout::{ClusterFlags, Layout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -98,7 +98,7 @@ pub(crate) fn run_with(
     command: impl Fn(&Cluster) -> Vec<String>,
     ready: impl FnOnce(&Cluster, &Path) -> String,
 ) -> Result<(), ToolError> {
-    let wanted = Wanted { nodes: args.nodes, groups: args.groups, shards: args.shards, tls: args.tls };
+    let wanted = ClusterFlags { nodes: args.nodes, groups: args.groups, shards: args.shards, tls: args.tls };
     let layout = Layout::open(&args.dir, &wanted)?;
     // Install the handlers before starting the nodes, so that no SIGCHLD is missed.
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD])
@@ -124,7 +124,7 @@ pub(crate) fn run_with(
     Err(ToolError::Failed("all nodes have exited".into()))
 }
 
-/// Prints `ready` from a background thread once every group has a leader.
+/// Prints the `ready` text from a background thread once every group has a leader.
 fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
     const PAUSE: Duration = Duration::from_millis(100);
     std::thread::spawn(move || {

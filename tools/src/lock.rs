@@ -15,8 +15,8 @@ use crate::kv::access::{self, Access};
 use crate::platform::signal_on_parent_exit;
 use crate::terminal::complain;
 
-/// Passes the lock holder's process id to the `--only-run` supervisor.
-const HOLDER: &str = "SYNOD_LOCK_HOLDER";
+/// The environment variable that passes the lock holder's process id to the `--only-run` supervisor.
+const HOLDER_PID_VARIABLE: &str = "SYNOD_LOCK_HOLDER";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -68,17 +68,17 @@ fn code(status: ExitStatus) -> i32 {
 fn only_run(command: &[String]) -> std::io::Result<i32> {
     let mut signals = Signals::new([SIGCHLD, SIGUSR1, SIGTERM, SIGINT, SIGHUP])?;
     signal_on_parent_exit(Signal::USR1)?;
-    // The parent may have exited before the signal was set up.
-    if std::env::var(HOLDER).ok() != getppid().map(|holder| holder.to_string()) {
+    // The parent may have exited before the parent-death signal was set up.
+    if std::env::var(HOLDER_PID_VARIABLE).ok() != getppid().map(|holder| holder.to_string()) {
         return Err(std::io::Error::other("nobody holds the lock any more"));
     }
-    let mut child = Command::new(&command[0]).args(&command[1..]).env_remove(HOLDER).spawn()?;
+    let mut child = Command::new(&command[0]).args(&command[1..]).env_remove(HOLDER_PID_VARIABLE).spawn()?;
     let leads = getpgrp() == getpid();
     for signal in signals.forever() {
         match signal {
             SIGUSR1 if leads => kill_process_group(getpid(), Signal::KILL)?,
             SIGUSR1 => child.kill()?,
-            // As group leader there is no need to forward: signals go to the whole process group.
+            // A process group leader need not forward signals: they go to the whole process group.
             SIGTERM if !leads => kill_process(Pid::from_child(&child), Signal::TERM)?,
             _ => {}
         }
@@ -114,7 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let own = std::env::current_exe().map_err(io("cannot find this program".into()))?;
     let mut command = Command::new(own);
     command.args(["lock", "--only-run", &args.name, "--"]).args(&args.command);
-    command.env(HOLDER, std::process::id().to_string());
+    command.env(HOLDER_PID_VARIABLE, std::process::id().to_string());
     command.env("SYNOD_LOCK_TOKEN", held.token().to_string());
     // On a terminal, the command stays in the foreground process group, to get the terminal's input and signals.
     let has_group = !std::io::stdin().is_terminal();

@@ -37,7 +37,7 @@ pub(crate) fn list(nodes: &[NodeId]) -> String {
     if nodes.is_empty() { "none".into() } else { nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ") }
 }
 
-/// A group's layout, if it is known to have an explicit placement.
+/// A group's layout, if the group is known to be placed on specific nodes.
 pub(crate) fn placed(client: &mut Client, group: GroupId) -> Option<GroupLayout> {
     client.locate(group).ok()?.filter(|layout| layout.policy.is_some())
 }
@@ -48,12 +48,12 @@ pub(crate) fn holders(cluster: &Connector, group: GroupId) -> Vec<NodeId> {
     placed(&mut cluster.client(), group).map_or_else(all, |layout| [layout.nodes, layout.leaving].concat())
 }
 
-/// A group's layout, once the move to placement `version` or later is complete.
+/// A group's layout, once the replica move to placement `version` or later is complete.
 pub(crate) fn moved(client: &mut Client, group: GroupId, version: u64) -> Option<GroupLayout> {
     placed(client, group).filter(|layout| layout.version >= version && !layout.moving)
 }
 
-/// Waits until the move to placement `version` or later is complete.
+/// Waits until a group's replica move to placement `version` or later is complete.
 pub(crate) fn wait(
     client: &mut Client,
     (group, version): (GroupId, u64),

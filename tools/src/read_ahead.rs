@@ -10,18 +10,18 @@ use crate::error::ToolError;
 /// The read-ahead limit, equal to the bytes that may be in flight. A smaller buffer would run empty on a high-latency
 /// link, and sending would stall until the next poll.
 const AHEAD_BYTES: usize = 4 << 20;
-/// The minimum size that an item counts for.
+/// A smaller item counts as this many bytes towards the read-ahead limit.
 const ITEM_BYTES_MIN: usize = 64 << 10;
 /// How long to wait for responses between polls of the input: the initial and the maximum interval.
 const POLL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
 
-/// The sending half, owned by the input thread.
+/// The sending half of the read-ahead queue, owned by the input thread.
 pub(crate) struct AheadSender<T> {
     items: Sender<(T, usize)>,
     bytes: Arc<AtomicUsize>,
 }
 
-/// The receiving half.
+/// The receiving half of the read-ahead queue.
 pub(crate) struct AheadReceiver<T> {
     items: Receiver<(T, usize)>,
     bytes: Arc<AtomicUsize>,

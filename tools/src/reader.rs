@@ -42,12 +42,12 @@ first, or it creates the reader again.";
 
 /// A node persists cursors at most twice a second, and its disk may be busy.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for the final update on a node that has been unreachable.
+/// The timeout for the final cursor update on a node that has been unreachable.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between cursor updates.
-const PERIOD: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for a node that cannot store cursors: a witness, or an older release.
-const LONG_PERIOD: Duration = Duration::from_secs(30);
+const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// List or drop readers (named cursors that keep the log from being trimmed)
 #[derive(clap::Args)]
@@ -121,7 +121,7 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// The name comes last, since it may contain spaces.
+/// Formats the readers as a table. The name comes last, since it may contain spaces.
 fn table(mut cursors: Vec<(NodeId, ReaderPlace)>) -> String {
     let end = |group| {
         cursors
@@ -196,7 +196,7 @@ pub(crate) fn find_cursor(
     let nodes = holders(client.connector(), group);
     // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
     let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), TIMEOUT).ok()).flatten();
-    // A node that was down for long may still have a dropped group with the same number.
+    // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
     let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
         client.place_reader(node, group, name, cursor, TIMEOUT)?;
@@ -220,28 +220,28 @@ pub(crate) fn find_cursor(
 /// Stores a reader's cursor periodically on every replica, in the background.
 pub(crate) struct CursorUpdater {
     name: String,
-    /// Returns the result of each node's final update.
+    /// Returns the result of each node's final cursor update.
     thread: JoinHandle<Vec<Result<(), String>>>,
     /// Dropping this stops the thread.
-    over: Sender<()>,
+    stop: Sender<()>,
 }
 
 impl CursorUpdater {
     pub(crate) fn keep(cluster: &Connector, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
         let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
-        let (over, ends) = mpsc::channel();
+        let (stop, ends) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             // One thread per node, so that a hung node does not delay the others.
             let start = |node| {
-                let (over, ends) = mpsc::channel();
+                let (stop, ends) = mpsc::channel();
                 let (note, client) =
                     (NodeUpdater { node, group, name: reader.clone(), output: Arc::clone(&output) }, cluster.client());
-                (std::thread::spawn(move || note.keep(client, &ends)), over)
+                (std::thread::spawn(move || note.keep(client, &ends)), stop)
             };
             let mut threads: BTreeMap<_, _> =
                 holders(&cluster, group).into_iter().map(|node| (node, start(node))).collect();
             let mut client = cluster.client();
-            while ends.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+            while ends.recv_timeout(UPDATE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let Some(now) = placed(&mut client, group) else { continue };
                 threads.retain(|node, _| now.is_on(*node));
                 for node in now.nodes {
@@ -252,12 +252,12 @@ impl CursorUpdater {
             let ends = threads.into_iter().filter_map(|thread| thread.join().ok());
             ends.map(|end| end.map_err(|error| error.to_string())).collect()
         });
-        Self { name: name.to_owned(), thread, over }
+        Self { name: name.to_owned(), thread, stop }
     }
 
     /// Stores the final cursor. Succeeds if at least one node has it.
     pub(crate) fn finish(self) -> Result<(), ToolError> {
-        drop(self.over);
+        drop(self.stop);
         let ends = self.thread.join().unwrap_or_default();
         let is_stored = ends.iter().any(Result::is_ok);
         let failure = ends.into_iter().filter_map(Result::err).next_back().unwrap_or("the group is gone".into());
@@ -271,7 +271,7 @@ impl CursorUpdater {
     }
 }
 
-/// Updates the cursor on one node.
+/// Updates a reader's cursor on one node.
 struct NodeUpdater {
     node: NodeId,
     group: GroupId,
@@ -280,12 +280,12 @@ struct NodeUpdater {
 }
 
 impl NodeUpdater {
-    fn keep(&self, mut client: Client, over: &Receiver<()>) -> Result<(), ClientError> {
+    fn keep(&self, mut client: Client, stop: &Receiver<()>) -> Result<(), ClientError> {
         let (mut stored, mut reachable, mut rest) = (None, true, Duration::ZERO);
         loop {
-            let is_last = over.recv_timeout(rest) != Err(RecvTimeoutError::Timeout);
+            let is_last = stop.recv_timeout(rest) != Err(RecvTimeoutError::Timeout);
             let cursor = self.output.cursor();
-            rest = PERIOD;
+            rest = UPDATE_INTERVAL;
             let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
             if stored != Some(cursor) {
                 match client.place_reader(self.node, self.group, &self.name, cursor, timeout) {
@@ -294,7 +294,7 @@ impl NodeUpdater {
                     Err(ClientError::Connection { .. }) => reachable = false,
                     // The replica may still be moving to this node.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(_) => rest = LONG_PERIOD,
+                    Err(_) => rest = UNSUPPORTED_RETRY_INTERVAL,
                 }
             }
             if is_last {

@@ -129,7 +129,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     repair.warnings().iter().for_each(|warning| say(format_args!("WARNING: {warning}\n")));
     let shown = repair.findings().iter().filter(|finding| args.group.is_none_or(|group| finding.group == group));
-    shown.for_each(|finding| say(Described { node: config.node, finding }));
+    shown.for_each(|finding| say(GroupReport { node: config.node, finding }));
     match into {
         Some(into) if args.accept_data_loss => {
             repair.check(&into)?;
@@ -152,7 +152,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 return Err(ToolError::Failed(flags(&obstacle)));
             }
             into.iter().try_for_each(|into| repair.check(into))?;
-            say(Dangers);
+            say(DataLossWarning);
             say("Nothing was changed.");
             if into.is_none() {
                 say(format_args!(
@@ -201,7 +201,7 @@ fn confirm(config: &Config) -> Result<(), ToolError> {
             "cannot ask for confirmation, because stdin is not a terminal: add --yes in scripts".into(),
         ));
     }
-    say(Dangers);
+    say(DataLossWarning);
     say(format_args!("To abandon cluster {}, type its id: ", config.cluster));
     let _ = std::io::stdout().flush();
     let mut typed = String::new();
@@ -230,10 +230,9 @@ impl From<RepairError> for ToolError {
     }
 }
 
-/// The data loss warning.
-struct Dangers;
+struct DataLossWarning;
 
-impl std::fmt::Display for Dangers {
+impl std::fmt::Display for DataLossWarning {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(
             "What a repair costs: entries that only the lost nodes had are lost without trace, even if they were \
@@ -244,13 +243,13 @@ impl std::fmt::Display for Dangers {
     }
 }
 
-/// Formats the findings for one group.
-struct Described<'a> {
+/// Formats the repair's findings for one group.
+struct GroupReport<'a> {
     node: NodeId,
     finding: &'a GroupFinding,
 }
 
-impl std::fmt::Display for Described<'_> {
+impl std::fmt::Display for GroupReport<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let of = self.finding;
         let voters: Vec<String> = of.voters.iter().map(NodeId::to_string).collect();

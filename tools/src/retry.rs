@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use synod::client::{ClientError, ErrorKind};
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether a failed command may have been executed anyway.
 pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
@@ -27,7 +27,7 @@ pub(crate) fn retry_unknown<T>(
             Err(error) if is_repeated && done == Some(error.kind()) => return Ok(None),
             outcome => return outcome.map(Some),
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 

@@ -77,12 +77,12 @@ pub(crate) fn stop_signals() -> Result<Signals, ToolError> {
     Signals::new([SIGINT, SIGTERM]).map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
 }
 
-/// Runs a node, and the server that `beside` starts, until a signal arrives.
+/// Runs a node, and any server that `start_server` starts next to it, until a signal arrives.
 pub(crate) fn run_node<T>(
     config: &Config,
     mut signals: Signals,
     options: Options,
-    beside: impl FnOnce(&Node) -> Result<T, ToolError>,
+    start_server: impl FnOnce(&Node) -> Result<T, ToolError>,
 ) -> Result<(), ToolError> {
     // Makes exceeding the file size limit a write error instead of a silent kill.
     signal_hook::flag::register(SIGXFSZ, Arc::default())
@@ -91,13 +91,13 @@ pub(crate) fn run_node<T>(
     let address = config.members.iter().find(|member| member.node == number).map(|member| member.address);
     let address = config.listen.or(address).expect("a configuration that was read has its node among the members");
     let node = Node::start(config.clone(), options)?;
-    let beside = beside(&node)?;
+    let server = start_server(&node)?;
     say(format_args!("node {number} is ready: it listens on {}, its log is in {}\n", show(address), dir.display()));
     signals.forever().next();
     say(format_args!("node {number} stops\n"));
-    // The store keeps serving during the leadership transfers, and redirects clients to the new leaders.
+    // A key-value server keeps serving during the leadership transfers, and redirects clients to the new leaders.
     node.prepare_shutdown();
-    drop(beside);
+    drop(server);
     node.shutdown();
     Ok(())
 }

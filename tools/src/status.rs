@@ -165,13 +165,13 @@ struct LogStatus {
     first_index: u64,
     keep: Option<Keep>,
     bytes: u64,
-    /// Why the replica rejects proposals, and for how many seconds it has.
+    /// Why the replica rejects proposals, and for how many seconds it has done so.
     refuses: Option<(Overload, u64)>,
     health: Option<ReplicaHealth>,
 }
 
 /// One message per node that rejects proposals for lack of space: the duration, the largest group, and the remedy.
-fn lacks_room(logs: &Logs) -> Vec<String> {
+fn out_of_space_messages(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
         let logs = || logs.range((node, 0)..(node, directory_group(0))).map(|((_, group), log)| (*group, log));
@@ -368,7 +368,7 @@ mod tests {
         let held = |mib: u64, refuses| LogStatus { bytes: mib << 20, refuses, ..LogStatus::default() };
         let full = Some((Overload::Disk, 31));
         let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
-        let lines = lacks_room(&logs);
+        let lines = out_of_space_messages(&logs);
         assert_eq!(lines.len(), 1);
         for words in ["node 2", "for 31 s", "disk is full", "Group 2 is the largest, 812 MiB", "`synod trim`"] {
             assert!(lines[0].contains(words), "{} should say {words}", lines[0]);

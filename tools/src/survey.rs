@@ -12,11 +12,11 @@ use synod::{Cluster, GroupId, NodeId, directory_group};
 /// A running node responds immediately, so this only limits the wait for a hung one.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each node's response: first those in the cluster file, in order, then nodes with placed groups or added later.
+/// Each node's status: first the nodes in the cluster file, in order, then those added later or hosting a replica.
 #[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) nodes: Vec<(NodeId, Result<NodeInfo, ClientError>)>,
-    /// The layout, limited to groups with an explicit placement.
+    /// Where the replicas are, for the groups placed on specific nodes.
     pub(crate) layout: Layout,
 }
 
@@ -25,7 +25,7 @@ impl Survey {
         let mut nodes: Vec<_> =
             cluster.members.iter().map(|member| (member.node, client.info(member.node, TIMEOUT))).collect();
         let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
-        // The cluster file may still name a forgotten node, and that node may still run.
+        // The cluster file may still name a permanently removed node, and that node may still run.
         let forgotten: BTreeSet<NodeId> =
             up.iter().flat_map(|node| client.forgotten(*node, TIMEOUT).unwrap_or_default()).collect();
         nodes.retain(|(node, _)| !forgotten.contains(node));
@@ -49,7 +49,7 @@ impl Survey {
         survey
     }
 
-    /// Queries the `nodes` that are not in the survey yet.
+    /// Queries the status of the `nodes` that were not queried yet.
     pub(crate) fn add(&mut self, client: &mut Client, mut nodes: BTreeSet<NodeId>) {
         nodes.retain(|node| self.nodes.iter().all(|(asked, _)| asked != node));
         self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, TIMEOUT))));
@@ -72,7 +72,7 @@ impl Survey {
         self.nodes.iter().map(|(node, _)| *node).filter(holds)
     }
 
-    /// How many replicas of a placed group are down or not voting.
+    /// How many replicas are down or not voting, for a group placed on specific nodes.
     pub(crate) fn copies_lacking(&self, group: GroupId) -> usize {
         let voting = self.holders(group).filter(|node| self.group(*node, group).is_some_and(|info| info.votes));
         self.layout.group(group).map_or(0, |entry| entry.nodes.len().saturating_sub(voting.count()))

@@ -156,7 +156,7 @@ struct Copier<'a> {
     client: &'a mut Client,
     node: NodeId,
     group: GroupId,
-    /// The end index, exclusive.
+    /// The log index at which to stop, exclusive.
     end: u64,
     /// The timeout without progress. `None` means no timeout once the node has responded.
     timeout: Option<Duration>,
@@ -217,10 +217,10 @@ impl<'a> Copier<'a> {
 
     /// Writes entries from index `next` on, until `end`, a signal, or a closed stdout.
     fn copy(&mut self, mut next: u64, output: &Output) -> Result<(), ToolError> {
-        while next < self.end && !output.is_over() {
+        while next < self.end && !output.should_stop() {
             match self.client.read_within(self.node, self.group, next, LONG_POLL, self.response_timeout) {
                 Ok(read) => {
-                    // Shrink the timeout gradually, to avoid reconnecting to a slow node repeatedly.
+                    // Shrink the response timeout gradually, to avoid reconnecting to a slow node repeatedly.
                     self.response_timeout = if self.has_responded {
                         (self.response_timeout / 2).max(RESPONSE_TIMEOUT.0)
                     } else {
@@ -279,7 +279,7 @@ impl<'a> Copier<'a> {
         self.wait(why, &text, next)
     }
 
-    /// Backs off after a transient error, and returns a permanent one.
+    /// Sleeps after a transient error. Returns the error if it is permanent.
     fn back_off(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
         if self.follows
             && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
@@ -307,7 +307,7 @@ impl<'a> Copier<'a> {
                         self.resume_hint(next)
                     )));
                 }
-                if !self.is_anywhere() {
+                if !self.group_exists_anywhere() {
                     return Err(error.into());
                 }
                 Stall::Refused
@@ -335,7 +335,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Whether any node has the group. A new group does not exist on every node yet.
-    fn is_anywhere(&mut self) -> bool {
+    fn group_exists_anywhere(&mut self) -> bool {
         let nodes = holders(self.client.connector(), self.group);
         nodes
             .into_iter()
@@ -373,17 +373,17 @@ pub(crate) struct Output {
     piece_bytes: usize,
     consumed: Mutex<Consumed>,
     /// Set by SIGINT or SIGTERM, to stop writing.
-    over: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
 }
 
-/// The consumer's progress.
+/// The progress of the process that reads stdout.
 #[derive(Default)]
 struct Consumed {
     /// Bytes written.
     written: u64,
     /// For each entry that may still be in the pipe: its end offset in the output, and the next index.
     in_pipe: VecDeque<(u64, u64)>,
-    /// The first unconsumed index.
+    /// The index of the first entry that the consumer has not read.
     next: u64,
 }
 
@@ -395,7 +395,7 @@ impl Output {
         let kind = fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let piece_bytes = if kind == Ok(FileType::RegularFile) { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
         let is_pipe = kind == Ok(FileType::Fifo);
-        Ok(Self { out, is_pipe, piece_bytes, consumed: Mutex::default(), over: Arc::default() })
+        Ok(Self { out, is_pipe, piece_bytes, consumed: Mutex::default(), interrupted: Arc::default() })
     }
 
     /// Sets the first index that will be written.
@@ -406,16 +406,16 @@ impl Output {
     /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
     fn end_with_signals(&self) -> Result<(), ToolError> {
         for signal in [SIGINT, SIGTERM] {
-            flag::register_conditional_default(signal, Arc::clone(&self.over))
-                .and_then(|_| flag::register(signal, Arc::clone(&self.over)))
+            flag::register_conditional_default(signal, Arc::clone(&self.interrupted))
+                .and_then(|_| flag::register(signal, Arc::clone(&self.interrupted)))
                 .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
         }
         Ok(())
     }
 
     /// Whether a signal has arrived or the pipe is closed.
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed) || self.has_no_reader()
+    fn should_stop(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed) || self.has_no_reader()
     }
 
     /// Whether stdout is a broken pipe. This needs polling, because an idle log causes no failing write.
@@ -468,7 +468,7 @@ impl Output {
         while !piece.is_empty() {
             // After a signal, finish the current entry unless that would block.
             if self.poll(PollFlags::OUT, PIPE_POLL).is_empty() {
-                if self.over.load(Ordering::Relaxed) {
+                if self.interrupted.load(Ordering::Relaxed) {
                     return Ok(false);
                 }
                 continue;
@@ -484,7 +484,7 @@ impl Output {
                 Err(error) => return Err(error),
             }
         }
-        Ok(!self.over.load(Ordering::Relaxed))
+        Ok(!self.interrupted.load(Ordering::Relaxed))
     }
 
     /// The first index that the consumer has not read.
@@ -509,7 +509,7 @@ impl Output {
     fn drain(&self) {
         let begun = Instant::now();
         while self.unread() > 0 && !self.has_no_reader() {
-            if self.over.load(Ordering::Relaxed) && DRAIN_TIMEOUT <= begun.elapsed() {
+            if self.interrupted.load(Ordering::Relaxed) && DRAIN_TIMEOUT <= begun.elapsed() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(10));

@@ -70,7 +70,7 @@ impl Target {
         Duration::from_secs(self.timeout.into())
     }
 
-    /// A client. Does not check that the group exists.
+    /// Creates a client. Does not check that the group exists.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         Ok(client(self.cluster.read()?, self.timeout))
     }
@@ -116,7 +116,7 @@ impl VotersOf {
         self.subject.group.or(directory).expect("one of them must be given")
     }
 
-    /// A client. Fails if the group does not exist.
+    /// Creates a client. Fails if the group does not exist.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         let cluster = self.cluster()?;
         if let Some(group) = self.subject.group {
@@ -140,7 +140,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// A client. Fails if the node or the group does not exist.
+    /// Creates a client. Fails if the node or the group does not exist.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;
@@ -163,7 +163,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// A client, and the node to read from.
+    /// Creates a client, and chooses the node to read from.
     pub(crate) fn open(&self) -> Result<(Client, NodeId), ToolError> {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;

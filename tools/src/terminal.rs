@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// A line on stderr, prefixed with the command's name.
+/// Prints a line on stderr, prefixed with the command's name.
 pub(crate) fn complain(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "synod: {text}");
 }
 
-/// Text on stdout, flushed at once.
+/// Prints text on stdout, and flushes it.
 pub(crate) fn say(text: impl Display) {
     let mut out = std::io::stdout();
     let _ = write!(out, "{text}").and_then(|()| out.flush());

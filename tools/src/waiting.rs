@@ -11,7 +11,7 @@ use synod::{GroupId, Member, NodeId, directory_group};
 /// Shorter waits are not reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// The timeout for probing whether a node is up.
-const PROBE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Prints the reason for a wait on stderr, with a prefix that differs from that of errors.
 pub(crate) fn report_wait(text: impl std::fmt::Display) {
@@ -21,7 +21,7 @@ pub(crate) fn report_wait(text: impl std::fmt::Display) {
     let _ = writeln!(err, "{line}synod waits: {text}");
 }
 
-/// The party that the command waits for.
+/// The nodes that a command is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WaitFor {
     Node(NodeId),
@@ -30,7 +30,7 @@ pub(crate) enum WaitFor {
     All,
 }
 
-/// A wait that lasts until dropped. A background thread reports it, because the waiting thread is blocked.
+/// Reports a long wait on stderr unless dropped first, from a background thread, because the waiting thread is blocked.
 pub(crate) struct Waiting {
     update_tx: Sender<bool>,
     waits: bool,
@@ -88,7 +88,7 @@ fn describe(cluster: &Connector, party: WaitFor, what: &str) -> String {
         .map(|member| {
             let mut client = cluster.client();
             std::thread::spawn(move || {
-                let info = client.group_info(member.node, group, PROBE).ok()?;
+                let info = client.group_info(member.node, group, PROBE_TIMEOUT).ok()?;
                 Some(info.is_some_and(|info| info.leader == member.node && info.epoch > 0))
             })
         })

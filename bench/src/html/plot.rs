@@ -1,4 +1,4 @@
-//! The plots of the page, as inline SVG.
+//! The plots of the HTML report, as inline SVG.
 //!
 //! Plots are drawn oversized, so that integer coordinates are precise enough. Logarithmic axes are linear axes over
 //! logarithms with custom labels, so that the labels fall on round percentiles and latencies.
@@ -45,7 +45,7 @@ pub(super) fn percentiles(latencies: &LatencyHistogram) -> Result<Option<String>
         })
         .collect();
     let y = latency_axis(points.iter().map(|(_, us)| *us));
-    // Beyond five nines each label is so long that only every other one has room.
+    // Beyond 99.999% the labels are so long that only every other one fits.
     let stride = if end < 6.0 { 1 } else { 2 };
     let labels = (0..=end as u32).step_by(stride).map(f64::from).collect();
     let nines = Axis { range: 0.0..end, labels };
@@ -101,14 +101,14 @@ pub(super) fn latency(report: &Report) -> Result<Option<String>, HtmlError> {
     })
 }
 
-/// A bar to the mean of each phase, and a line from its median to its 99%.
+/// Plots the commit phases: a bar for each mean latency, and a line from the median to the p99.
 pub(super) fn phases(report: &Report) -> Result<Option<String>, HtmlError> {
     const BAR_HALF: f64 = 0.33;
     let rows: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase, report.phases_us[phase])).collect();
     let measured = rows.iter().flat_map(|(_, us)| [us.mean, us.p99]).flatten();
     let Some(most) = measured.reduce(f64::max) else { return Ok(None) };
     let x = linear_axis(most);
-    // Downwards, in reading order.
+    // The rows run from top to bottom.
     let bottom = rows.len() as f64 - 0.5;
     let names = Axis { range: bottom..-0.5, labels: (0..rows.len()).map(|row| row as f64).collect() };
     let name = |row: f64| rows.get(row.round() as usize).map_or("", |(phase, _)| phase.name()).to_owned();
@@ -180,7 +180,7 @@ fn line(chart: &mut Chart<'_, '_>, points: Vec<(f64, f64)>, colour: RGBColor) ->
     Ok(())
 }
 
-/// A vertical line for each event within the run.
+/// Draws a vertical line at each node kill or restart.
 fn event_lines(chart: &mut Chart<'_, '_>, report: &Report, y: &Axis) -> Drawn {
     let times = times(report);
     for event in report.events.iter().filter(|event| times.range.contains(&event.at_seconds)) {
@@ -194,7 +194,7 @@ fn times(report: &Report) -> Axis {
     time_axis(report.timeline.iter().map(|s| s.second + 1).max().unwrap_or(1))
 }
 
-/// A second is drawn at its middle.
+/// The x coordinate of a one-second interval: its middle.
 fn mid(second: u32) -> f64 {
     f64::from(second) + 0.5
 }

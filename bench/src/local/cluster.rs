@@ -15,23 +15,23 @@ use crate::files::RunDir;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::verify::Acknowledged;
 
-/// How long a child may take to start: it may have to read a log.
-const START_MAX: Duration = Duration::from_secs(60);
-/// The response timeout. Stopping a load can take 30 seconds.
+/// How long a child process may take to start, including WAL recovery.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for a child process's response. Stopping the load can take 30 seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-const ELECTION_MAX: Duration = Duration::from_secs(30);
-const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for preallocating WAL segments, which writes them in full.
-const PREPARE_MAX: Duration = Duration::from_secs(300);
+const PREALLOCATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// Preallocation counts as finished once the set of segment files is unchanged for this long.
-const PREPARED_FOR: Duration = Duration::from_millis(300);
+const PREALLOCATION_QUIET_TIME: Duration = Duration::from_millis(300);
 const POLL: Duration = Duration::from_millis(20);
 
 const SEGMENT_MIB: u64 = 64;
-/// Spare segments of a restarted replica.
+/// The number of preallocated WAL segments for a restarted replica.
 const RESTART_SPARES: usize = 2;
 /// How far the WAL may exceed `retain_mib` before proposals are rejected.
-const WAL_ROOM_MIB: u64 = 2048;
+const WAL_HEADROOM_MIB: u64 = 2048;
 /// Below Linux's default ephemeral range, so that a killed replica's port is still free when it restarts.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
@@ -59,7 +59,7 @@ pub enum ClusterError {
     /// No port is free.
     #[error("no free port on 127.0.0.1 between {} and {}: stop the processes that use them", PORTS.start, PORTS.end)]
     NoPort,
-    /// A timeout.
+    /// The cluster did not reach a state in time.
     #[error("{what} after {waited:?}; the logs are {}", logs.display())]
     Timeout {
         /// What did not happen.
@@ -75,7 +75,7 @@ struct Replica {
     node: u64,
     config: Config,
     process: Process,
-    /// Set from a kill until the restarted replica is ready. It gets no requests meanwhile.
+    /// Set from a kill until the restarted replica is ready. The replica gets no requests meanwhile.
     down: bool,
 }
 
@@ -96,7 +96,7 @@ impl Cluster {
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join("cluster.toml");
         let client = Principal::Client(Access::Admin);
-        let tls = conditions.tls.then(|| certify(dir, &configs[0], client)).transpose()?;
+        let tls = conditions.tls.then(|| issue_cert(dir, &configs[0], client)).transpose()?;
         write_toml(&cluster_file, &ClusterConfig::new(configs[0].cluster(), tls))?;
         let mut cluster = Self {
             dir: dir.path().to_owned(),
@@ -132,15 +132,15 @@ impl Cluster {
     ) -> Result<(), ClusterError> {
         let start = Instant::now();
         while leaders(&self.status()?).len() < groups as usize {
-            self.in_time(start, ELECTION_MAX, "not all groups have a leader")?;
+            self.check_timeout(start, ELECTION_TIMEOUT, "not all groups have a leader")?;
             std::thread::sleep(POLL);
             alive(start.elapsed());
         }
         let (mut files, mut since) = (self.segment_files(), Instant::now());
-        // Not counting the open one.
+        // Does not count each shard's active WAL segment.
         let wanted = self.segments * self.replicas.len() * usize::from(self.shards);
-        while files.len() < wanted || since.elapsed() < PREPARED_FOR {
-            self.in_time(start, PREPARE_MAX, "the WAL segments are not all preallocated")?;
+        while files.len() < wanted || since.elapsed() < PREALLOCATION_QUIET_TIME {
+            self.check_timeout(start, PREALLOCATION_TIMEOUT, "the WAL segments are not all preallocated")?;
             std::thread::sleep(POLL);
             let now = self.segment_files();
             if now != files {
@@ -184,13 +184,13 @@ impl Cluster {
             if status.iter().all(|(node, groups)| groups.iter().all(|status| is_right(*node, status))) {
                 return Ok(());
             }
-            self.in_time(start, PREPARE_MAX, "not all groups are on their nodes")?;
+            self.check_timeout(start, PREALLOCATION_TIMEOUT, "not all groups are on their nodes")?;
             std::thread::sleep(10 * POLL);
             alive(start.elapsed());
         }
     }
 
-    fn in_time(&mut self, start: Instant, limit: Duration, what: &str) -> Result<(), ClusterError> {
+    fn check_timeout(&mut self, start: Instant, limit: Duration, what: &str) -> Result<(), ClusterError> {
         self.check()?;
         if start.elapsed() < limit {
             return Ok(());
@@ -198,7 +198,7 @@ impl Cluster {
         Err(ClusterError::Timeout { what: what.to_owned(), waited: limit, logs: self.dir.join("node-*.log") })
     }
 
-    /// The segment files of all replicas, sorted.
+    /// The WAL segment files of all replicas, sorted.
     fn segment_files(&self) -> Vec<PathBuf> {
         let mut files: Vec<_> =
             self.replicas.iter().flat_map(|replica| segment_files(&replica.config.dir, self.shards)).collect();
@@ -243,14 +243,14 @@ impl Cluster {
 
     /// Starts the measurement.
     pub(super) fn measure(&mut self) -> Result<(), ClusterError> {
-        // The load comes last, so that it measures only the requested time.
+        // The load generator starts measuring last, so that it measures only the requested time.
         let replicas = self.replicas.iter_mut().map(|replica| &mut replica.process);
         let mut all: Vec<_> = replicas.chain(self.client.as_mut()).collect();
         call_all(&mut all, &Request::Measure, done)?;
         Ok(())
     }
 
-    /// The combined results of all loads since the last call.
+    /// The combined counts and latencies of all load generators since the last call.
     pub(super) fn sample(&mut self) -> Result<Sample, ClusterError> {
         let samples = call_all(&mut self.loads(), &Request::Sample, |response| match response {
             Response::Sample(sample) => Some(sample),
@@ -274,7 +274,7 @@ impl Cluster {
         self.replicas.iter_mut().filter(|replica| !replica.down)
     }
 
-    /// The phases and elections of all replicas that are up.
+    /// The commit phase latencies and election counts of all running replicas.
     pub(super) fn phases(&mut self) -> Result<Vec<PhaseTimes>, ClusterError> {
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
         call_all(&mut up, &Request::Phases, |response| match response {
@@ -315,7 +315,7 @@ impl Cluster {
             replica.down = false;
         }
         let start = Instant::now();
-        while start.elapsed() < CATCH_UP_MAX {
+        while start.elapsed() < CATCH_UP_TIMEOUT {
             let status = self.status()?;
             let seen = status.iter().flat_map(|(_, groups)| groups).all(|group| group.applied == group.observed);
             let mut first = std::collections::BTreeMap::new();
@@ -349,7 +349,7 @@ impl Cluster {
         })
     }
 
-    /// Kills the replica that leads group 1. Returns its node, and the CPU time that it had used.
+    /// Kills the replica that leads group 1. Returns its node id, and the CPU time that it had used.
     pub(super) fn kill_leader(&mut self) -> Result<Option<(u64, f64)>, ClusterError> {
         let status = self.status()?;
         let leads = |groups: &[GroupStatus]| groups.iter().any(|group| group.group == 1 && group.leads);
@@ -391,7 +391,7 @@ fn start_replica(dir: &Path, config: &Config, machine: Machine) -> Result<Proces
 }
 
 fn wait_ready(process: &mut Process) -> Result<(), ProcessError> {
-    match process.receive(START_MAX)? {
+    match process.receive(START_TIMEOUT)? {
         Response::Ready => Ok(()),
         _ => Err(process.unexpected_response()),
     }
@@ -461,18 +461,18 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
         };
         config.spin_us = conditions.spin_us;
         config.retain_mib = conditions.retain_mib;
-        config.wal_mib_max = conditions.retain_mib + WAL_ROOM_MIB;
+        config.wal_mib_max = conditions.retain_mib + WAL_HEADROOM_MIB;
         // Enough for the retained WAL plus headroom until the oldest segment is reclaimed, so that no segment is
         // preallocated during the measurement.
         config.spare_segments = (conditions.retain_mib / SEGMENT_MIB + 4).min(1024) as usize;
-        config.tls = conditions.tls.then(|| certify(dir, &config, Principal::Node(config.node))).transpose()?;
+        config.tls = conditions.tls.then(|| issue_cert(dir, &config, Principal::Node(config.node))).transpose()?;
         Ok(config)
     };
     default_configs(dir, conditions.replicas)?.into_iter().map(configure).collect()
 }
 
 /// Issues a certificate from the run's CA.
-fn certify(dir: &RunDir, config: &Config, principal: Principal) -> Result<TlsConfig, ClusterError> {
+fn issue_cert(dir: &RunDir, config: &Config, principal: Principal) -> Result<TlsConfig, ClusterError> {
     let (dir, cluster) = (dir.path().join("certs"), config.cluster().id().expect("the id was generated"));
     let issued = DevAuthority::open(&dir).and_then(|ca| ca.issue(cluster, principal));
     issued.map_err(|error| ClusterError::Write { path: error.file, source: std::io::Error::other(error.why) })?;

@@ -23,10 +23,10 @@ const TICKS_PER_SECOND: f64 = 100.0;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProcessError {
-    /// It could not be started.
+    /// The child could not be started.
     #[error("cannot start {name}: {source}")]
     Start {
-        /// The child.
+        /// The child's name.
         name: String,
         /// The cause.
         source: std::io::Error,
@@ -34,39 +34,39 @@ pub enum ProcessError {
     /// The child reported a fatal error.
     #[error("{name} failed: {text}")]
     Failed {
-        /// The child.
+        /// The child's name.
         name: String,
         /// The child's message.
         text: String,
     },
-    /// It died unexpectedly.
+    /// The child died unexpectedly.
     #[error("{name} died unexpectedly ({status}); the end of its log, {}:\n{tail}", log.display())]
     Died {
-        /// The child.
+        /// The child's name.
         name: String,
         /// The exit status.
         status: String,
-        /// Its log.
+        /// The child's log file.
         log: PathBuf,
-        /// The end of its log.
+        /// The last lines of the log file.
         tail: String,
     },
     /// The child did not respond in time.
     #[error("{name} does not answer after {waited:?}; its log is {}", log.display())]
     Silent {
-        /// The child.
+        /// The child's name.
         name: String,
         /// How long the controller waited.
         waited: Duration,
-        /// Its log.
+        /// The child's log file.
         log: PathBuf,
     },
     /// The response does not match the request.
     #[error("{name} sent an unexpected response; this is a bug, please report it with the log {}", log.display())]
     UnexpectedResponse {
-        /// The child.
+        /// The child's name.
         name: String,
-        /// Its log.
+        /// The child's log file.
         log: PathBuf,
     },
 }
@@ -156,14 +156,14 @@ impl Process {
         ProcessError::Died { name: self.name.clone(), status, log: self.log.clone(), tail }
     }
 
-    /// SIGKILL.
+    /// Kills the child with SIGKILL, and reaps it.
     pub(super) fn kill(&mut self) {
-        // Both fail only if it is already dead and reaped.
+        // Both calls fail only if the child is already dead and reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// User and system time that it has used, in seconds.
+    /// The child's user and system CPU time, in seconds.
     pub(super) fn cpu_seconds(&self) -> Option<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).ok()?;
         cpu_seconds(&stat)
@@ -178,7 +178,7 @@ impl Process {
     /// Current and peak resident bytes.
     pub(super) fn memory(&self) -> (Option<u64>, Option<u64>) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
-        (kibibytes(&status, "VmRSS:"), kibibytes(&status, "VmHWM:"))
+        (proc_bytes(&status, "VmRSS:"), proc_bytes(&status, "VmHWM:"))
     }
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn cpu_seconds(stat: &str) -> Option<f64> {
 }
 
 /// A field of `/proc/PID/status`, in bytes.
-pub(crate) fn kibibytes(status: &str, key: &str) -> Option<u64> {
+pub(crate) fn proc_bytes(status: &str, key: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(key))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
@@ -226,8 +226,8 @@ mod tests {
         assert_eq!(cpu_seconds(stat), Some(2.0));
         assert_eq!(cpu_seconds("7 (a"), None);
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1024 kB\n";
-        assert_eq!((kibibytes(status, "VmRSS:"), kibibytes(status, "VmHWM:")), (Some(1 << 20), Some(2 << 20)));
-        assert_eq!(kibibytes(status, "VmSwap:"), None);
+        assert_eq!((proc_bytes(status, "VmRSS:"), proc_bytes(status, "VmHWM:")), (Some(1 << 20), Some(2 << 20)));
+        assert_eq!(proc_bytes(status, "VmSwap:"), None);
     }
 
     #[test]

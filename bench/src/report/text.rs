@@ -142,7 +142,7 @@ fn cost(report: &Report) -> String {
     out
 }
 
-/// Describes the host's stalls.
+/// Describes the host's scheduling stalls.
 pub(crate) fn stalls(report: &Report) -> String {
     match report.stalls {
         None => ABSENT.to_owned(),
@@ -165,7 +165,7 @@ fn verification(report: &Report) -> String {
     out
 }
 
-/// Describes the verdict, summary first.
+/// Describes the verification results, summary first.
 pub(crate) fn verdict_lines(report: &Report) -> Vec<String> {
     let seen = &report.verification;
     let replicas = plural(report.conditions.copies.unwrap_or(report.conditions.replicas).into(), "replica");

@@ -168,7 +168,7 @@ impl Nodes {
         })
     }
 
-    /// Starts a load on node 1. The previous load must have been stopped.
+    /// Starts a load generator on node 1. The previous one must have been stopped.
     pub(super) fn load(&self, groups: RangeInclusive<GroupId>, load: Load, payload: u32) -> Result<InsideLoad> {
         let (first_group, groups) = groups.into_inner();
         let plan = LoadPlan { first_group, groups, shards: 1, payload, load, origin: 1, client: Client::Inside };

@@ -1,6 +1,6 @@
-//! The outcomes of a load's proposals to one group.
+//! The outcomes of a load generator's proposals to one group.
 //!
-//! Invariants: a sequence is acknowledged, unknown or neither, never both; a later acknowledgement settles an unknown
+//! Invariants: a proposal is acknowledged, unknown or neither, never both; a later acknowledgement resolves an unknown
 //! outcome, but an unknown outcome never undoes an acknowledgement.
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ impl Acknowledged {
         Self::default()
     }
 
-    /// `count` proposals from sequence `first` on are committed. Constant time if they follow the last ones.
+    /// Records `count` proposals from sequence number `first` on as committed. Constant time if they arrive in order.
     ///
     /// # Panics
     /// If `first` is 0, `count` is 0, or the range ends beyond 64 bits.
@@ -47,7 +47,7 @@ impl Acknowledged {
         }
     }
 
-    /// `count` proposals from sequence `first` on have an unknown outcome.
+    /// Records an unknown outcome for `count` proposals from sequence number `first` on.
     ///
     /// # Panics
     /// If `first` is 0, `count` is 0, or the range ends beyond 64 bits.
@@ -62,7 +62,7 @@ impl Acknowledged {
         }
     }
 
-    /// Adds another load's outcomes for the same group.
+    /// Adds another load generator's outcomes for the same group.
     pub fn absorb(&mut self, other: &Self) {
         for (&producer, theirs) in &other.producers {
             for run in theirs.acknowledged.runs() {
@@ -92,7 +92,7 @@ impl Acknowledged {
     }
 }
 
-/// [`Outcomes`] as a load sent them, not yet checked.
+/// Deserialized [`Outcomes`], not yet validated.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Saved {

@@ -1,6 +1,6 @@
 //! Records the entries that one replica applied in one group, in constant time and memory per in-order entry.
 //!
-//! Invariants: each applied entry is counted exactly once, as fresh (in a run), duplicate, malformed or untracked; the
+//! Invariants: each applied entry is counted exactly once, as new, duplicate, malformed or untracked; the
 //! checksum depends on every entry's bytes and on their order.
 
 use serde::{Deserialize, Serialize};
@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 use super::Stamp;
 use crate::runs::RunSet;
 
-/// The most producers that an observer can tell apart; entries of any others are only counted.
+/// The most producers tracked per replica and group; entries of any others are only counted.
 pub const PRODUCERS_MAX: usize = 65_536;
-/// The most gaps that an observer remembers, over all producers; entries that would need more are only counted.
+/// The most ranges of sequence numbers tracked per replica and group; entries that would need more are only counted.
 pub const RUNS_MAX: usize = 1 << 20;
 
-/// Watches the entries that a replica applies in one group.
+/// Records the entries that a replica applies in one group, for verification.
 ///
 /// Serialises to JSON, so that a replica can resume after a restart. It must resume with the entry after the first
 /// [`Observer::entries`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Saved")]
 pub struct Observer {
-    /// Sorted by producer.
+    /// Sorted by producer id.
     producers: Vec<ProducerLog>,
     entries: u64,
     duplicates: u64,
@@ -28,10 +28,10 @@ pub struct Observer {
     malformed: u64,
     untracked: u64,
     crc: u32,
-    /// Runs over all producers.
+    /// The number of sequence number ranges, over all producers.
     #[serde(skip)]
     run_count: usize,
-    /// The position of the last entry's producer: the next entry is probably from the same one.
+    /// The index in `producers` for the last entry: the next entry probably has the same producer.
     #[serde(skip)]
     current: usize,
 }
@@ -39,26 +39,26 @@ pub struct Observer {
 /// The entries of one producer that reached a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerLog {
-    /// The producer's number.
+    /// The producer id.
     pub producer: u64,
-    /// Its sequences.
+    /// The sequence numbers of the producer's applied entries.
     pub runs: RunSet,
 }
 
 impl Observer {
-    /// An observer of an empty log.
+    /// An empty record of applied entries.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes applied entries, in order.
+    /// Records applied entries, in log order.
     pub fn apply_batch<'a>(&mut self, entries: impl IntoIterator<Item = &'a [u8]>) {
         let mut crc = self.crc;
         let mut count = 0;
         for entry in entries {
             count += 1;
-            crc = link(crc, entry);
+            crc = extend_checksum(crc, entry);
             let Some(stamp) = Stamp::read(entry) else {
                 self.malformed += 1;
                 continue;
@@ -75,7 +75,7 @@ impl Observer {
         self.entries += count;
     }
 
-    /// Applies an entry from another producer than the last one, or one that does not follow its producer's last.
+    /// The slow path: records an entry whose producer differs from the last entry's, or that is out of sequence.
     #[cold]
     fn apply_unexpected(&mut self, stamp: Stamp) {
         self.current = match self.producers.binary_search_by_key(&stamp.producer, |log| log.producer) {
@@ -110,7 +110,7 @@ impl Observer {
         self.run_count = self.run_count - before + runs.runs().len();
     }
 
-    /// Entries observed, of any kind: the count after which a replica resumes.
+    /// The number of entries recorded, of any kind. A restarted replica resumes after this index.
     #[must_use]
     pub const fn entries(&self) -> u64 {
         self.entries
@@ -128,7 +128,7 @@ impl Observer {
         self.reorderings
     }
 
-    /// Entries without a stamp.
+    /// Entries without a valid producer id and sequence number.
     #[must_use]
     pub const fn malformed(&self) -> u64 {
         self.malformed
@@ -140,7 +140,7 @@ impl Observer {
         self.untracked
     }
 
-    /// The running checksum: a CRC-32C over the bytes of all entries, with a mark after each.
+    /// The running checksum: a CRC-32C over the bytes of all entries, with each entry's boundary mixed in.
     #[must_use]
     pub const fn crc(&self) -> u32 {
         self.crc
@@ -158,13 +158,13 @@ impl Observer {
 /// The CRC continues over the bytes, and an invertible multiplication mixes in the entry's boundary and length.
 /// Appending the entry's own CRC instead would not work: the result is the same for all entries.
 #[inline]
-fn link(crc: u32, entry: &[u8]) -> u32 {
+fn extend_checksum(crc: u32, entry: &[u8]) -> u32 {
     const ODD: u32 = 0x9e37_79b1;
     let length = (entry.len() as u32).wrapping_add(1);
     (synod_wal::crc32c_append(crc, entry) ^ length).wrapping_mul(ODD)
 }
 
-/// An [`Observer`] as it was saved, not yet checked.
+/// A deserialized [`Observer`], not yet validated.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Saved {

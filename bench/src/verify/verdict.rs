@@ -1,4 +1,4 @@
-//! The verdict after a run.
+//! Checks the replicas for lost, duplicated and reordered entries after a benchmark run.
 //!
 //! Invariants: a fault is counted once per entry, not once per replica; the details have a bounded size.
 
@@ -10,7 +10,7 @@ use super::{Acknowledged, Observer};
 use crate::format::thousands;
 use crate::runs::RunSet;
 
-/// The most lines of details in a verdict.
+/// The most lines that describe violations in a [`Verdict`].
 pub const DETAILS_MAX: usize = 32;
 
 /// Everything known about one group after the run.
@@ -18,7 +18,7 @@ pub const DETAILS_MAX: usize = 32;
 pub struct GroupEvidence<'a> {
     /// The group.
     pub group: u64,
-    /// The outcomes that the load received.
+    /// The proposal outcomes that the load generator received.
     pub acknowledged: &'a Acknowledged,
     /// Each replica's applied entries.
     pub replicas: Vec<ReplicaEvidence<'a>>,
@@ -27,20 +27,20 @@ pub struct GroupEvidence<'a> {
 /// One replica's applied entries in one group.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaEvidence<'a> {
-    /// The replica's node.
+    /// The replica's node id.
     pub node: u64,
-    /// The state machine's record of the entries.
+    /// The state machine's record of the applied entries.
     pub observer: &'a Observer,
     /// The engine's own count of applied entries: the index of the last one.
     pub applied: u64,
-    /// The engine's chained checksum at that index.
+    /// The engine's running checksum over the applied entries.
     pub chain: u32,
 }
 
 /// The result of verifying a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// Entries acknowledged to the load.
+    /// Entries acknowledged to the load generator.
     pub acked: u64,
     /// Entries of unknown outcome; each may be applied once or not at all.
     pub unknown: u64,
@@ -48,15 +48,15 @@ pub struct Verdict {
     pub unknown_applied: u64,
     /// Acknowledged entries that at least one replica lacks.
     pub lost: u64,
-    /// Entries that came more than once, on the replica with most of them.
+    /// Entries applied more than once, on the replica with the most duplicates.
     pub duplicated: u64,
-    /// Entries that came after a later one of their producer, on the replica with most of them.
+    /// Entries applied after a later entry from the same producer, on the replica with the most of them.
     pub reordered: u64,
     /// Applied entries that were never proposed, or were rejected.
     pub alien: u64,
     /// Entries that were acknowledged twice.
     pub acked_twice: u64,
-    /// Entries that could not be verified, because an observer reached its limits.
+    /// Entries that could not be verified, because a replica's record of applied entries was full.
     pub untracked: u64,
     /// Whether all replicas of each group responded and have the same entries.
     pub replicas_agree: bool,
@@ -81,7 +81,7 @@ impl Verdict {
 /// Verifies all groups, each of which should have `replicas` replicas.
 #[must_use]
 pub fn verdict(groups: &[GroupEvidence<'_>], replicas: usize) -> Verdict {
-    let mut judge = Judge::new();
+    let mut judge = VerdictBuilder::new();
     for group in groups {
         judge.agreement(group, replicas);
         judge.counts(group);
@@ -90,13 +90,13 @@ pub fn verdict(groups: &[GroupEvidence<'_>], replicas: usize) -> Verdict {
     judge.close()
 }
 
-/// Accumulates the verdict, group by group.
-struct Judge {
+/// Accumulates the verification results, group by group.
+struct VerdictBuilder {
     verdict: Verdict,
     details_dropped: u64,
 }
 
-impl Judge {
+impl VerdictBuilder {
     const fn new() -> Self {
         let verdict = Verdict {
             acked: 0,
@@ -163,7 +163,7 @@ impl Judge {
         }
     }
 
-    /// Adds the violations that the observers and the load counted.
+    /// Adds the violations that the replicas and the load generator counted themselves.
     fn counts(&mut self, group: &GroupEvidence<'_>) {
         let most = |count: fn(&Observer) -> u64| group.replicas.iter().map(|r| count(r.observer)).max().unwrap_or(0);
         let duplicates = most(Observer::duplicates);
@@ -189,7 +189,7 @@ impl Judge {
         self.verdict.acked_twice += acked_twice;
     }
 
-    /// Compares the load's outcomes with the applied entries, per producer.
+    /// Compares the proposals' outcomes with the applied entries, per producer.
     fn entries(&mut self, group: &GroupEvidence<'_>) {
         self.verdict.acked += group.acknowledged.acknowledged_count();
         self.verdict.unknown += group.acknowledged.unknown_count();
@@ -210,7 +210,7 @@ impl Judge {
                 let there = present.get(&producer).copied().unwrap_or(&nothing);
                 let missing = outcomes.acknowledged.difference(there);
                 if !missing.is_empty() {
-                    self.detail(found("lacks acknowledged", group.group, replica.node, producer, &missing));
+                    self.detail(describe("lacks acknowledged", group.group, replica.node, producer, &missing));
                 }
                 add_to(&mut lost, producer, missing);
                 let never = outcomes.unknown.difference(there);
@@ -222,7 +222,7 @@ impl Judge {
                     None => there.clone(),
                 };
                 if !strange.is_empty() {
-                    self.detail(found(
+                    self.detail(describe(
                         "holds never proposed or refused",
                         group.group,
                         replica.node,
@@ -240,8 +240,8 @@ impl Judge {
     }
 }
 
-/// One line about sequences on a replica; the first few runs stand for the rest.
-fn found(what: &str, group: u64, node: u64, producer: u64, set: &RunSet) -> String {
+/// Describes a violation on one replica, listing only the first few ranges of affected sequence numbers.
+fn describe(what: &str, group: u64, node: u64, producer: u64, set: &RunSet) -> String {
     const SHOWN: usize = 3;
     let shown: Vec<_> = set.runs().iter().take(SHOWN).map(ToString::to_string).collect();
     let more = if SHOWN < set.runs().len() { ", ..." } else { "" };

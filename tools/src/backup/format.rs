@@ -49,7 +49,7 @@ const MAGIC: [u8; 8] = *b"SYNODEXP";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
 /// The size of a block header, and of the trailer.
-const HEAD_BYTES: usize = 24;
+const BLOCK_HEADER_BYTES: usize = 24;
 /// The size limit of a block with several entries, including their length fields.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
 const LENGTH_BYTES: usize = 4;
@@ -57,7 +57,7 @@ const LENGTH_BYTES: usize = 4;
 // An import appends each block as one batch.
 const _: () = assert!(BLOCK_BYTES_MAX + 4 <= BATCH_BYTES_MAX && BLOCK_BYTES_MAX / LENGTH_BYTES <= BATCH_ENTRIES_MAX);
 
-/// The source of an export. Logs are append-only, so equal origins mean equal entries at each position.
+/// The source of an export. Logs are append-only, so exports with equal origins have equal entries at each position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
     pub(crate) cluster: u128,
@@ -101,10 +101,10 @@ impl Totals {
 pub(crate) struct Writer<W> {
     out: W,
     origin: Origin,
-    /// The header's checksum.
+    /// The file header's checksum, which seeds the checksum of each block header.
     seed: u32,
     written: Totals,
-    /// The current block.
+    /// The length fields of the current block's entries.
     lengths: Vec<u8>,
     bytes: Vec<u8>,
 }
@@ -140,7 +140,7 @@ impl<W: Write> Writer<W> {
             self.end_block()?;
         }
         let Totals { entries, bytes } = self.written;
-        self.write_head(0, entries, bytes)?;
+        self.write_block_header(0, entries, bytes)?;
         self.out.flush()?;
         Ok(self.written)
     }
@@ -152,7 +152,7 @@ impl<W: Write> Writer<W> {
         let crc = crc32c_append(crc32c(&self.lengths), &self.bytes);
         // Little-endian: the length precedes the checksum.
         let length_and_crc = length | u64::from(crc) << 32;
-        self.write_head(count, self.origin.first_index + self.written.entries, length_and_crc)?;
+        self.write_block_header(count, self.origin.first_index + self.written.entries, length_and_crc)?;
         self.out.write_all(&self.lengths)?;
         self.out.write_all(&self.bytes)?;
         self.lengths.clear();
@@ -161,8 +161,8 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    fn write_head(&mut self, count: u32, second: u64, third: u64) -> io::Result<()> {
-        let mut head = [0; HEAD_BYTES];
+    fn write_block_header(&mut self, count: u32, second: u64, third: u64) -> io::Result<()> {
+        let mut head = [0; BLOCK_HEADER_BYTES];
         head[4..8].copy_from_slice(&count.to_le_bytes());
         head[8..16].copy_from_slice(&second.to_le_bytes());
         head[16..].copy_from_slice(&third.to_le_bytes());
@@ -197,7 +197,7 @@ pub(crate) enum FormatError {
 pub(crate) struct Reader<R> {
     input: R,
     pub(crate) origin: Origin,
-    /// The header's checksum.
+    /// The file header's checksum, which seeds the checksum of each block header.
     seed: u32,
     /// The totals of the blocks verified so far.
     read: Totals,
@@ -242,7 +242,7 @@ impl<R: Read> Reader<R> {
     /// The entries of the next block, or `None` after a valid trailer.
     pub(crate) fn next_block(&mut self) -> Result<Option<Entries>, FormatError> {
         let mut head = Vec::new();
-        self.fill(HEAD_BYTES, 0, &mut head)?;
+        self.fill(BLOCK_HEADER_BYTES, 0, &mut head)?;
         let mut rest = &head[..];
         let crc = u32::from_le_bytes(take(&mut rest));
         if crc != crc32c_append(self.seed, rest) {
@@ -259,15 +259,15 @@ impl<R: Read> Reader<R> {
             return Err(self.damaged());
         }
         let mut body = Vec::new();
-        self.fill(length, HEAD_BYTES, &mut body)?;
+        self.fill(length, BLOCK_HEADER_BYTES, &mut body)?;
         if crc32c(&body) != u32::from_le_bytes(take(&mut rest)) {
             return Err(self.damaged());
         }
         let (lengths, bytes) = body.split_at(count * LENGTH_BYTES);
-        let entries = cut(lengths, bytes).ok_or_else(|| self.damaged())?;
+        let entries = split_entries(lengths, bytes).ok_or_else(|| self.damaged())?;
         self.read.entries += count as u64;
         self.read.bytes += bytes.len() as u64;
-        self.byte += (HEAD_BYTES + length) as u64;
+        self.byte += (BLOCK_HEADER_BYTES + length) as u64;
         Ok(Some(entries))
     }
 
@@ -275,7 +275,7 @@ impl<R: Read> Reader<R> {
         if totals != self.read {
             return Err(self.damaged());
         }
-        let byte = self.byte + HEAD_BYTES as u64;
+        let byte = self.byte + BLOCK_HEADER_BYTES as u64;
         let mut more = Vec::new();
         match read_up_to(&mut self.input, 1, &mut more) {
             Ok(0) => Ok(None),
@@ -309,7 +309,7 @@ fn read_up_to(input: &mut impl Read, bytes: usize, into: &mut Vec<u8>) -> io::Re
 }
 
 /// Splits `bytes` into entries; `None` if the lengths do not add up.
-fn cut(lengths: &[u8], mut bytes: &[u8]) -> Option<Entries> {
+fn split_entries(lengths: &[u8], mut bytes: &[u8]) -> Option<Entries> {
     let mut entries = Entries::new();
     for length in lengths.as_chunks().0 {
         let (entry, rest) = bytes.split_at_checked(u32::from_le_bytes(*length) as usize)?;

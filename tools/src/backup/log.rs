@@ -14,20 +14,20 @@ use crate::waiting::{WaitFor, Waiting};
 /// How long to retry while all nodes fail. Longer than an election or a node restart.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between retry rounds.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait for one node to reach the commit index before trying another.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A group's full replicas, and the most recently read entries.
+/// A reader for a group's log: its replicas (without witnesses), and the most recently read entries.
 pub(crate) struct Log {
     pub(crate) client: Client,
     pub(crate) group: GroupId,
-    /// In order of preference, each with its first index as of opening or pinning.
+    /// In order of preference, each with its first retained index when the log was opened or pinned.
     nodes: Vec<(NodeId, u64)>,
     /// Whether a node has a checkpoint of the group.
     has_checkpoint: bool,
     pin: Option<LogPin>,
-    /// The lowest first index in `nodes`.
+    /// The lowest index that any replica retains.
     pub(crate) first_index: u64,
     read: CommittedEntries,
     pub(crate) waiting: Waiting,
@@ -79,7 +79,7 @@ impl Log {
         })
     }
 
-    /// Pins the entries from `index` on until they have been read.
+    /// Keeps the entries from `index` on from being trimmed until they have been read.
     pub(crate) fn pin(&mut self, index: u64) {
         let nodes: Vec<NodeId> = self.nodes.iter().map(|(node, _)| *node).collect();
         let (pin, beginnings) = LogPin::begin(self.client.connector(), self.group, &nodes, index);
@@ -165,7 +165,7 @@ impl Log {
             {
                 return Err(error);
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 }

@@ -7,7 +7,7 @@ pub(crate) mod pin;
 pub(crate) mod progress_file;
 pub(crate) mod retention;
 
-/// Takes the next bytes of a record whose length was checked.
+/// Splits `BYTES` bytes off the front of `rest`. The caller has checked the length.
 fn take<const BYTES: usize>(rest: &mut &[u8]) -> [u8; BYTES] {
     let (taken, left) = rest.split_first_chunk().expect("the record's length was checked");
     *rest = left;

@@ -18,7 +18,7 @@ const LEASE: Duration = Duration::from_secs(15);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pins the log until dropped.
+/// Keeps a group's log from being trimmed, until dropped.
 pub(crate) struct LogPin {
     shared: Arc<Shared>,
     /// Dropping a sender stops its thread.
@@ -26,9 +26,9 @@ pub(crate) struct LogPin {
 }
 
 struct Shared {
-    /// The first index that is still needed.
+    /// The first log index that the export still needs.
     next: AtomicU64,
-    /// The last failure on each node.
+    /// The last error from pinning the log on each node.
     failures: Mutex<BTreeMap<NodeId, String>>,
 }
 
@@ -57,7 +57,7 @@ impl LogPin {
                         shared.failures.lock().expect("no holder panics").insert(node, error.to_string());
                     }
                     if stopped.recv_timeout(RENEW_EVERY) != Err(RecvTimeoutError::Timeout) {
-                        // If the release fails, the lease expires.
+                        // If releasing the pin fails, its lease expires anyway.
                         let _ = held.and_then(|_| client.hold_log(node, group, id, 0, Duration::ZERO, TIMEOUT));
                         return;
                     }

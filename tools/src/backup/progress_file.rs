@@ -33,9 +33,9 @@ use crate::error::ToolError;
 
 const MAGIC: [u8; 8] = *b"SYNODIM1";
 const RECORD_BYTES: usize = 84;
-/// The offset of the second record: a separate page, and so a separate sector.
-const SECOND: usize = 4096;
-/// A power failure loses at most this much of the second record's updates.
+/// The second copy of the record is in a separate page, and so in a separate sector.
+const SECOND_COPY_OFFSET: usize = 4096;
+/// A power failure loses at most this much recorded progress.
 const SYNC_EVERY: Duration = Duration::from_secs(5);
 
 /// The destination's cluster id and group.
@@ -86,11 +86,11 @@ pub(crate) struct ProgressFile {
     file: File,
     into: Target,
     origin: Origin,
-    /// The session of the interrupted import.
+    /// The client session of the interrupted import.
     pub(crate) session: Option<u64>,
     /// How many of the export's entries are known to be committed.
     pub(crate) entries: u64,
-    /// Whether a later import needs the file. If not, it is deleted on drop.
+    /// Whether a later import needs the file. If not, the file is deleted on drop.
     needed: bool,
     synced: Instant,
 }
@@ -106,7 +106,7 @@ impl ProgressFile {
             )),
         })?;
         let mut bytes = Vec::new();
-        let read = (&file).take((SECOND + RECORD_BYTES) as u64).read_to_end(&mut bytes);
+        let read = (&file).take((SECOND_COPY_OFFSET + RECORD_BYTES) as u64).read_to_end(&mut bytes);
         read.map_err(|error| fail(error.to_string()))?;
         if !bytes.is_empty() && !bytes.starts_with(&MAGIC) {
             return Err(fail("this is not an import's progress file: name another file with `--note`".into()));
@@ -130,19 +130,19 @@ impl ProgressFile {
                      another file with `--note`, or delete this one if you will not continue that import"
                 )));
             }
-            let second = Record::decode(&bytes, SECOND).filter(|second| second.session == first.session);
+            let second = Record::decode(&bytes, SECOND_COPY_OFFSET).filter(|second| second.session == first.session);
             note.session = Some(first.session);
-            // The count is meaningless for a different export.
+            // The recorded entry count is meaningless for a different export.
             note.entries = if first.origin == origin { second.unwrap_or(first).entries } else { 0 };
         }
         Ok(note)
     }
 
-    /// Persists the session that will append, and that the export's first `entries` entries are committed.
+    /// Persists the id of the client session that will append, and that the first `entries` entries are committed.
     pub(crate) fn begin(&mut self, session: u64, entries: u64) -> Result<(), ToolError> {
         self.needed = true;
         (self.session, self.entries) = (Some(session), entries);
-        let written = self.write(0).and_then(|()| self.write(SECOND));
+        let written = self.write(0).and_then(|()| self.write(SECOND_COPY_OFFSET));
         let synced = written.and_then(|()| self.file.sync_all()).and_then(|()| sync_parent(&self.path));
         synced.map_err(|error| self.failed(error))
     }
@@ -150,7 +150,7 @@ impl ProgressFile {
     /// Records that the export's first `entries` entries are committed.
     pub(crate) fn advance(&mut self, entries: u64) -> Result<(), ToolError> {
         self.entries = entries;
-        self.write(SECOND).map_err(|error| self.failed(error))?;
+        self.write(SECOND_COPY_OFFSET).map_err(|error| self.failed(error))?;
         if SYNC_EVERY < self.synced.elapsed() {
             self.file.sync_data().map_err(|error| self.failed(error))?;
             self.synced = Instant::now();
@@ -228,7 +228,7 @@ mod tests {
         note.advance(20).unwrap();
         drop(note);
         let whole = fs::read(&path).unwrap();
-        for (torn, expected) in [(SECOND + 50, (Some(33), 10)), (50, (None, 0))] {
+        for (torn, expected) in [(SECOND_COPY_OFFSET + 50, (Some(33), 10)), (50, (None, 0))] {
             let mut bytes = whole.clone();
             bytes[torn..torn + 34].fill(0);
             fs::write(&path, &bytes).unwrap();
@@ -236,7 +236,7 @@ mod tests {
         }
         // The second record is from an earlier session than the first.
         let old = Record { into: INTO, origin: ORIGIN, session: 32, entries: 30 }.encode();
-        fs::write(&path, [&whole[..SECOND], &old].concat()).unwrap();
+        fs::write(&path, [&whole[..SECOND_COPY_OFFSET], &old].concat()).unwrap();
         assert_eq!(saved(&path, ORIGIN), (Some(33), 10));
     }
 

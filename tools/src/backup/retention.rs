@@ -15,7 +15,7 @@ use crate::error::ToolError;
 use crate::terminal::complain;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Records and padding add less than this fraction to an export's size in the log.
+/// WAL record headers and padding add less than 1/32 to an export's size.
 const OVERHEAD_DIVISOR: u64 = 32;
 
 /// Each node's log status.
@@ -72,11 +72,11 @@ impl Retention {
             return Err(refused(older));
         }
         check_complete(log, &logs, is_window(&logs))?;
-        // A node that is down may default to `window`, but that alone is no reason to fail.
+        // A node that is down may default to `window` retention, but that alone is no reason to fail.
         let changed = log.client.keep_log(group, Keep::UntilTrimmed);
         if is_window(&logs) || responses(&logs).next().is_none() {
             changed.map_err(|error| refused(&error))?;
-            // A notice, so it lacks the `synod:` prefix of errors.
+            // This is a notice, so it lacks the `synod:` prefix of errors.
             let _ = writeln!(
                 std::io::stderr(),
                 "synod import: group {group} kept only its newest entries; from now on it keeps all until they are trimmed \
@@ -88,7 +88,7 @@ impl Retention {
         Ok(())
     }
 
-    /// Runs after the last entry is committed.
+    /// Checks the group's retention again after the import's last entry is committed.
     pub(crate) fn verify(self, log: &mut Log) -> Result<(), ToolError> {
         let logs = log.logs();
         match self {

@@ -9,7 +9,7 @@ use synod::placement::{Layout, Order};
 use crate::error::ToolError;
 use crate::retry::{may_have_taken_effect, retry_unknown};
 
-/// The timeout for reverting each flag.
+/// The timeout for reverting each drain flag.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One node's drain flag in one catalog.
@@ -20,7 +20,7 @@ struct DrainFlag {
     drained: bool,
 }
 
-/// The flags that this command has or may have changed, oldest first.
+/// The drain flags that this command has or may have changed, oldest first.
 #[derive(Default)]
 pub(super) struct DrainFlags(Vec<DrainFlag>);
 
@@ -60,7 +60,7 @@ impl DrainFlags {
         Ok(())
     }
 
-    /// Reverts all flags, and appends the result to `error`.
+    /// Reverts all drain flags, and appends the result to `error`.
     pub(super) fn undo(self, client: &mut Client, error: ToolError) -> ToolError {
         if self.0.is_empty() {
             return error;

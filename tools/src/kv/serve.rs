@@ -184,7 +184,7 @@ pub(super) fn local(args: &LocalArgs) -> Result<(), ToolError> {
     })
 }
 
-/// Resolves an announced address to a listen address, preferring IPv4.
+/// Resolves the address announced to clients to a listen address, preferring IPv4.
 fn look_up(address: SocketAddr) -> Result<SocketAddr, ToolError> {
     let failed = |error| ToolError::Io { what: format!("{}: give --listen", hosts::show(address)), error };
     let found = hosts::resolve(address, LOOK_UP_TIMEOUT).map_err(failed)?;
@@ -218,7 +218,7 @@ fn run(
         let announced = *nodes.get(&config.node).ok_or_else(|| {
             ToolError::Usage(format!("no `--client {}=HOST:PORT` says where clients reach this node", config.node))
         })?;
-        // Nodes announce their own host names.
+        // Keep only IP addresses: nodes announce their own host names.
         nodes.retain(|_, address| !hosts::is_name(*address));
         let (listen, tls) = (listen.map_or_else(|| look_up(announced), Ok)?, serving.tls());
         if config.tls.is_some() && tls.is_none() && !config.allow_plaintext && !listen.ip().is_loopback() {
@@ -254,7 +254,7 @@ fn run(
 fn within_file_limit(clients_max: usize) -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // On failure, the current limit applies.
+    // On failure, the current open-file limit applies.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
     let room = files - (files / 4).min(1024);

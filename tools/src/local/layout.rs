@@ -17,8 +17,8 @@ const LOCK: &str = "lock";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "cluster.toml";
 
-/// The flags; `None` means the existing cluster's value, or the default.
-pub(super) struct Wanted {
+/// The cluster settings from the command line; `None` means the existing cluster's value, or the default.
+pub(super) struct ClusterFlags {
     pub(super) nodes: Option<u64>,
     pub(super) groups: Option<u64>,
     pub(super) shards: Option<usize>,
@@ -36,7 +36,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Locks the directory, and creates a cluster in it if there is none.
-    pub(super) fn open(dir: &Path, wanted: &Wanted) -> Result<Self, ToolError> {
+    pub(super) fn open(dir: &Path, wanted: &ClusterFlags) -> Result<Self, ToolError> {
         fs::create_dir_all(dir).map_err(at(dir))?;
         let dir = dir.canonicalize().map_err(at(dir))?;
         let lock_path = dir.join(LOCK);
@@ -53,7 +53,7 @@ impl Layout {
             Cluster::read(&file).map_err(|error| ToolError::in_file(&file, error))?
         };
         if !new {
-            check_wanted(&file, &cluster, wanted)?;
+            check_flags(&file, &cluster, wanted)?;
         }
         Ok(Self { dir, cluster, new, _lock: lock })
     }
@@ -79,7 +79,7 @@ fn config_file(dir: &Path, node: NodeId) -> PathBuf {
     dir.join(format!("node-{node}.toml"))
 }
 
-fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
+fn create(dir: &Path, wanted: &ClusterFlags) -> Result<Cluster, ToolError> {
     for found in fs::read_dir(dir).map_err(at(dir))? {
         if found.map_err(at(dir))?.file_name() != LOCK {
             return Err(ToolError::Failed(format!(
@@ -94,7 +94,7 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
     let for_metrics = members.split_off(nodes as usize);
     let tls = |principal| wanted.tls.then(|| TlsConfig::dev(CERTS.as_ref(), principal));
     let config = |node: NodeId| {
-        // Relative to the file, so that the whole directory can be moved.
+        // The data directory is relative to the config file, so that the whole cluster directory can be moved.
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
         // A trial cluster should not silently delete appended entries.
@@ -104,7 +104,7 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
         config
     };
     let cluster = config(members[0].node).cluster();
-    // Validate all of them before anything is written.
+    // Validate every node's config before anything is written.
     for member in &members {
         config(member.node).validate().map_err(|error| ToolError::Usage(error.to_string()))?;
     }
@@ -127,7 +127,7 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
     Ok(cluster)
 }
 
-fn check_wanted(file: &Path, cluster: &Cluster, wanted: &Wanted) -> Result<(), ToolError> {
+fn check_flags(file: &Path, cluster: &Cluster, wanted: &ClusterFlags) -> Result<(), ToolError> {
     let check = |flag: &str, wanted: Option<u64>, found: u64| match wanted {
         Some(wanted) if wanted != found => Err(ToolError::Failed(format!(
             "{} has {found} {flag}, not {wanted}: leave out --{flag}, or name another directory for a new cluster",
@@ -172,13 +172,13 @@ fn random_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
 mod tests {
     use super::*;
 
-    const ANY: Wanted = Wanted { nodes: None, groups: None, shards: None, tls: false };
+    const ANY: ClusterFlags = ClusterFlags { nodes: None, groups: None, shards: None, tls: false };
 
     #[test]
     fn a_cluster_is_made_once_and_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("demo");
-        let wanted = Wanted { nodes: Some(5), groups: Some(4), shards: Some(2), tls: true };
+        let wanted = ClusterFlags { nodes: Some(5), groups: Some(4), shards: Some(2), tls: true };
         let first = Layout::open(&path, &wanted).unwrap();
         assert!(first.new);
         assert_eq!((first.cluster.members.len(), first.cluster.groups, first.cluster.shards), (5, 4, 2));
@@ -193,7 +193,7 @@ mod tests {
             assert!(!again.new);
             assert_eq!(again.cluster, cluster);
         }
-        let other = Wanted { groups: Some(3), ..ANY };
+        let other = ClusterFlags { groups: Some(3), ..ANY };
         assert!(Layout::open(&path, &other).is_err_and(|error| error.to_string().contains("--groups")));
     }
 
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn contradicting_flags_make_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = Wanted { nodes: None, groups: Some(1), shards: Some(2), tls: false };
+        let wanted = ClusterFlags { nodes: None, groups: Some(1), shards: Some(2), tls: false };
         let error = Layout::open(dir.path(), &wanted).map(|_| ()).unwrap_err();
         assert_eq!(error.exit_status(), 2, "{error}");
         assert!(!dir.path().join("node-1.toml").exists());

@@ -9,31 +9,31 @@ use crate::placement::list;
 use crate::survey::Survey;
 
 /// The maximum number of groups listed per line.
-const NAMED_MAX: usize = 12;
+const GROUPS_PER_LINE_MAX: usize = 12;
 
-/// The under-replicated placed groups, worst first, and then the moving groups. Each with its missing replica count.
-fn unsettled(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
+/// The explicitly placed groups that lack replicas (worst first) or are moving, each with its missing replica count.
+fn degraded(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
     let all = survey.layout.groups.iter().map(|entry| (survey.copies_lacking(entry.group), entry));
-    let mut unsettled: Vec<_> = all.filter(|(lacking, entry)| *lacking > 0 || entry.moving).collect();
-    unsettled.sort_by_key(|(lacking, _)| Reverse(*lacking));
-    unsettled
+    let mut degraded: Vec<_> = all.filter(|(lacking, entry)| *lacking > 0 || entry.moving).collect();
+    degraded.sort_by_key(|(lacking, _)| Reverse(*lacking));
+    degraded
 }
 
 pub(super) fn problem(survey: &Survey) -> Option<String> {
     let lacking: Vec<_> =
-        unsettled(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, entry)| entry.group).collect();
+        degraded(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, entry)| entry.group).collect();
     let remedy = "start their nodes, or replace a lost node's replicas with `synod balance --drain NODE`";
     (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {remedy}", named(&lacking)))
 }
 
 fn named(groups: &[GroupId]) -> String {
-    let (first, more) = groups.split_at(groups.len().min(NAMED_MAX));
+    let (first, more) = groups.split_at(groups.len().min(GROUPS_PER_LINE_MAX));
     if more.is_empty() { list(first) } else { format!("{} and {} more", list(first), more.len()) }
 }
 
 pub(super) fn table(survey: &Survey) -> String {
     let mut out = String::new();
-    for (lacking, GroupLayout { group, nodes, moving, .. }) in unsettled(survey) {
+    for (lacking, GroupLayout { group, nodes, moving, .. }) in degraded(survey) {
         let is = if *moving { "is moving to" } else { "belongs on" };
         out += &format!(
             "group {group} has {} of {} copies, and {is} nodes {}\n",

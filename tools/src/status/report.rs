@@ -8,8 +8,8 @@ use synod::client::{Client, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
 use super::snapshot::Snapshot;
-use super::verdict::{Obstacle, Verdict, differing, judge, name};
-use super::{Logs, TIMEOUT, lacks_room, why_leaderless};
+use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};
+use super::{Logs, TIMEOUT, out_of_space_messages, why_leaderless};
 use crate::survey::Survey;
 use crate::terminal::Progress;
 use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
@@ -17,23 +17,23 @@ use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
 /// A connection between two running nodes may be down this long before it is reported.
 const CONNECT_SECONDS: u64 = 5;
 /// The polling interval.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Without `--wait`: how long a node may be behind before it is reported as lagging.
 const LAG_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) struct Report {
     pub(super) survey: Survey,
     pub(super) logs: Logs,
-    /// Missing for nodes of an older release.
+    /// Each node's health. Nodes of an older release do not report it.
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
     pub(super) verdict: Verdict,
-    /// This and `failure` are both empty only if the verdict is positive and all nodes except witnesses are ready.
+    /// This and `failure` are both empty only if any one node can be stopped and all nodes except witnesses are ready.
     pub(super) problems: Vec<String>,
     /// Why the command fails.
     pub(super) failure: Option<String>,
 }
 
-/// Polls until the verdict is positive or `timeout` expires. Without a timeout, waits only for lagging nodes.
+/// Polls until any one node can be stopped or `timeout` expires. Without a timeout, waits only for lagging nodes.
 fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Snapshot, Verdict) {
     let waiting = Waiting::new(cluster, WaitFor::All, "to report its status");
     let mut snapshot = Snapshot::take(client, cluster);
@@ -49,7 +49,7 @@ fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<
             report_wait(obstacle);
         }
         progress.update(|| obstacle.to_string());
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         let before = std::mem::replace(&mut snapshot, Snapshot::take(client, cluster));
         verdict = judge(cluster, &snapshot, &before);
     }
@@ -70,7 +70,7 @@ impl Report {
             })
             .collect();
         problems.extend(super::placement::problem(&survey));
-        problems.extend(lacks_room(&logs));
+        problems.extend(out_of_space_messages(&logs));
         let mut health = BTreeMap::new();
         for node in survey.answers().map(|up| up.node) {
             match client.health(node, TIMEOUT) {
@@ -82,8 +82,8 @@ impl Report {
                 Err(error) => problems.push(format!("node {node} does not report its health: {error}")),
             }
         }
-        problems.extend(apart(&peers));
-        problems.extend(differing(&survey).map(|obstacle| obstacle.to_string()));
+        problems.extend(disconnected_pairs(&peers));
+        problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 
         let obstacle = verdict.as_ref().err().map(|obstacle| format!("no node can be stopped yet: {obstacle}"));
         let failure = match survey.leaderless(cluster) {
@@ -109,7 +109,7 @@ impl Report {
         Self { survey, logs, health, verdict, problems, failure }
     }
 
-    /// Describes the groups that are exempt from the guarantee of `--wait`.
+    /// Describes the groups that `--wait` ignores, because they have too few replicas to survive a node failure.
     pub(super) fn note(&self) -> Option<String> {
         let exempt: &[GroupId] = self.verdict.as_ref().ok()?;
         let first = name(*exempt.first()?);
@@ -142,7 +142,7 @@ impl Report {
 }
 
 /// Reports pairs of running nodes that both have had no connection to each other for a while.
-fn apart(peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> Vec<String> {
+fn disconnected_pairs(peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> Vec<String> {
     let away = |from, to: &NodeId| {
         let (seconds, why) = peers[from].iter().find(|peer| peer.node == *to)?.away.as_ref()?;
         (*seconds >= CONNECT_SECONDS).then_some(why)

@@ -1,4 +1,4 @@
-//! Collects the inputs of the [verdict](super::verdict). Nodes of earlier releases report only some of them.
+//! Collects the inputs of the [health check](super::verdict). Nodes of earlier releases report only some of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +13,30 @@ use crate::survey::Survey;
 /// A snapshot of the cluster's state.
 #[derive(Default)]
 pub(super) struct Snapshot {
-    /// The nodes in the cluster file, the nodes with placed groups, and all other voters.
+    /// The status of the nodes in the cluster file, the hosts of explicitly placed groups, and all other voters.
     pub(super) survey: Survey,
     /// The running nodes, with their catalogs listed as groups.
     pub(super) directories: Survey,
     pub(super) directory_count: u64,
     pub(super) logs: Logs,
     pub(super) peers: BTreeMap<NodeId, Vec<PeerInfo>>,
-    /// The voters of each group or catalog for which the survey does not show all voters voting.
+    /// The voters of each group or catalog, unless the nodes' status responses already show them all voting.
     pub(super) voters: BTreeMap<GroupId, Vec<NodeId>>,
     /// The nodes that were registered at run time.
     pub(super) introduced: BTreeSet<NodeId>,
-    /// The first node that responded to the survey but failed a later request.
+    /// The first node that responded to the status query but failed a later request.
     pub(super) silent: Option<NodeId>,
 }
 
 impl Snapshot {
     pub(super) fn take(client: &mut Client, cluster: &Cluster) -> Self {
         let survey = Survey::take(client, cluster);
-        // The first release reports no layout, and cannot change its shard count.
+        // A node of Synod's first release reports no layout, and cannot change its shard count.
         let directory_count =
             Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
         let mut snapshot = Self { survey, directory_count, ..Self::default() };
         snapshot.query_nodes_from(client, 0);
-        // If a node is down, the verdict is already negative, and each of its groups would cost a request.
+        // If a node is down, the health check already fails, and each of its groups would cost a request.
         let known = snapshot.survey.nodes.len();
         if snapshot.survey.answers().count() == known {
             snapshot.query_voters(client, cluster);
@@ -46,7 +46,7 @@ impl Snapshot {
         snapshot
     }
 
-    /// All groups and then all catalogs, each with the survey that covers it.
+    /// All groups and then all catalogs, each with the status responses that cover it.
     pub(super) fn groups_and_catalogs(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
         let directories = (0..self.directory_count).map(|number| (directory_group(number), &self.directories));
         self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
@@ -61,7 +61,7 @@ impl Snapshot {
         }
     }
 
-    /// Requests that the first release does not support come last, so that their failure loses nothing else.
+    /// Requests that Synod's first release does not support come last, so that their failure loses nothing else.
     fn query_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
         let names = || (0..self.directory_count).map(directory_group);
         let groups = names().filter_map(|name| client.group_info(node, name, TIMEOUT).transpose());
@@ -81,13 +81,13 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Queries a group's voters only if the survey does not account for all of them, because there may be many groups.
+    /// Queries a group's voters only if the status responses do not show all of them, because there may be many groups.
     fn query_voters(&mut self, client: &mut Client, cluster: &Cluster) {
         let is_unclear = |(group, survey): (GroupId, &Survey)| {
             let (node, newest) = survey.replicas(group).max_by_key(|(_, info)| (info.configuration, info.votes))?;
             let voting =
                 survey.replicas(group).filter(|(_, info)| info.votes && info.configuration == newest.configuration);
-            // The two quorums overlap, so together they exceed the number of voters.
+            // The phase 1 and phase 2 quorums overlap, so together they exceed the number of voters.
             let at_most = (newest.phase_1 + newest.phase_2).saturating_sub(1) as usize;
             let voters =
                 self.logs.get(&(node, group)).and_then(|log| log.health).map_or(at_most, |health| health.voters);

@@ -13,7 +13,7 @@ use synod::{Cluster, GroupId, NodeId, directory_group};
 use super::snapshot::Snapshot;
 use crate::survey::Survey;
 
-/// Why the guarantee does not hold.
+/// Why it is not safe to stop an arbitrary node.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Obstacle {
     #[error("node {0} does not answer")]
@@ -67,10 +67,10 @@ pub(super) fn name(group: GroupId) -> String {
     group.checked_sub(directory_group(0)).map_or(format!("group {group}"), |number| format!("directory {number}"))
 }
 
-/// On success, the groups and catalogs that are exempt because they are configured with one or two replicas.
+/// On success, the groups and catalogs that are not required to survive a failure: they have only one or two replicas.
 pub(super) type Verdict = Result<Vec<GroupId>, Obstacle>;
 
-/// Checks the guarantee. Replication takes a moment, so a node only needs the slots chosen in the snapshot `before`.
+/// Checks that any one node can be stopped. Replication takes time, so a node only needs the slots chosen in `before`.
 pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -> Verdict {
     let down = snapshot.survey.nodes.iter().find(|(_, answer)| answer.is_err()).map(|(node, _)| *node);
     if let Some(node) = down.or(snapshot.silent) {
@@ -103,7 +103,7 @@ pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -
         let before = if is_directory { &before.directories } else { &before.survey };
         lag = lag.or_else(|| first_lag(&replicas, before, leader));
     }
-    differing(&snapshot.survey).or(lag).map_or(Ok(exempt), Err)
+    find_divergence(&snapshot.survey).or(lag).map_or(Ok(exempt), Err)
 }
 
 fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {
@@ -141,7 +141,7 @@ fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: 
     if !voters.contains(&node) {
         return Ok(());
     }
-    // Any voter may be the next leader. The first release reports only its log's size.
+    // Any voter may be the next leader. A node of Synod's first release reports only its log's size.
     if log.map_or(info.log_bytes >= info.log_bytes_max, |log| log.refuses.is_some()) {
         return Err(Obstacle::NoRoom(node, group));
     }
@@ -179,7 +179,7 @@ fn first_lag(replicas: &[(NodeId, &GroupInfoV1)], before: &Survey, leader: &Grou
 }
 
 /// Finds two replicas with the same applied slot but different checksums. One of them is about to stop.
-pub(super) fn differing(survey: &Survey) -> Option<Obstacle> {
+pub(super) fn find_divergence(survey: &Survey) -> Option<Obstacle> {
     let mut seen = BTreeMap::new();
     let replicas = survey.answers().flat_map(|up| up.groups.iter().map(|info| (up.node, info)));
     replicas.filter(|(_, info)| !info.witness).find_map(|(node, info)| {

@@ -34,7 +34,7 @@ impl Ranged for Axis {
     }
 }
 
-/// From 0 to a round number that `most` does not exceed.
+/// An axis from 0 to a round number that is at least `most`.
 pub(super) fn linear_axis(most: f64) -> Axis {
     let most = if 0.0 < most { most } else { 1.0 };
     let step = round_step(most / (LABELS_MAX - 2) as f64);
@@ -50,7 +50,7 @@ pub(super) fn time_axis(end: u32) -> Axis {
     Axis { range: 0.0..end, labels }
 }
 
-/// Logarithms of latencies in microseconds, from a round one below all of them to a round one above.
+/// A logarithmic axis that covers all latencies (in microseconds), and ends at round values.
 pub(super) fn latency_axis(latencies_us: impl Iterator<Item = f64>) -> Axis {
     let (least, most) = latencies_us
         .map(|us| us.max(1e-3))
@@ -80,7 +80,7 @@ fn round_step(step: f64) -> f64 {
         .unwrap_or(10.0 * power)
 }
 
-/// 0%, 90%, 99%, 99.9% and so on.
+/// The percentile with this many nines: 0%, 90%, 99%, 99.9% and so on.
 pub(super) fn nines_label(nines: f64) -> String {
     let nines = nines.round().clamp(0.0, 12.0);
     let decimals = (nines as usize).saturating_sub(2);
@@ -111,7 +111,7 @@ pub(super) fn time_label(seconds: f64) -> String {
     format!("{} s", short(seconds))
 }
 
-/// At most two digits after the point, without trailing zeros.
+/// Formats a number with at most two decimals and no trailing zeros.
 fn short(number: f64) -> String {
     format!("{}", (number * 100.0).round() / 100.0)
 }

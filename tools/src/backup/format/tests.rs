@@ -43,9 +43,9 @@ fn small() -> (Vec<Vec<u8>>, Vec<u8>) {
 /// Where the blocks of [`small`] begin, and its end.
 const PLACES: [usize; 4] = {
     let first = HEADER_BYTES;
-    let second = first + HEAD_BYTES + 2 * LENGTH_BYTES + 3;
-    let third = second + HEAD_BYTES + LENGTH_BYTES + BLOCK_BYTES_MAX;
-    [first, second, third, third + HEAD_BYTES + LENGTH_BYTES + 3]
+    let second = first + BLOCK_HEADER_BYTES + 2 * LENGTH_BYTES + 3;
+    let third = second + BLOCK_HEADER_BYTES + LENGTH_BYTES + BLOCK_BYTES_MAX;
+    [first, second, third, third + BLOCK_HEADER_BYTES + LENGTH_BYTES + 3]
 };
 /// How many entries come before each place.
 const BEFORE: [usize; 4] = [0, 2, 3, 4];
@@ -72,7 +72,7 @@ fn the_bytes_are_those_of_the_table() {
 #[test]
 fn a_cut_is_noticed_wherever_it_is() {
     let (entries, file) = small();
-    assert_eq!(file.len(), PLACES[3] + HEAD_BYTES);
+    assert_eq!(file.len(), PLACES[3] + BLOCK_HEADER_BYTES);
     assert!(read(&file).1.is_none());
     // Within the large entry, one place is as good as another.
     for length in (0..PLACES[1] + 100).chain(PLACES[2] - 100..file.len()) {
@@ -186,7 +186,7 @@ fn an_index_that_no_group_has_is_refused() {
 fn a_block_is_full_of_empty_entries_or_has_one_of_64_mebibytes() {
     let entries = vec![b""; BLOCK_BYTES_MAX / LENGTH_BYTES + 1];
     let file = export(&entries);
-    assert_eq!(file.len(), HEADER_BYTES + BLOCK_BYTES_MAX + LENGTH_BYTES + 3 * HEAD_BYTES);
+    assert_eq!(file.len(), HEADER_BYTES + BLOCK_BYTES_MAX + LENGTH_BYTES + 3 * BLOCK_HEADER_BYTES);
     assert_eq!(read(&file).0, entries);
     let largest = [vec![1; LARGE_ENTRY_BYTES_MAX]];
     let (found, broken) = read(&export(&largest));
