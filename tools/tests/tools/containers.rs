@@ -73,7 +73,7 @@ impl Deployment {
 
     fn exec(&self, index: usize, words: &[impl AsRef<std::ffi::OsStr>]) -> Running {
         let Container { hostname, mount_path, user, variables, .. } = &self.containers[index];
-        let enter = self.network.enter_words(index as NodeId + 1);
+        let enter = self.network.command_prefix(index as NodeId + 1);
         let mut command = Command::new(&enter[0]);
         command.args(&enter[1..]).args(["unshare", "--mount", "--uts", "sh", "-ec", ENTER, "enter"]);
         command.args([arg(self.volumes.path()), hostname, mount_path, user, SYNOD]).args(variables).args(words);
