@@ -303,7 +303,9 @@ impl Shard {
                 return;
             }
             // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-            let may_have = |peer: usize| self.peers[peer].connection.is_some() && !has_trimmed(peer);
+            // After a restart, a peer that has not connected yet may be about to.
+            let may_respond = |peer: usize| self.peers[peer].connection.is_some() || !self.peers[peer].has_connected;
+            let may_have = |peer: usize| may_respond(peer) && !has_trimmed(peer);
             if now_ns < since_ns + ENTRY_FETCH_TIMEOUT_NS && replica_peers.into_iter().any(may_have) {
                 return;
             }
