@@ -213,7 +213,7 @@ fn a_backup_that_cannot_be_written_leaves_the_previous_one() {
     let limited = ["-c", "trap '' XFSZ; ulimit -f 100; exec \"$@\"", "sh", SYNOD, "kv", "backup", arg(&file), &store];
     run_as(Path::new("sh"), &limited, b"").check_failure(&["backup: File too large"]);
     assert!(std::fs::read(&file).unwrap() == previous && !file.with_extension("partial").exists());
-    check(&["kv", "restore", "--check", arg(&cluster.config_file(1))], &["at byte 0: this is no backup"]);
+    check(&["kv", "restore", "--check", arg(&cluster.config_file(1))], &["at byte 0: not a backup"]);
     check(&["kv", "restore", arg(&file), &store], &["has keys, 2 in all"]);
 }
 

@@ -16,6 +16,8 @@ fn time_out(shard: &mut Shard, idx: GroupIdx) {
 #[test]
 fn a_transfer_that_interrupts_a_queued_election_leaks_no_place_in_the_limit() {
     let (mut shard, idx) = (started_with(1), GroupIdx::new(0));
+    // Only this group has a timer, not the catalog.
+    shard.leadership.cancel_election(GroupIdx::new(1), &mut shard.groups);
     shard.leadership.elections.max = 0;
     time_out(&mut shard, idx);
     let ballot = |round| Ballot { round, member: MemberId(2) };
