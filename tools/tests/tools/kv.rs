@@ -214,7 +214,7 @@ fn a_backup_that_cannot_be_written_leaves_the_previous_one() {
     run_as(Path::new("sh"), &limited, b"").check_failure(&["backup: File too large"]);
     assert!(std::fs::read(&file).unwrap() == previous && !file.with_extension("partial").exists());
     check(&["kv", "restore", "--check", arg(&cluster.config_file(1))], &["at byte 0: not a backup"]);
-    check(&["kv", "restore", arg(&file), &store], &["has keys, 2 in all"]);
+    check(&["kv", "restore", arg(&file), &store], &["must be empty, but has 2 keys"]);
 }
 
 #[test]
