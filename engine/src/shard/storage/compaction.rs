@@ -242,10 +242,10 @@ impl Storage {
                     let location = SlotLocation { generation, offset, bytes, ballot: ballot.pack() };
                     self.index.insert(group.ids.uid, slot.0, location);
                 }
-                TrackedRecord::Base { slot, next_index, written }
-                | TrackedRecord::State { slot, next_index, written } => {
+                TrackedRecord::Base { slot, next_index, written } => {
                     group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
                 }
+                TrackedRecord::State { .. } => unreachable!("compaction writes no summaries"),
             }
         }
         for (idx, uid, to) in batch.completed {
@@ -396,26 +396,24 @@ impl Storage {
         Ok(open.id)
     }
 
-    /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
-    pub(super) fn record_locations(
+    /// Records the location of a tracked record, once its frame's location is known. The values that precede the
+    /// record must be counted in [`GroupRecords`](super::records::GroupRecords) already.
+    pub(super) fn record_location(
         &mut self,
-        tracked: &[(GroupIdx, TrackedRecord, RecordSpan)],
+        &(idx, tracked, span): &(GroupIdx, TrackedRecord, RecordSpan),
         (generation, offset): (u64, u64),
         sequence: u64,
         groups: &mut Groups,
     ) {
-        for (idx, tracked, span) in tracked {
-            let location =
-                RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
-            match *tracked {
-                TrackedRecord::State { slot, next_index, written } => {
-                    let anchor = Anchor { slot, next_index, written, location, sequence };
-                    groups[*idx].retention.anchors.insert(anchor);
-                    self.retention.last_scan.last_summary_frame = sequence;
-                }
-                TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
-                    self.compaction.pending_locations.push((*idx, *tracked, location, sequence))
-                }
+        let location = RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
+        match tracked {
+            TrackedRecord::State { slot, next_index } => {
+                let Group { records, retention, .. } = &mut groups[idx];
+                retention.anchors.insert(Anchor { slot, next_index, written: records.written, location, sequence });
+                self.retention.last_scan.last_summary_frame = sequence;
+            }
+            TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
+                self.compaction.pending_locations.push((idx, tracked, location, sequence));
             }
         }
     }

@@ -38,8 +38,9 @@ pub(super) struct FramedValue {
 /// A record whose WAL location must be remembered.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TrackedRecord {
-    /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor).
-    State { slot: Slot, next_index: u64, written: u64 },
+    /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor). Its byte count is known only when
+    /// the frame is submitted, because the values before it may be in open frames.
+    State { slot: Slot, next_index: u64 },
     /// The group's state after a slot, rewritten by compaction ahead of the values it copies.
     Base { slot: Slot, next_index: u64, written: u64 },
     /// A compaction copy of a chosen value.
@@ -224,12 +225,14 @@ impl WalFrames {
     }
 
     /// The number of votes that wait for a WAL frame to become durable.
+    #[cfg(feature = "simulation")]
     pub(crate) fn waiting_votes(&self) -> usize {
         let waiters = self.open.iter().map(|f| &f.waiters).chain(self.in_flight.iter().map(|f| &f.waiters));
         waiters.map(|waiters| waiters.votes.len()).sum()
     }
 
     /// How many WAL frames are submitted but not yet durable.
+    #[cfg(feature = "simulation")]
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }

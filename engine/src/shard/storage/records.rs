@@ -264,7 +264,12 @@ impl Storage {
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
         let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
         let mut cached = Vec::with_capacity(open.values.len());
+        // In WAL order, so that an anchor counts exactly the values before it.
+        let mut tracked = open.tracked.iter().peekable();
         for value in &open.values {
+            while let Some(record) = tracked.next_if(|(.., span)| span.start < value.span.start) {
+                self.record_location(record, (generation, offset), sequence, groups);
+            }
             let (group, bytes) = (&mut groups[value.group], value.span.end - value.span.start);
             let offset = offset + u64::from(value.span.start);
             let location = SlotLocation { generation, offset, bytes, ballot: value.ballot.pack() };
@@ -278,6 +283,7 @@ impl Storage {
                 cached.push((value.group, value.slot));
             }
         }
+        tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
         self.cached.push_back(cached);
         for (peer, chunk) in open.sends {
             if !peers[peer as usize].push_bulk(chunk) {
@@ -288,7 +294,6 @@ impl Storage {
                 }
             }
         }
-        self.record_locations(&open.tracked, (generation, offset), sequence, groups);
         let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
         self.frames.in_flight.push_back(frame);
     }
@@ -329,18 +334,11 @@ impl Storage {
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
-    pub(crate) fn append_migrated(
-        &mut self,
-        idx: GroupIdx,
-        header: &RecordHeader,
-        body: &[u8],
-        groups: &Groups,
-    ) -> u64 {
-        let written = groups[idx].records.written;
+    pub(crate) fn append_migrated(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8]) -> u64 {
         let base = base_of(header, body).filter(|_| header.kind == kind::BASE);
         let (open, span) = self.frames.push(header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = base {
-            open.tracked.push((idx, TrackedRecord::State { slot, next_index, written }, span));
+            open.tracked.push((idx, TrackedRecord::State { slot, next_index }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
             let [slot, ballot, ..] = header.numbers;
@@ -370,7 +368,41 @@ impl Storage {
 impl Group {
     /// The anchor (a possible start of the group's log) for a summary written now.
     pub(super) fn anchor(&self) -> TrackedRecord {
-        let (slot, next_index) = (self.apply.entry_boundary(), self.apply.next_index);
-        TrackedRecord::State { slot, next_index, written: self.records.written }
+        TrackedRecord::State { slot: self.apply.entry_boundary(), next_index: self.apply.next_index }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::started_with;
+    use crate::state::payload::BATCH;
+
+    #[test]
+    fn an_anchor_counts_the_values_before_it_in_its_frame_and_no_others() {
+        let mut shard = started_with(1);
+        let idx = shard.groups.find(1).unwrap();
+        let (uid, before) = (shard.groups[idx].ids.uid, shard.groups[idx].records.written);
+        let append = |storage: &mut Storage, slot| {
+            let numbers = [slot, 0, 0, 0, 0, 0, 0];
+            let header = RecordHeader {
+                kind: kind::LEARNED,
+                flags: BATCH,
+                numbers,
+                body_len: 1000,
+                ..incarnation_header(uid, 0)
+            };
+            storage.append_migrated(idx, &header, &[7; 1000]);
+        };
+        append(&mut shard.storage, 1);
+        shard.groups[idx].apply.slot = Slot(1);
+        shard.storage.push_summary(idx, &shard.groups);
+        append(&mut shard.storage, 2);
+        shard.storage.submit_frame(false, &shard.cx, &mut shard.groups, &mut shard.peers);
+
+        let group = &shard.groups[idx];
+        let anchor = group.retention.anchors.at(Slot(1)).unwrap();
+        assert!(anchor.written >= before + 1000);
+        assert_eq!(anchor.written - before, group.records.written - anchor.written);
     }
 }

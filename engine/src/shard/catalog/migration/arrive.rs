@@ -75,16 +75,9 @@ impl Arriving {
 
 impl Catalog {
     /// Appends a record of an incoming group to the WAL.
-    pub(super) fn push_arriving(
-        &mut self,
-        id: GroupId,
-        header: &RecordHeader,
-        body: &[u8],
-        groups: &Groups,
-        storage: &mut Storage,
-    ) {
+    pub(super) fn push_arriving(&mut self, id: GroupId, header: &RecordHeader, body: &[u8], storage: &mut Storage) {
         let arriving = self.migrations.arriving.get_mut(&id).expect("the group is arriving");
-        arriving.frame = storage.append_migrated(arriving.idx, header, body, groups);
+        arriving.frame = storage.append_migrated(arriving.idx, header, body);
         arriving.recoverer.replay_unindexed(NO_LOCATION, header, body);
     }
 
@@ -94,7 +87,6 @@ impl Catalog {
         number: u64,
         records: Vec<(RecordHeader, Vec<u8>)>,
         last: bool,
-        groups: &Groups,
         storage: &mut Storage,
     ) {
         let Some(arriving) = self.migrations.arriving.get_mut(&id).filter(|arriving| arriving.number == number) else {
@@ -103,7 +95,7 @@ impl Catalog {
         debug_assert!(matches!(arriving.stage, ArrivalStage::AwaitingRecords), "records are sent only on request");
         arriving.stage = ArrivalStage::Persisting { last };
         for (header, body) in records {
-            self.push_arriving(id, &header, &body, groups, storage);
+            self.push_arriving(id, &header, &body, storage);
         }
     }
 
