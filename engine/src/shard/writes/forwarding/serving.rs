@@ -206,7 +206,9 @@ pub(super) fn obstacle_to_request(
 ) -> Option<Obstacle> {
     let apply = &groups[idx].apply;
     debug_assert!(matches!(status, RequestStatus::First | RequestStatus::Follows(_)));
-    let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
+    // The group's summary must fit a WAL frame, with room for the clients whose first request is in flight.
+    let clients_max = REQUEST_CLIENTS_MAX.min(storage.writer().frame_bytes_max() / 2 / REQUEST_BYTES as usize);
+    let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= clients_max);
     let replicas = peers.replica_peers(&groups[idx]);
     let highest_node_with = |support| {
         let matching = replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == support);
