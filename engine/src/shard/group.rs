@@ -4,6 +4,8 @@
 //! - A batch of a session, or with a large entry, is never shared with other proposals.
 //! - The WAL keeps every slot after [`GroupRetention::reclaimed_to`].
 
+use std::mem::offset_of;
+
 use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Replica, Slot};
@@ -230,6 +232,11 @@ pub(crate) struct PendingWork {
     /// Records not yet durable, entries not yet applied, or a checkpoint in progress.
     pub(crate) state: bool,
 }
+
+/// The first offset in [`Group`] that every event reads, for prefetching.
+pub(crate) const EVENT_START: usize = offset_of!(Group, proposals) + GroupProposals::EVENT_START;
+/// The offset of the only field after [`Group::replica`] that an event touches when it chooses a slot.
+pub(crate) const CHOSEN_FLAG: usize = offset_of!(Group, delivery) + GroupDelivery::CHOSEN_FLAG;
 
 impl Group {
     /// The group's unfinished work. It decides whether the group may migrate or be deleted, and the simulator checks

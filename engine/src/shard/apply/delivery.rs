@@ -99,6 +99,9 @@ pub(crate) struct GroupDelivery {
 }
 
 impl GroupDelivery {
+    /// The offset of the only field that choosing a slot touches.
+    pub(crate) const CHOSEN_FLAG: usize = std::mem::offset_of!(Self, has_chosen_slots);
+
     /// `restored` is the index of the checkpoint from which the state machine was restored, or 0.
     pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
         let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);

@@ -9,7 +9,7 @@ use std::mem::offset_of;
 use synod_core::{Body, Replica};
 
 use super::Groups;
-use crate::shard::group::Group;
+use crate::shard::group::{CHOSEN_FLAG, EVENT_START, Group};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
@@ -21,12 +21,10 @@ const LINE_BYTES: usize = 64;
 /// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// The first offset in `Group` that every event reads: the batches in flight, at the end of `Group::proposals`.
-const EVENT_START: usize = offset_of!(Group, ids) - size_of::<VecDeque<()>>();
 /// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
 const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
-const _: () = assert!(offset_of!(Group, ids) < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
+const _: () = assert!(EVENT_START < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
 
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
@@ -93,13 +91,19 @@ impl Group {
             _ => None,
         };
         match (work, stage) {
-            (PrefetchFor::Event, 0) => fields(EVENT_START, HOT_END),
+            (PrefetchFor::Event, 0) => {
+                fields(EVENT_START, HOT_END);
+                fields(CHOSEN_FLAG, CHOSEN_FLAG + 1);
+            }
             (PrefetchFor::Durable, 0) => {
                 fields(EVENT_START, ROLE_END);
                 fetch_one(self.checkpoints.restore());
             }
             (PrefetchFor::Durable, _) if self.proposals.in_flight().is_empty() => {}
-            (PrefetchFor::Durable, 1) => fields(ROLE_END, HOT_END),
+            (PrefetchFor::Durable, 1) => {
+                fields(ROLE_END, HOT_END);
+                fields(CHOSEN_FLAG, CHOSEN_FLAG + 1);
+            }
             (PrefetchFor::Event | PrefetchFor::Durable, _) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);

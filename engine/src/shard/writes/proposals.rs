@@ -56,7 +56,7 @@ pub(crate) struct Proposals {
     pub(super) deferring: Vec<GroupIdx>,
 }
 
-/// A group's proposals, from the open batch to the outcome. Every event reads the last field, so it comes last.
+/// A group's proposals, from the open batch to the outcome. The fields that every event reads come last.
 #[derive(Default)]
 #[repr(C)]
 pub(crate) struct GroupProposals {
@@ -72,6 +72,9 @@ pub(crate) struct GroupProposals {
 }
 
 impl GroupProposals {
+    /// The offset of the first field that every event reads.
+    pub(crate) const EVENT_START: usize = std::mem::offset_of!(Self, dirty);
+
     pub(crate) fn new(machine: Option<&dyn StateMachine>) -> Self {
         Self { rewrites_proposals: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
     }
