@@ -64,6 +64,9 @@ pub enum Command {
     /// Run replicas on this host under load, verify their logs, and report.
     #[command(after_long_help = EXAMPLES, after_help = "`--help` shows examples and explains the numbers.")]
     Local(LocalArgs),
+    /// The subcommands that work on reports.
+    #[command(flatten)]
+    Analysis(crate::analysis::Command),
     /// Measure the cost of compaction, idle groups, restarts, checkpoints and catch-up, with three nodes in one process.
     Upkeep(crate::upkeep::Args),
     /// A replica process of `local`.
@@ -139,6 +142,9 @@ pub struct LocalArgs {
     /// Where to write the latencies, for HdrHistogram plotters [default: DIR/report.hgrm]
     #[arg(long, value_name = "FILE")]
     pub hgrm: Option<PathBuf>,
+    /// Where to write each second's latencies, as HdrHistogram's interval log [default: DIR/report.hlog]
+    #[arg(long, value_name = "FILE")]
+    pub hlog: Option<PathBuf>,
     /// Where to write the report as one HTML page [default: DIR/report.html]
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
@@ -184,6 +190,8 @@ pub struct Outputs {
     pub json: PathBuf,
     /// The latency percentiles, in the text format of HdrHistogram plotters.
     pub hgrm: PathBuf,
+    /// The latencies of each second, as HdrHistogram's interval log.
+    pub hlog: PathBuf,
     /// The HTML page.
     pub html: PathBuf,
 }
@@ -191,8 +199,8 @@ pub struct Outputs {
 impl Outputs {
     /// Each report file, with the name of the flag that sets it.
     #[must_use]
-    pub fn named(&self) -> [(&'static str, &Path); 3] {
-        [("json", &self.json), ("hgrm", &self.hgrm), ("html", &self.html)]
+    pub fn named(&self) -> [(&'static str, &Path); 4] {
+        [("json", &self.json), ("hgrm", &self.hgrm), ("hlog", &self.hlog), ("html", &self.html)]
     }
 }
 
@@ -228,6 +236,7 @@ impl LocalArgs {
         let outputs = Outputs {
             json: at(self.json, "report.json"),
             hgrm: at(self.hgrm, "report.hgrm"),
+            hlog: at(self.hlog, "report.hlog"),
             html: at(self.html, "report.html"),
         };
         if conditions.groups < conditions.shards.into() {

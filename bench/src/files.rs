@@ -314,7 +314,7 @@ mod tests {
     fn reports_are_written_and_a_missing_place_is_named() {
         let root = temporary();
         let at = |name: &str| root.path().join(name);
-        let outputs = Outputs { json: at("r.json"), hgrm: at("r.hgrm"), html: at("r.html") };
+        let outputs = Outputs { json: at("r.json"), hgrm: at("r.hgrm"), hlog: at("r.hlog"), html: at("r.html") };
         let (report, latencies) = (crate::report::sample::full(), crate::report::sample::histogram());
         write_reports(&report, &latencies, &outputs).unwrap();
         let json = fs::read_to_string(&outputs.json).unwrap();

@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod analysis;
 pub mod args;
 mod bare_channel;
 pub mod child;
@@ -25,6 +26,7 @@ pub mod histogram;
 pub mod html;
 pub mod live;
 pub mod load;
+pub mod load_results;
 pub mod local;
 pub mod messages;
 pub mod pace;

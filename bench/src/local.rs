@@ -19,7 +19,9 @@ use crate::files::{FilesError, RunDir, prepare_reports, write_reports};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
 use crate::messages::{PhaseTimes, Sample};
-use crate::report::{Event, Host, LatencyUs, PhaseUs, PhasesUs, ReplicaMemory, Report, Second, Verification};
+use crate::report::{
+    Event, EventKind, Host, LatencyUs, PhaseUs, PhasesUs, ReplicaMemory, Report, Second, Verification,
+};
 use crate::stalls::StallMonitor;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
@@ -71,6 +73,7 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
 
     let Run { mut report, latencies, .. } = run;
     report.latency_us = LatencyUs::from(&latencies);
+    report.histogram = Some(latencies.clone());
     report.verification = Verification::from(&verdict);
     write_reports(&report, &latencies, &plan.outputs)?;
     let files = plan.outputs.named().map(|(_, path)| path);
@@ -185,6 +188,7 @@ impl Run<'_> {
                 p50_us: sample.latencies.quantile_us(0.5),
                 p99_us: sample.latencies.quantile_us(0.99),
                 errors: sample.unknown + sample.refused,
+                histogram: Some(sample.latencies.into()),
             });
             (second, last) = (second + 1, now);
             if end <= next_second {
@@ -212,7 +216,7 @@ impl Run<'_> {
     fn event(&mut self, start: Instant, what: String) {
         self.live.note(&what);
         let at_seconds = (start.elapsed().as_secs_f64() * 1e3).round() / 1e3;
-        self.report.events.push(Event { at_seconds, what });
+        self.report.events.push(Event { at_seconds, what, kind: EventKind::Other });
     }
 
     fn phases(&mut self, cluster: &mut Cluster) -> Result<(), LocalError> {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use synod_bench::args::{Cli, Command};
-use synod_bench::{client_load, local, replica, upkeep};
+use synod_bench::{analysis, client_load, local, replica, upkeep};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -19,6 +19,7 @@ fn main() -> ExitCode {
                 Err(error) => eprintln!("synod-bench: {error}"),
             }
         }
+        Command::Analysis(command) => return analysis::run(command, &command_line()),
         Command::Upkeep(args) => match upkeep::run(&args) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => eprintln!("synod-bench: {error}"),

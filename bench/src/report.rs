@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::conditions::{Conditions, Durability};
 use crate::histogram::LatencyHistogram;
+use crate::load_results::LoadResults;
 use crate::stalls::Stalls;
 use crate::verify::Verdict;
 
@@ -22,6 +23,12 @@ pub struct Report {
     pub version: String,
     /// The command line that repeats the run.
     pub command: String,
+    /// The user's name for the run.
+    #[serde(default)]
+    pub label: Option<String>,
+    /// When the measurement began, in seconds since 1970.
+    #[serde(default)]
+    pub started_unix_seconds: Option<f64>,
     /// The run's parameters, as flat JSON keys.
     #[serde(flatten)]
     pub conditions: Conditions,
@@ -59,8 +66,14 @@ pub struct Report {
     pub memory: Vec<ReplicaMemory>,
     /// Throughput and latency for each second of the measurement.
     pub timeline: Vec<Second>,
-    /// Node kills and restarts during the measurement.
+    /// Events during the measurement that can explain a change in latency, in time order.
     pub events: Vec<Event>,
+    /// The histogram behind `latency_us`.
+    #[serde(default)]
+    pub histogram: Option<LatencyHistogram>,
+    /// The results of readers, and the limits of the load generator, as flat keys.
+    #[serde(flatten)]
+    pub load_results: LoadResults,
 }
 
 impl Report {
@@ -70,6 +83,8 @@ impl Report {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command,
+            label: None,
+            started_unix_seconds: None,
             conditions,
             durability,
             machine,
@@ -88,6 +103,8 @@ impl Report {
             memory: Vec::new(),
             timeline: Vec::new(),
             events: Vec::new(),
+            histogram: None,
+            load_results: LoadResults::default(),
         }
     }
 
@@ -357,7 +374,7 @@ pub struct ReplicaMemory {
 }
 
 /// Throughput and latency in one second of the measurement.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Second {
     /// Seconds since the measurement began; the first is 0.
     pub second: u32,
@@ -369,15 +386,37 @@ pub struct Second {
     pub p99_us: Option<f64>,
     /// Proposals rejected or of unknown outcome in this second.
     pub errors: u64,
+    /// This second's latencies, in the text form of [`LatencyHistogram`], which is far smaller than the histogram.
+    #[serde(default)]
+    pub histogram: Option<String>,
 }
 
-/// A node kill or restart.
+/// The kind of an [`Event`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    /// A replica won an election.
+    Election,
+    /// A replica took a checkpoint.
+    Checkpoint,
+    /// The load generator's host paused.
+    Pause,
+    /// Any other event, such as the kill or restart of a node.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// An event during the measurement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// Seconds since the measurement began.
     pub at_seconds: f64,
     /// A description of the event.
     pub what: String,
+    /// The kind of event.
+    #[serde(default)]
+    pub kind: EventKind,
 }
 
 fn round3(number: f64) -> f64 {

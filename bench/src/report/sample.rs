@@ -70,6 +70,7 @@ pub(crate) fn full() -> Report {
         .collect();
     report.timeline = (0..10)
         .map(|second| Second {
+            histogram: None,
             second,
             commits: [401_200, 411_873, 405_519, 409_004, 398_771, 407_312, 21_043, 361_900, 404_021, 402_800]
                 [second as usize],
@@ -79,8 +80,8 @@ pub(crate) fn full() -> Report {
         })
         .collect();
     report.events = vec![
-        Event { at_seconds: 6.0, what: "killed node 1, a leader".into() },
-        Event { at_seconds: 7.2, what: "restarted node 1".into() },
+        Event { at_seconds: 6.0, what: "killed node 1, a leader".into(), kind: EventKind::Other },
+        Event { at_seconds: 7.2, what: "restarted node 1".into(), kind: EventKind::Other },
     ];
     report
 }
