@@ -77,8 +77,9 @@ fn head(report: &Report) -> String {
     let gist = lines.next().unwrap_or_default();
     let rest: String = lines.map(|line| format!("<li>{line}</li>")).collect();
     let rest = if rest.is_empty() { rest } else { format!("<ul>{rest}</ul>") };
+    let label = report.label.as_deref().map_or_else(String::new, |label| format!(": {}", escape(label)));
     format!(
-        "<header>\n<h1>synod-bench</h1>\n{}</header>\n<section class=\"verdict {class}\"><strong>{gist}</strong>{rest}</section>\n",
+        "<header>\n<h1>synod-bench{label}</h1>\n{}</header>\n<section class=\"verdict {class}\"><strong>{gist}</strong>{rest}</section>\n",
         sentences.concat()
     )
 }
@@ -183,8 +184,13 @@ fn conditions(report: &Report) -> String {
         ("CPUs", count(report.machine.cpus.map(u64::from))),
         ("kernel", report.machine.kernel.clone().unwrap_or_else(|| ABSENT.to_owned())),
     ];
-    let rows: String =
-        rows.iter().map(|(name, value)| format!("<tr><th>{name}</th><td>{}</td></tr>\n", escape(value))).collect();
+    let rows: String = report
+        .load_results
+        .rows()
+        .iter()
+        .chain(&rows)
+        .map(|(name, value)| format!("<tr><th>{name}</th><td>{}</td></tr>\n", escape(value)))
+        .collect();
     format!("<section>\n<h2>Conditions</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
 }
 

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// A real report of release 3b0b169.
+pub(crate) const RELEASED: &str = include_str!("../../tests/golden/report-3b0b169.json");
+
 fn phase(p50: f64, p99: f64, mean: f64) -> PhaseUs {
     PhaseUs { p50: Some(p50), p99: Some(p99), mean: Some(mean) }
 }

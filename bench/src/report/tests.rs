@@ -7,16 +7,16 @@ fn keys(value: &serde_json::Value) -> Vec<&str> {
 }
 
 #[test]
-fn keys_are_golden_and_do_not_depend_on_what_was_measured() {
-    let golden = "acked acked_twice alien clean client command commits commits_per_second copies cpu_seconds \
-        disk duplicated durability elections events groups io kill_leader_after latency_us leaders lost machine \
-        measured_seconds megabytes_per_second memory payload phases_us rate refused reordered replicas replicas_agree \
-        retain_mib seconds shards spin_us stalls state_machine sync timeline tls unknown unknown_applied untracked version violations warmup window \
-        written_bytes";
-    let golden: Vec<_> = golden.split_whitespace().collect();
-    for report in [sample::empty(), sample::full()] {
-        let json = serde_json::to_value(&report).unwrap();
-        assert_eq!(keys(&json), golden);
+fn released_keys_stay_and_keys_do_not_depend_on_what_was_measured() {
+    let released: serde_json::Value = serde_json::from_str(sample::RELEASED).unwrap();
+    let [empty, full] = [sample::empty(), sample::full()].map(|report| serde_json::to_value(report).unwrap());
+    assert_eq!(keys(&empty), keys(&full));
+    for path in ["", "/machine", "/stalls", "/memory/0", "/timeline/0"] {
+        for key in keys(released.pointer(path).unwrap()) {
+            assert!(full.pointer(&format!("{path}/{key}")).is_some(), "{path}/{key} is gone");
+        }
+    }
+    for json in [empty, full] {
         assert_eq!(keys(&json["latency_us"]), ["max", "mean", "p50", "p90", "p99", "p999", "p9999"]);
         let mut phases: Vec<_> = Phase::ALL.iter().map(|phase| phase.name()).collect();
         phases.sort_unstable();
@@ -130,4 +130,14 @@ fn tmpfs_is_named() {
     let mut report = sample::full();
     report.durability = Durability::None;
     assert!(report.text(&[]).contains("durability: none (the directory is on tmpfs"));
+}
+
+#[test]
+fn the_label_and_the_results_of_the_load_are_shown() {
+    let mut report = sample::full();
+    report.label = Some("new\x1b[2J\ndisk".into());
+    report.load_results.partial = Some("interrupted after 3 s".into());
+    let text = report.text(&[]);
+    assert!(text.lines().next().unwrap().ends_with(": new\\u{1b}[2J\\ndisk"), "{text}");
+    assert!(text.contains("interrupted after 3 s"), "{text}");
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{Phase, Report};
 use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
-use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, seconds, thousands};
+use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, printable, seconds, thousands};
 use crate::stalls::Stalls;
 
 const COLUMN: usize = 10;
@@ -77,7 +77,8 @@ fn durability_and_host(report: &Report) -> String {
 }
 
 fn conditions(report: &Report) -> String {
-    let mut out = format!("synod-bench {}\n", report.version);
+    let label = report.label.as_deref().map_or_else(String::new, |label| format!(": {}", printable(label)));
+    let mut out = format!("synod-bench {}{label}\n", report.version);
     for sentence in setting(report) {
         line(&mut out, format_args!("  {sentence}"));
     }
@@ -136,6 +137,9 @@ fn cost(report: &Report) -> String {
         report.memory.iter().map(|usage| format!("node {}: {}", usage.node, mebibytes(usage.rss_bytes))).collect();
     let memory = if memory.is_empty() { ABSENT.to_owned() } else { memory.join("    ") };
     line(&mut out, format_args!("  memory    {memory}"));
+    for (name, value) in report.load_results.rows() {
+        line(&mut out, format_args!("  {name:<9} {}", printable(&value)));
+    }
     for event in &report.events {
         line(&mut out, format_args!("  at {:>6} s  {}", decimal(event.at_seconds, 1), event.what));
     }
