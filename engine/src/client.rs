@@ -2,7 +2,8 @@
 //!
 //! [`AsyncClient`] submits, reads and tails logs, with many calls in flight. The blocking [`Client`] appends in
 //! sessions and runs admin commands; its [`Appender`] pipelines batches. [`NodeClient`] is a single blocking connection
-//! to one node. A [`Connector`] adds TLS to any of them. Every error has an [`ErrorKind`].
+//! to one node, and [`PolledClient`] a non-blocking one. A [`Connector`] adds TLS to any of them.
+//! Every error has an [`ErrorKind`].
 
 mod admin;
 mod appender;
@@ -16,6 +17,7 @@ pub(crate) mod message;
 mod node_client;
 mod nodes;
 pub(crate) mod placement;
+mod polled_client;
 pub mod protocol;
 mod retry;
 pub(crate) mod roles;
@@ -40,6 +42,7 @@ use log_requests::{LogReply, LogRequest};
 use message::Response;
 pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
+pub use polled_client::PolledClient;
 use protocol::{ReplyV1, Request};
 
 /// The default timeout of a call, including retries.

@@ -104,6 +104,8 @@ pub use api::router::Router;
 pub use api::submit::{RequestId, SubmitError};
 pub use clock::{now_ns, time_text, uptime};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
+#[doc(hidden)]
+pub use config::typed_file::read as read_toml;
 pub use config::{
     Cluster, ClusterConfig, Config, ConfigError, DiskBackend, IoDriver, LoneWrite, Member, MetricsConfig, Sync,
     TlsConfig,

@@ -10,6 +10,7 @@
 //! ones skip, and missing values are read as 0.
 
 mod admin;
+mod statistics;
 
 use super::protocol::SHARDS;
 use crate::api::keep::Keep;
@@ -19,6 +20,7 @@ use crate::config::IoDriver;
 use crate::monitoring::ReplicaHealth;
 use crate::state::compact;
 pub use admin::{AdminReply, AdminRequest};
+pub use statistics::ShardStatistics;
 
 const KEEP: u8 = 100;
 const LOGS: u8 = 101;
@@ -33,6 +35,7 @@ const DROP_GROUP: u8 = 109;
 const HOLD: u8 = 110;
 // Operations 111 and 112, and response kinds 8 to 14, are defined in `submissions`.
 const ADMIN: u8 = 120;
+const STATISTICS: u8 = 121;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
@@ -43,6 +46,7 @@ const REPLY_PEERS: u64 = 5;
 const REPLY_HEALTH: u64 = 6;
 const REPLY_LAYOUT: u64 = 7;
 const REPLY_ADMIN: u64 = 20;
+const REPLY_STATISTICS: u64 = 21;
 
 /// The maximum length of a reader's name.
 pub const READER_NAME_BYTES_MAX: usize = 256;
@@ -160,6 +164,11 @@ pub enum LogRequest {
         /// The step of the admin command.
         request: AdminRequest,
     },
+    /// Get a shard's commit latencies. The response is [`LogReply::Statistics`].
+    Statistics {
+        /// [`SHARDS`] plus the shard's number.
+        group: GroupId,
+    },
 }
 
 impl LogRequest {
@@ -168,7 +177,7 @@ impl LogRequest {
         match self {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
-            Self::Hold { group, .. } => *group,
+            Self::Hold { group, .. } | Self::Statistics { group } => *group,
             Self::Peers | Self::Health => SHARDS,
             Self::Place { order, .. } => order.key(),
             Self::Layout { group, .. } | Self::DropGroup { group, .. } | Self::Admin { group, .. } => *group,
@@ -186,6 +195,7 @@ impl LogRequest {
             Self::Hold { lease_ms, .. } => (HOLD, Some((*lease_ms).into()), ""),
             Self::Peers => (PEERS, None, ""),
             Self::Health => (HEALTH, None, ""),
+            Self::Statistics { .. } => (STATISTICS, None, ""),
             Self::Place { .. } => (PLACE, None, ""),
             Self::Admin { .. } => (ADMIN, None, ""),
             Self::Layout { .. } => (LAYOUT, None, ""),
@@ -222,6 +232,7 @@ impl LogRequest {
             }
             PEERS => Self::Peers,
             HEALTH => Self::Health,
+            STATISTICS => Self::Statistics { group },
             PLACE => {
                 let (order, wait_ms): (Order, u32) = compact::decode(std::mem::take(&mut rest))?;
                 (order.key() == group).then_some(Self::Place { order, wait_ms })?
@@ -411,6 +422,8 @@ pub enum LogReply {
     },
     /// The outcome of a step of an admin command.
     Admin(AdminReply),
+    /// A shard's commit latencies.
+    Statistics(ShardStatistics),
 }
 
 impl LogReply {
@@ -425,12 +438,14 @@ impl LogReply {
             Self::Health { .. } => REPLY_HEALTH,
             Self::Layout { .. } => REPLY_LAYOUT,
             Self::Admin(_) => REPLY_ADMIN,
+            Self::Statistics(_) => REPLY_STATISTICS,
         };
         let mut out = MAGIC.to_vec();
         put(&mut out, &[kind]);
         match self {
             Self::Done => {}
             Self::Admin(reply) => out.extend(compact::encode(reply)),
+            Self::Statistics(statistics) => out.extend(compact::encode(statistics)),
             Self::Layout { layout } => out.extend(compact::encode(layout)),
             Self::Failed { text } => out.extend_from_slice(text.as_bytes()),
             Self::Logs { logs } => {
@@ -477,6 +492,7 @@ impl LogReply {
         let reply = match take(&mut rest)? {
             DONE => Self::Done,
             REPLY_ADMIN => Self::Admin(compact::decode(std::mem::take(&mut rest))?),
+            REPLY_STATISTICS => Self::Statistics(compact::decode(std::mem::take(&mut rest))?),
             REPLY_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
             FAILED => Self::Failed { text: take_text(&mut rest)? },
             REPLY_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },

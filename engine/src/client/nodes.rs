@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::unexpected;
-use super::log_requests::{LogReply, LogRequest, NodeHealth, PeerInfo};
+use super::log_requests::{LogReply, LogRequest, NodeHealth, PeerInfo, ShardStatistics};
 use super::protocol::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request, SHARDS};
 use super::{CONNECT_TIMEOUT, Client, ClientError, next_page};
 use crate::api::membership::Membership;
@@ -129,6 +129,19 @@ impl Client {
             LogReply::Health { health } => Ok(health),
             reply => Err(unexpected(node, &reply)),
         }
+    }
+
+    /// Fetches the statistics of each of a node's shards.
+    ///
+    /// # Errors
+    /// If the node does not respond, or runs an older release.
+    pub fn statistics(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<ShardStatistics>, ClientError> {
+        let shards = self.shards(node, timeout)?;
+        let of_shard = |shard| match self.call_log(node, &LogRequest::Statistics { group: SHARDS + shard }, timeout)? {
+            LogReply::Statistics(statistics) => Ok(statistics),
+            reply => Err(unexpected(node, &reply)),
+        };
+        (0..shards).map(of_shard).collect()
     }
 
     /// Registers `member` with `node`, which propagates the registration to its peers. Returns the registration now in

@@ -478,6 +478,25 @@ impl Request {
     }
 }
 
+/// Appends the encoding of a [`Request::Append`] outside a session, whose entries `write` appends one by one.
+pub(super) fn encode_append_with(
+    out: &mut Vec<u8>,
+    group: GroupId,
+    count: usize,
+    mut write: impl FnMut(usize, &mut Vec<u8>),
+) {
+    out.extend_from_slice([u64::from(APPEND), group, 0, 0].map(u64::to_le_bytes).as_flattened());
+    out.extend_from_slice(&(count as u32).to_le_bytes());
+    let ends = out.len();
+    let start = ends + 4 * count;
+    out.resize(start, 0);
+    for position in 0..count {
+        write(position, out);
+        let end = (out.len() - start) as u32;
+        out[ends + 4 * position..][..4].copy_from_slice(&end.to_le_bytes());
+    }
+}
+
 /// A session id and the first entry's sequence number.
 type InSession = (u64, u64);
 

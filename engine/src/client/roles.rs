@@ -35,6 +35,7 @@ impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
+            Self::Statistics { .. } => Access::Read,
             // A hold (temporary pin on the log) expires, and is released before the WAL is full.
             Self::Hold { .. } => Access::Read,
             // A reader's cursor prevents trimming, so it can fill the disk.

@@ -15,7 +15,7 @@ pub(super) const TEXT_KEYS: [&str; 8] = ["cluster", "dir", "zone", "certificate"
 
 /// Reads a file, tolerating typographic quotes, quoted numbers, and durations and sizes with units. Errors include the
 /// line and, if possible, a suggested fix.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let read = std::fs::read(path).and_then(|bytes| decode(&bytes));
     let text = read.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
     toml::from_str(&text).or_else(|_| {

@@ -7,6 +7,8 @@ use synod_transport::Socket;
 use synod_transport::tls::{Inbox, Session};
 use tokio::net::TcpStream;
 
+use crate::client::polled_client::split_socket;
+
 pub(super) struct AsyncSocket {
     tcp: TcpStream,
     tls: Option<Box<(Session, Inbox)>>,
@@ -15,14 +17,7 @@ pub(super) struct AsyncSocket {
 impl AsyncSocket {
     /// Takes over a socket after its handshake.
     pub(super) fn new(socket: Socket) -> io::Result<Self> {
-        let (tcp, tls) = match socket {
-            Socket::Tcp(tcp) => (tcp, None),
-            Socket::Tls(stream) => {
-                let (tcp, session, inbox) = stream.into_parts();
-                (tcp, Some(Box::new((session, inbox))))
-            }
-            Socket::Own(_) => unreachable!("clients have no other transport"),
-        };
+        let (tcp, tls) = split_socket(socket);
         tcp.set_nonblocking(true)?;
         Ok(Self { tcp: TcpStream::from_std(tcp)?, tls })
     }

@@ -1,10 +1,12 @@
 //! Routes requests through mailboxes to the right shard or helper thread.
 
+use rustix::time::{ClockId, clock_gettime};
+
 use super::Driver;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::log_requests::{LogReply, LogRequest, ShardStatistics};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::rejected;
 use crate::data_dir::pins::CursorUpdate;
@@ -47,6 +49,9 @@ impl Driver {
                 let lone_write = self.disk().lone_write();
                 self.query_node(StatusQuery::Health { lone_write }, reply);
             }
+            ShardRequest::Log { request: LogRequest::Statistics { .. }, reply } => {
+                reply(Ok(LogReply::Statistics(self.statistics())));
+            }
             ShardRequest::Log { request: LogRequest::PlaceReader { group, index, name }, reply } => {
                 self.store_reader(group, name, Some(index), reply);
             }
@@ -65,6 +70,16 @@ impl Driver {
                     let _ = self.senders[to].send(Mail::Request(target, request));
                 }
             }
+        }
+    }
+
+    fn statistics(&self) -> ShardStatistics {
+        let cx = &self.shard.borrow().cx;
+        let cpu = clock_gettime(ClockId::ProcessCPUTime);
+        ShardStatistics {
+            in_memory: synod_wal::disk::is_in_memory(&cx.config.dir).ok(),
+            process_cpu_ns: Some(cpu.tv_sec as u64 * 1_000_000_000 + cpu.tv_nsec as u64),
+            ..ShardStatistics::new(&cx.phases, &cx.config)
         }
     }
 

@@ -72,6 +72,7 @@ impl Shard {
             | LogRequest::DropReader { .. }
             | LogRequest::Admin { .. }
             | LogRequest::Peers
+            | LogRequest::Statistics { .. }
             | LogRequest::Place { .. }
             | LogRequest::Layout { .. }
             | LogRequest::DropGroup { .. }
