@@ -3,21 +3,26 @@
 //! Invariant: a [`Plan`] is valid. Conflicting flags are rejected here as usage errors (exit status 2) that say what to
 //! change.
 
+mod error;
+mod load;
+mod remote;
+
+pub use error::UsageError;
+pub use load::LoadArgs;
+pub use remote::{CleanupArgs, Remote, RunArgs, Verify};
+
 use std::path::{Path, PathBuf};
 
-use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use synod::limits::ENTRY_BYTES_MAX;
 
-use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Load, Machine, SyncMode};
-use crate::verify::PAYLOAD_BYTES_MIN;
+use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Machine, SyncMode};
+use error::in_range;
 
 /// The largest entry that the engine takes, in bytes.
 pub const PAYLOAD_BYTES_MAX: u64 = 64 << 20;
 /// The default number of entries in flight per group, for a closed-loop load.
 pub const WINDOW_DEFAULT: u32 = 64;
-
-const RUN_SECONDS_MAX: f64 = 86_400.0;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,7 +68,14 @@ pub struct Cli {
 pub enum Command {
     /// Run replicas on this host under load, verify their logs, and report.
     #[command(after_long_help = EXAMPLES, after_help = "`--help` shows examples and explains the numbers.")]
+    #[command(args_override_self = true, allow_negative_numbers = true)]
     Local(LocalArgs),
+    /// Load a running cluster in groups of its own, verify their logs, drop them, and report.
+    #[command(after_long_help = remote::RUN_EXAMPLES, after_help = "`--help` shows examples.")]
+    #[command(args_override_self = true, allow_negative_numbers = true)]
+    Run(RunArgs),
+    /// List or drop the groups that a killed `run` left in a cluster.
+    Cleanup(CleanupArgs),
     /// The subcommands that work on reports.
     #[command(flatten)]
     Analysis(crate::analysis::Command),
@@ -91,40 +103,19 @@ pub struct ChildArgs {
 #[derive(Debug, Clone, Args)]
 pub struct LocalArgs {
     /// Number of replica processes, each a voter in every group unless --copies says otherwise (1 to 9)
-    #[arg(long, visible_alias = "nodes", value_name = "N", default_value_t = 3, allow_negative_numbers = true)]
+    #[arg(long, visible_alias = "nodes", value_name = "N", default_value_t = 3)]
     pub replicas: i64,
 
     /// Place each group on N of the replica processes (1 to --replicas)
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(long, value_name = "N")]
     pub copies: Option<i64>,
-    /// Number of groups, each a replicated log (1 to 65536)
-    #[arg(long, value_name = "N", default_value_t = 8, allow_negative_numbers = true)]
-    pub groups: i64,
     /// Number of shards of each replica, each on a core of its own (1 to 64)
-    #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub shards: i64,
-    /// Bytes per entry (16 to 67108864; more than 1048576 only if the load runs inside the leader)
-    #[arg(long, value_name = "BYTES", default_value_t = 128, allow_negative_numbers = true)]
-    pub payload: i64,
-    /// Closed loop: entries in flight per group (1 to 1048576) [default: 64]
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub window: Option<i64>,
-    /// Open loop instead: entries per second in all groups together, on a fixed schedule
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub rate: Option<i64>,
-    /// How long to measure, after the warm-up; can be a fraction
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0, allow_negative_numbers = true)]
-    pub seconds: f64,
-    /// How long the load runs before the measurement begins; can be a fraction
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0, allow_negative_numbers = true)]
-    pub warmup: f64,
-    /// Where the replicas keep their data: a new or empty directory, or that of an earlier run, whose files are deleted
-    #[arg(long, value_name = "DIR", default_value_os_t = run_dir(Path::new("")))]
-    pub dir: PathBuf,
     /// The durability that a replica ensures before it acknowledges
     #[arg(long, value_enum, default_value_t = SyncMode::Durable)]
     pub sync: SyncMode,
-    /// Where the load runs [default: inside; with --kill-leader-after: process]
+    /// Where the load runs [default: inside; with --kill-leader-after or a workload beyond the plain one: process]
     #[arg(long, value_enum)]
     pub client: Option<Client>,
     /// Where the state machines run
@@ -134,20 +125,8 @@ pub struct LocalArgs {
     #[arg(long, value_enum, default_value_t = Leaders::One)]
     pub leaders: Leaders,
     /// Kill a leader with SIGKILL this many seconds into the measurement, then restart it
-    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
+    #[arg(long, value_name = "SECONDS")]
     pub kill_leader_after: Option<f64>,
-    /// Where to write the report as JSON [default: DIR/report.json]
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
-    /// Where to write the latencies, for HdrHistogram plotters [default: DIR/report.hgrm]
-    #[arg(long, value_name = "FILE")]
-    pub hgrm: Option<PathBuf>,
-    /// Where to write each second's latencies, as HdrHistogram's interval log [default: DIR/report.hlog]
-    #[arg(long, value_name = "FILE")]
-    pub hlog: Option<PathBuf>,
-    /// Where to write the report as one HTML page [default: DIR/report.html]
-    #[arg(long, value_name = "FILE")]
-    pub html: Option<PathBuf>,
     /// How the replicas write their logs
     #[arg(long, value_enum, default_value_t = Disk::Uring)]
     pub disk: Disk,
@@ -155,14 +134,17 @@ pub struct LocalArgs {
     #[arg(long, value_enum, default_value_t = Io::Auto)]
     pub io: Io,
     /// MiB of WAL that each shard retains (64 to 1048576)
-    #[arg(long, value_name = "N", default_value_t = 256, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 256)]
     pub retain_mib: i64,
     /// Microseconds that an idle shard busy-polls before it sleeps (0 to 100000); needs a core per shard
-    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 0)]
     pub spin_us: i64,
     /// Encrypt all connections with mutual TLS
     #[arg(long)]
     pub tls: bool,
+    /// The workload and the report files.
+    #[command(flatten)]
+    pub load: LoadArgs,
 }
 
 /// The default directory for a run's files: inside cargo's `target` directory if there is one, since an installed
@@ -177,7 +159,11 @@ pub(crate) fn run_dir(here: &Path) -> PathBuf {
 pub struct Plan {
     /// What to measure.
     pub conditions: Conditions,
-    /// The directory for the replicas' data and logs.
+    /// The seed of the workload's random choices.
+    pub seed: u64,
+    /// The user's name for the run.
+    pub label: Option<String>,
+    /// The directory for the reports, and for the data and logs of local replicas.
     pub dir: PathBuf,
     /// Where the report goes.
     pub outputs: Outputs,
@@ -210,86 +196,50 @@ impl LocalArgs {
     /// # Errors
     /// When a value is out of range or two flags contradict each other.
     pub fn plan(self) -> Result<Plan, UsageError> {
-        let load = self.load()?;
-        let seconds = in_range("seconds", self.seconds, 0.1, RUN_SECONDS_MAX)?;
+        let plan = self.load.clone().plan()?;
         let conditions = Conditions {
             replicas: in_range("replicas", self.replicas, 1, 9)?,
             copies: self.copies.map(|copies| in_range("copies", copies, 1, self.replicas)).transpose()?,
-            groups: in_range("groups", self.groups, 1, 65_536)?,
             shards: in_range("shards", self.shards, 1, 64)?,
-            payload: self.payload()?,
-            load,
-            seconds,
-            warmup: in_range("warmup", self.warmup, 0.0, RUN_SECONDS_MAX)?,
             sync: self.sync,
-            client: self.client(seconds)?,
+            client: self.client(&plan.conditions)?,
             state_machine: self.machine,
             leaders: self.leaders,
             kill_leader_after: self.kill_leader_after,
             disk: self.disk,
             io: self.io,
-            retain_mib: in_range("retain-mib", self.retain_mib, 64, 1 << 20)?,
-            spin_us: in_range("spin-us", self.spin_us, 0, 100_000)?,
+            retain_mib: Some(in_range("retain-mib", self.retain_mib, 64, 1 << 20)?),
+            spin_us: Some(in_range("spin-us", self.spin_us, 0, 100_000)?),
             tls: self.tls,
+            ..plan.conditions
         };
-        let at = |given: Option<PathBuf>, name: &str| given.unwrap_or_else(|| self.dir.join(name));
-        let outputs = Outputs {
-            json: at(self.json, "report.json"),
-            hgrm: at(self.hgrm, "report.hgrm"),
-            hlog: at(self.hlog, "report.hlog"),
-            html: at(self.html, "report.html"),
-        };
+        if ENTRY_BYTES_MAX < conditions.payload as usize
+            && matches!(conditions.client, Client::Process | Client::Submit)
+        {
+            return Err(UsageError::PayloadFromOutside { given: conditions.payload });
+        }
         if conditions.groups < conditions.shards.into() {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
-        let files = outputs.named();
-        for (position, (flag, file)) in files.iter().enumerate() {
-            if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
-                return Err(UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() });
-            }
-        }
-        Ok(Plan { conditions, dir: self.dir, outputs })
+        Ok(Plan { conditions, ..plan })
     }
 
-    fn load(&self) -> Result<Load, UsageError> {
-        let window: Option<u32> = match self.window {
-            Some(window) => Some(in_range("window", window, 1, 1 << 20)?),
-            None => None,
+    fn client(&self, load: &Conditions) -> Result<Client, UsageError> {
+        let seconds = load.seconds;
+        let default = match (load.workload.settings().into_iter().next(), self.client) {
+            (None, _) => Client::Inside,
+            (Some(_), None | Some(Client::Process)) => Client::Process,
+            (Some(setting), Some(client)) => return Err(UsageError::WorkloadInside { client, setting }),
         };
-        match (self.rate, window) {
-            (Some(_), Some(window)) if window != WINDOW_DEFAULT => Err(UsageError::RateAndWindow { window }),
-            (Some(rate), _) => Ok(Load::Open { rate: in_range("rate", rate, 1, 1_000_000_000)? }),
-            (None, window) => Ok(Load::Closed { window: window.unwrap_or(WINDOW_DEFAULT) }),
-        }
-    }
-
-    fn payload(&self) -> Result<u32, UsageError> {
-        const { assert!(PAYLOAD_BYTES_MAX <= u32::MAX as u64) };
-        if (0..PAYLOAD_BYTES_MIN as i64).contains(&self.payload) {
-            return Err(UsageError::PayloadTooSmall { given: self.payload });
-        }
-        let payload = in_range("payload", self.payload, PAYLOAD_BYTES_MIN as i64, PAYLOAD_BYTES_MAX as i64)?;
-        if payload as usize > ENTRY_BYTES_MAX && !self.loads_inside() {
-            return Err(UsageError::PayloadFromOutside { given: payload });
-        }
-        Ok(payload)
-    }
-
-    fn loads_inside(&self) -> bool {
-        self.kill_leader_after.is_none()
-            && self.client.is_none_or(|client| matches!(client, Client::Inside | Client::Tasks | Client::Bare))
-    }
-
-    fn client(&self, seconds: f64) -> Result<Client, UsageError> {
         match self.client {
-            Some(client @ (Client::Tasks | Client::Submit | Client::Bare)) if self.rate.is_some() => {
+            Some(client @ (Client::Tasks | Client::Submit | Client::Bare)) if load.rate().is_some() => {
                 return Err(UsageError::TasksAtARate { client });
             }
             Some(Client::Submit) if self.copies.is_some() => return Err(UsageError::SubmitWithCopies),
             _ => {}
         }
         let Some(after) = self.kill_leader_after else {
-            return Ok(self.client.unwrap_or(Client::Inside));
+            return Ok(self.client.unwrap_or(default));
         };
         if !(0.0..seconds).contains(&after) {
             return Err(UsageError::KillOutsideTheRun { after, seconds });
@@ -301,131 +251,23 @@ impl LocalArgs {
     }
 }
 
-/// An invalid command line.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum UsageError {
-    /// A number outside its range.
-    #[error("--{flag} {given} is out of range: give a number from {least} to {most}")]
-    OutOfRange {
-        /// The flag, without dashes.
-        flag: &'static str,
-        /// The flag's value.
-        given: String,
-        /// The least legal value.
-        least: String,
-        /// The greatest legal value.
-        most: String,
-    },
-    /// The client protocol sends entries in batches, and cannot split large ones.
-    #[error(
-        "--payload {given} is too large for a load outside the leader: give at most 1048576, or --client inside \
-         without --kill-leader-after"
-    )]
-    PayloadFromOutside {
-        /// The value of `--payload`, in bytes.
-        given: u32,
-    },
-    /// An entry is too small to hold its producer id and sequence number.
-    #[error(
-        "--payload {given} is too small: each entry has 16 bytes (producer, sequence) for the check after the run; \
-         give at least 16"
-    )]
-    PayloadTooSmall {
-        /// The value of `--payload`, in bytes.
-        given: i64,
-    },
-    /// There are fewer groups than shards, so a shard would be idle.
-    #[error(
-        "--groups {groups} is less than --shards {shards}: each shard needs a group; give more groups or fewer shards"
-    )]
-    FewerGroupsThanShards {
-        /// The value of `--groups`.
-        groups: u32,
-        /// The value of `--shards`.
-        shards: u16,
-    },
-    /// `--rate` (open loop) conflicts with `--window` (closed loop).
-    #[error(
-        "--rate and --window {window} contradict each other: with --rate, entries are sent on a schedule, however many \
-         are in flight; drop --window for an open loop, or --rate for a closed one"
-    )]
-    RateAndWindow {
-        /// The value of `--window`.
-        window: u32,
-    },
-    /// Tokio tasks await each entry, so they cannot send at a fixed `--rate`.
-    #[error("--client {client} makes a closed loop: give --window instead of --rate")]
-    TasksAtARate {
-        /// The value of `--client`.
-        client: Client,
-    },
-    /// With `--copies`, the node that calls `submit` may not know the group's leader.
-    #[error("--client submit runs at a follower of every group: drop --copies")]
-    SubmitWithCopies,
-    /// The load generator runs in a replica, and would die with the killed leader.
-    #[error(
-        "--kill-leader-after needs --client process: any other load runs in a replica and would die with it; drop \
-         --client"
-    )]
-    KillTheLoad,
-    /// The kill time is outside the measurement.
-    #[error(
-        "--kill-leader-after {after} lies outside the run: it counts from the start of the measured {seconds} seconds; \
-         give at least 0 and less than {seconds}, or a longer --seconds"
-    )]
-    KillOutsideTheRun {
-        /// When the leader should die, in seconds.
-        after: f64,
-        /// The length of the measurement, in seconds.
-        seconds: f64,
-    },
-    /// Two reports have the same path.
-    #[error("--{flag} and --{other} both name {}: give each report its own file", file.display())]
-    OneFileForTwo {
-        /// The first conflicting flag, without dashes.
-        flag: &'static str,
-        /// The second conflicting flag, without dashes.
-        other: &'static str,
-        /// The path that both flags name.
-        file: PathBuf,
-    },
-}
-
-impl UsageError {
-    /// Converts to a clap error, which prints the usage on stderr and exits with status 2.
-    #[must_use]
-    pub fn into_clap(self) -> clap::Error {
-        let kind = match self {
-            Self::RateAndWindow { .. } | Self::KillTheLoad | Self::OneFileForTwo { .. } => ErrorKind::ArgumentConflict,
-            _ => ErrorKind::ValueValidation,
-        };
-        let mut command = Cli::command();
-        command.build();
-        match command.find_subcommand_mut("local") {
-            Some(local) => local.error(kind, self),
-            None => command.error(kind, self),
-        }
+/// Quotes a word for a shell, if it must be.
+#[must_use]
+pub fn quote(word: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:,+@%".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
     }
-}
-
-/// Checks the range of a flag's value, and converts it to a narrower type.
-fn in_range<T, U>(flag: &'static str, given: T, least: T, most: T) -> Result<U, UsageError>
-where
-    T: Copy + PartialOrd + ToString + TryInto<U>,
-{
-    let error =
-        || UsageError::OutOfRange { flag, given: given.to_string(), least: least.to_string(), most: most.to_string() };
-    // Written so that NaN, which compares to nothing, is out of range.
-    if !(least <= given && given <= most) {
-        return Err(error());
-    }
-    given.try_into().map_err(|_| error())
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::conditions::Load;
 
     fn plan(line: &str) -> Result<Plan, String> {
         let words = ["synod-bench", "local"].into_iter().chain(line.split_whitespace());
@@ -474,6 +316,38 @@ mod tests {
     }
 
     #[test]
+    fn later_flags_override_earlier_ones_and_the_workload_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let with_file = |text: &str, flags: &str| {
+            let file = dir.path().join("workload.toml");
+            std::fs::write(&file, text).unwrap();
+            plan(&format!("--workload {} {flags}", file.display())).map(|plan| plan.conditions)
+        };
+        let text = "\u{feff}rate = 500\r\nsizes = \"mix:1KiB=1\"\r\nseconds = \"1500 ms\"\r\nreads = \"50%\"\r\n";
+        let file = with_file(text, "").unwrap();
+        assert_eq!((file.rate(), file.payload, file.seconds, file.workload.reads), (Some(500), 1024, 1.5, 0.5));
+        assert_eq!(file.client, Client::Process);
+        let flags = with_file(text, "--window 3 --window 4 --sizes mix:99=1 --payload 2KiB").unwrap();
+        assert_eq!((flags.window(), flags.payload, flags.workload.sizes), (Some(4), 2048, None));
+
+        let rich = plan("--rate 9 --zipf 1 --arrivals poisson --burst 3 --tailers 2 --catch-up-readers 1").unwrap();
+        let repeated = with_file(&rich.conditions.workload.settings().join("\n"), "--rate 9");
+        assert_eq!(repeated, Ok(rich.conditions));
+
+        std::fs::write(dir.path().join("rows.txt"), [b'x'; 40]).unwrap();
+        assert_eq!(with_file("samples = 'rows.txt'", "").unwrap().payload, 40);
+        for (text, hint) in [
+            ("tailer = 1", "unknown key `tailer`: did you mean `tailers`?"),
+            ("payload = '4 apples'", "line 1"),
+            ("groups = 0", "workload.toml"),
+            ("payload = 99\nsizes = 'mix:99=1'", "keep one"),
+        ] {
+            let error = with_file(text, "").unwrap_err();
+            assert!(error.contains(hint), "`{text}` gave: {error}");
+        }
+    }
+
+    #[test]
     fn refused_lines_say_what_to_do() {
         for (line, hint) in [
             ("--payload 15", "give at least 16"),
@@ -505,6 +379,13 @@ mod tests {
             ("--client", "a value is required"),
             ("--colour", "unexpected argument"),
             ("--groups many", "invalid digit"),
+            ("--arrivals poisson", "needs --rate"),
+            ("--rate 9 --burst 5 --burst-length 2", "from 0.00001 to 1"),
+            ("--reads 80", "from 0 to 0.999"),
+            ("--tailers 1 --payload 16", "at least 24"),
+            ("--zipf 1 --client inside", "without `zipf = 1`"),
+            ("--samples /no/such/file", "/no/such/file cannot be used"),
+            ("--workload /no/such/file", "--workload /no/such/file"),
             ("now", "unexpected argument"),
         ] {
             let error = plan(line).expect_err(line);
@@ -514,7 +395,7 @@ mod tests {
 
     #[test]
     fn usage_errors_exit_with_status_2() {
-        let error = UsageError::KillTheLoad.into_clap();
+        let error = UsageError::KillTheLoad.into_clap("local");
         assert_eq!(error.exit_code(), 2);
         assert!(error.to_string().contains("Usage: synod-bench local"), "{error}");
     }

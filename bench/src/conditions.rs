@@ -7,10 +7,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use synod::IoDriver;
 
+use crate::workload::Workload;
+
 /// The parameters of a benchmark run. Serialises to flat JSON keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
-    /// Replica processes; each is a voter of every group.
+    /// The id of the running cluster that `run` loaded; `None` for `local`.
+    #[serde(default)]
+    pub cluster: Option<String>,
+    /// Nodes; each is a voter of every group, unless `copies` says otherwise.
     pub replicas: u16,
     /// Replicas per group; `None` means one in every process.
     #[serde(default)]
@@ -19,11 +24,14 @@ pub struct Conditions {
     pub groups: u32,
     /// Shards (cores) of each replica.
     pub shards: u16,
-    /// Bytes of one entry.
+    /// Bytes of one entry; the mean, if sizes vary.
     pub payload: u32,
     /// How proposals are paced; the keys `window` and `rate`, one of them `null`.
     #[serde(flatten)]
     pub load: Load,
+    /// The shape of the load.
+    #[serde(default)]
+    pub workload: Workload,
     /// Seconds of measurement, after the warm-up.
     pub seconds: f64,
     /// Seconds of load before anything is measured.
@@ -44,17 +52,55 @@ pub struct Conditions {
     /// The replicas' I/O driver; never `auto` in a report.
     #[serde(default)]
     pub io: Io,
-    /// MiB of WAL that each shard retains.
-    pub retain_mib: u64,
-    /// Microseconds for which a shard spins before it sleeps.
-    #[serde(default)]
-    pub spin_us: u64,
+    /// MiB of WAL that each shard retains, if known.
+    pub retain_mib: Option<u64>,
+    /// Microseconds for which a shard spins before it sleeps, if known.
+    #[serde(default = "no_spin")]
+    pub spin_us: Option<u64>,
     /// Whether all connections have TLS.
     #[serde(default)]
     pub tls: bool,
 }
 
+/// Reports without `spin_us` are from releases that never spun.
+const fn no_spin() -> Option<u64> {
+    Some(0)
+}
+
 impl Conditions {
+    /// A load from a separate process, on a cluster of which nothing is known yet.
+    pub(crate) const fn of_load(
+        groups: u32,
+        payload: u32,
+        load: Load,
+        seconds: f64,
+        warmup: f64,
+        workload: Workload,
+    ) -> Self {
+        Self {
+            cluster: None,
+            replicas: 0,
+            copies: None,
+            groups,
+            shards: 0,
+            payload,
+            load,
+            workload,
+            seconds,
+            warmup,
+            sync: SyncMode::Unknown,
+            client: Client::Process,
+            state_machine: Machine::Unknown,
+            leaders: Leaders::Unknown,
+            kill_leader_after: None,
+            disk: Disk::Unknown,
+            io: Io::Unknown,
+            retain_mib: None,
+            spin_us: None,
+            tls: false,
+        }
+    }
+
     /// The length of the measurement.
     ///
     /// # Panics
@@ -167,6 +213,10 @@ keyword_enum! {
         Durable => "durable",
         /// Write only: survives a process crash, but not a host crash.
         Os => "os",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
@@ -179,6 +229,10 @@ keyword_enum! {
         Os => "os",
         /// Kept in memory only: the directory is on tmpfs.
         None => "none",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
@@ -207,6 +261,10 @@ keyword_enum! {
         Shard => "shard",
         /// On apply threads, one for each shard.
         Threads => "threads",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
@@ -217,6 +275,10 @@ keyword_enum! {
         One => "one",
         /// The groups' leaders are spread evenly over the nodes.
         Spread => "spread",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
@@ -227,6 +289,10 @@ keyword_enum! {
         Uring => "uring",
         /// Plain blocking system calls.
         Blocking => "blocking",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
@@ -241,13 +307,17 @@ keyword_enum! {
         Uring => "uring",
         /// epoll or kqueue, and a writer thread.
         Portable => "portable",
+        /// The cluster's nodes did not report it, or differ; `null` in JSON.
+        #[value(skip)]
+        #[serde(untagged)]
+        Unknown => "unknown",
     }
 }
 
 impl From<Io> for IoDriver {
     fn from(io: Io) -> Self {
         match io {
-            Io::Auto => Self::Auto,
+            Io::Auto | Io::Unknown => Self::Auto,
             Io::Uring => Self::Uring,
             Io::Portable => Self::Portable,
         }
@@ -271,8 +341,10 @@ pub(crate) fn sample() -> Conditions {
         kill_leader_after: None,
         disk: Disk::Uring,
         io: Io::Uring,
-        retain_mib: 256,
-        spin_us: 0,
+        retain_mib: Some(256),
+        spin_us: Some(0),
+        cluster: None,
+        workload: Workload::default(),
         copies: None,
         tls: false,
     }
@@ -285,7 +357,9 @@ mod tests {
     #[test]
     fn conditions_round_trip_through_json() {
         let open = Conditions { load: Load::Open { rate: 5000 }, kill_leader_after: Some(2.5), ..sample() };
-        for conditions in [sample(), open] {
+        let unknown = Conditions::of_load(1, 16, open.load, 1.0, 0.0, Workload::default());
+        assert!(serde_json::to_value(&unknown).unwrap()["sync"].is_null());
+        for conditions in [sample(), open, unknown] {
             let json = serde_json::to_string(&conditions).unwrap();
             assert_eq!(serde_json::from_str::<Conditions>(&json).unwrap(), conditions, "{json}");
         }

@@ -74,6 +74,7 @@ impl RunDir {
             (true, _) => Durability::None,
             (false, SyncMode::Durable) => Durability::Durable,
             (false, SyncMode::Os) => Durability::Os,
+            (false, SyncMode::Unknown) => Durability::Unknown,
         }
     }
 }

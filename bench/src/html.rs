@@ -169,7 +169,7 @@ fn conditions(report: &Report) -> String {
         ("leaders", run.leaders.to_string()),
         ("leader killed after", run.kill_leader_after.map_or_else(|| ABSENT.to_owned(), seconds)),
         ("I/O driver", run.io.to_string()),
-        ("log writes", if run.disk == Disk::Blocking { "blocking" } else { "by the driver" }.into()),
+        ("log writes", if run.disk == Disk::Uring { "by the driver".into() } else { run.disk.to_string() }),
         ("connections", if run.tls { "mutual TLS" } else { "plain text" }.into()),
         ("log kept per shard", format!("{} MiB", count(run.retain_mib))),
         ("commits measured", count(report.commits)),

@@ -6,7 +6,8 @@
 //!
 //! In the other half, [`local`] is the controller, and exchanges [`messages`] with its child processes. These are
 //! [`replica`]s, which [`watch`] the applied entries and run the in-process [`load`] or the [`task_load`], and with
-//! `--client process` a [`client_load`]. [`upkeep`] runs its nodes in one process instead.
+//! `--client process` a [`generator`] of any [`workload`]. [`remote`] runs that generator against a running cluster;
+//! it shares [`measure`] with `local`. [`upkeep`] runs its nodes in one process instead.
 //!
 //! Invariants: a number that was not measured is never shown (`null` in JSON, `-` in text); a run is clean only if
 //! every acknowledged entry was found exactly once, in order, on every replica.
@@ -17,10 +18,10 @@ pub mod analysis;
 pub mod args;
 mod bare_channel;
 pub mod child;
-pub mod client_load;
 pub mod conditions;
 pub mod files;
 pub mod format;
+pub mod generator;
 pub mod hgrm;
 pub mod histogram;
 pub mod html;
@@ -28,8 +29,10 @@ pub mod live;
 pub mod load;
 pub mod load_results;
 pub mod local;
+pub mod measure;
 pub mod messages;
 pub mod pace;
+pub mod remote;
 pub mod replica;
 pub mod report;
 pub mod runs;
@@ -38,3 +41,4 @@ pub mod task_load;
 pub mod upkeep;
 pub mod verify;
 pub mod watch;
+pub mod workload;

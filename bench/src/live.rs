@@ -21,6 +21,8 @@ pub enum Stage {
     Measure,
     /// Waiting for replicas and comparing them.
     Verify,
+    /// Dropping the run's groups.
+    CleanUp,
 }
 
 impl Stage {
@@ -30,6 +32,7 @@ impl Stage {
             Self::WarmUp => "warm-up",
             Self::Measure => "measuring",
             Self::Verify => "verifying",
+            Self::CleanUp => "dropping",
         }
     }
 }

@@ -1,6 +1,9 @@
-//! The part of a report that covers more than the commits: readers, and the limits of the load generator.
+//! The part of a report that covers more than the commits: reads, readers, and the limits of the run.
 
 use serde::{Deserialize, Serialize};
+
+use crate::format::{decimal, micros, plural, thousands};
+use crate::histogram::LatencyHistogram;
 
 /// The results of a load beside its commits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -10,19 +13,176 @@ pub struct LoadResults {
     pub partial: Option<String>,
     /// Why the load generator, not the cluster, limited the results, if it did.
     pub generator_limit: Option<String>,
+    /// The CPU time of the load generator's busiest thread, in percent of the time; `None` for a load inside a replica.
+    pub generator_cpu_percent: Option<f64>,
+    /// The workload's settings beyond the plain load, as the lines of a workload file.
+    pub workload_settings: Vec<String>,
+    /// The seed of each load generator's random choices, if the workload has any.
+    pub seeds: Vec<u64>,
+    /// Acknowledged entries that could not be read back from every replica, because they were trimmed first.
+    pub trimmed_unread: u64,
+    /// The fewest replicas of a group that `run` could verify.
+    pub verified_replicas: Option<u16>,
+    /// The parts of verification and of the nodes' statistics that were skipped, and why.
+    pub caveats: Vec<String>,
+    /// The results of reads and readers.
+    #[serde(flatten)]
+    pub readers: ReaderResults,
+}
+
+/// The results of reads and readers; `None` for those that the workload lacks.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReaderResults {
+    /// Linearizable reads.
+    pub reads: Option<Reads>,
+    /// Tailing readers.
+    pub tailers: Option<Tailers>,
+    /// Readers that catch up.
+    pub catch_up: Option<CatchUps>,
+}
+
+/// The results of linearizable reads.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Reads {
+    /// The latency of each successful read.
+    pub latencies: LatencyHistogram,
+    /// Reads that were rejected, or got no response.
+    pub failed: u64,
+    /// Reads that missed an entry that was acknowledged before they began: violations.
+    pub stale: u64,
+}
+
+/// The results of tailing readers.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Tailers {
+    /// The time from proposal to delivery, for each entry and reader.
+    pub latencies: LatencyHistogram,
+    /// Entries that were trimmed before a reader got them.
+    pub trimmed: u64,
+}
+
+/// The results of readers that catch up.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct CatchUps {
+    /// The time from the end of each pause until the reader reached the end of the log.
+    pub durations: LatencyHistogram,
+    /// Entries read.
+    pub entries: u64,
+    /// Bytes of entries read.
+    pub bytes: u64,
+    /// The time that all readers together spent reading, in nanoseconds.
+    pub reading_ns: u64,
+    /// Entries that were trimmed before a reader got them.
+    pub trimmed: u64,
+}
+
+impl ReaderResults {
+    /// Adds the results of another period or generator.
+    pub fn merge(&mut self, other: &Self) {
+        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
+        if let Some(other) = &other.reads {
+            let reads = self.reads.get_or_insert_default();
+            reads.latencies.merge(&other.latencies);
+            add(&mut reads.failed, other.failed);
+            add(&mut reads.stale, other.stale);
+        }
+        if let Some(other) = &other.tailers {
+            let tailers = self.tailers.get_or_insert_default();
+            tailers.latencies.merge(&other.latencies);
+            add(&mut tailers.trimmed, other.trimmed);
+        }
+        if let Some(other) = &other.catch_up {
+            let catch_up = self.catch_up.get_or_insert_default();
+            catch_up.durations.merge(&other.durations);
+            add(&mut catch_up.entries, other.entries);
+            add(&mut catch_up.bytes, other.bytes);
+            add(&mut catch_up.reading_ns, other.reading_ns);
+            add(&mut catch_up.trimmed, other.trimmed);
+        }
+    }
+
+    fn rows(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let percentiles = |of: &LatencyHistogram| {
+            let [p50, p99, max] = [of.quantile_us(0.5), of.quantile_us(0.99), of.max_us()].map(micros);
+            format!("p50 {p50} us, p99 {p99} us, max {max} us")
+        };
+        let missed = |count| if count == 0 { String::new() } else { format!("; {} trimmed first", thousands(count)) };
+        let reads = self.reads.as_ref().map(|Reads { latencies, failed, stale }| {
+            let [count, failed, stale] = [latencies.count(), *failed, *stale].map(thousands);
+            ("reads", format!("{count} linearizable: {}; {failed} failed, {stale} stale", percentiles(latencies)))
+        });
+        let tailers = self.tailers.as_ref().map(|Tailers { latencies, trimmed }| {
+            let (count, times) = (thousands(latencies.count()), percentiles(latencies));
+            ("tailers", format!("{count} entries, from proposal to delivery: {times}{}", missed(*trimmed)))
+        });
+        let catch_up = self.catch_up.as_ref().map(|CatchUps { durations, entries, bytes, reading_ns, trimmed }| {
+            let speed = decimal((0 < *reading_ns).then(|| *bytes as f64 * 1e3 / *reading_ns as f64), 1);
+            let ends = match durations.max_us() {
+                None => "no reader reached the end".to_owned(),
+                Some(us) => {
+                    format!("caught up {}, in {} ms at most", plural(durations.count(), "time"), decimal(us / 1e3, 1))
+                }
+            };
+            (
+                "catch-up",
+                format!("{} entries at {speed} MB/s per reader; {ends}{}", thousands(*entries), missed(*trimmed)),
+            )
+        });
+        [reads, tailers, catch_up].into_iter().flatten()
+    }
 }
 
 impl LoadResults {
     /// The lines of the text and HTML reports, as (name, value).
     #[must_use]
     pub fn rows(&self) -> Vec<(&'static str, String)> {
-        let rows = [("partial", &self.partial), ("generator", &self.generator_limit)];
-        rows.into_iter().filter_map(|(name, text)| Some((name, text.clone()?))).collect()
+        let mut rows = Vec::from_iter(self.partial.clone().map(|text| ("partial", text)));
+        if !self.workload_settings.is_empty() {
+            let seeds = self.seeds.iter().map(|seed| format!("seed = {seed}"));
+            rows.push(("workload", Vec::from_iter(self.workload_settings.iter().cloned().chain(seeds)).join(", ")));
+        }
+        rows.extend(self.readers.rows());
+        let cpu = self.generator_cpu_percent.map(|percent| format!("its busiest thread used {percent:.0}% of a CPU"));
+        rows.extend(self.generator_limit.clone().or(cpu).map(|text| ("generator", text)));
+        rows.extend(self.caveats.iter().map(|text| ("caveat", text.clone())));
+        rows
     }
 
     /// Adds the results of another generator of the same run.
     pub fn merge(&mut self, other: &Self) {
         self.partial = self.partial.take().or_else(|| other.partial.clone());
         self.generator_limit = self.generator_limit.take().or_else(|| other.generator_limit.clone());
+        self.generator_cpu_percent =
+            self.generator_cpu_percent.into_iter().chain(other.generator_cpu_percent).reduce(f64::max);
+        if self.workload_settings.is_empty() {
+            self.workload_settings.clone_from(&other.workload_settings);
+        }
+        self.verified_replicas = self.verified_replicas.into_iter().chain(other.verified_replicas).min();
+        self.seeds.extend(&other.seeds);
+        self.trimmed_unread = self.trimmed_unread.saturating_add(other.trimmed_unread);
+        let new: Vec<_> = other.caveats.iter().filter(|text| !self.caveats.contains(text)).cloned().collect();
+        self.caveats.extend(new);
+        self.readers.merge(&other.readers);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_results_of_two_generators_add_up() {
+        let results = |latency_ns, percent| {
+            let mut results = LoadResults { generator_cpu_percent: Some(percent), ..LoadResults::default() };
+            results.readers.reads.get_or_insert_default().latencies.record_n(latency_ns, 3);
+            results.caveats.push("node 3 is down".to_owned());
+            serde_json::from_str::<LoadResults>(&serde_json::to_string(&results).unwrap()).unwrap()
+        };
+        let mut sum = results(1000, 20.0);
+        sum.merge(&results(2000, 40.0));
+        let rows = sum.rows();
+        assert_eq!(rows.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["reads", "generator", "caveat"]);
+        assert!(rows[0].1.starts_with("6 linearizable") && rows[1].1.contains("40%"), "{rows:?}");
     }
 }

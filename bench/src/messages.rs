@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
+use crate::load_results::ReaderResults;
 use crate::verify::{Acknowledged, Observer};
+use crate::workload::Workload;
 
 /// A request from the benchmark's controller to a child process.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -47,6 +49,10 @@ pub struct LoadPlan {
     pub origin: u32,
     /// How the entries are proposed.
     pub client: Client,
+    /// The shape of the load; plain, unless the client is a separate process.
+    pub workload: Workload,
+    /// The seed of the workload's random choices.
+    pub seed: u64,
 }
 
 impl LoadPlan {
@@ -71,7 +77,7 @@ pub enum Response {
     /// The request succeeded.
     Done,
     /// The load generator's counts and latencies since the last sample.
-    Sample(Sample),
+    Sample(Box<Sample>),
     /// The outcomes of all proposals, by group.
     Outcomes(Vec<(u64, Acknowledged)>),
     /// Commit phase latencies.
@@ -93,6 +99,16 @@ pub struct Sample {
     pub refused: u64,
     /// The latencies of the committed entries.
     pub latencies: LatencyHistogram,
+    /// Bytes of the committed entries. Only the [`generator`](crate::generator) sets this and the following fields.
+    pub bytes: u64,
+    /// The results of reads and readers.
+    pub readers: ReaderResults,
+    /// The CPU time of the load generator's busiest thread, in nanoseconds.
+    pub busiest_thread_ns: u64,
+    /// Operations of an open loop that became due.
+    pub scheduled: u64,
+    /// The sum of the times by which the load generator noticed those too late, in nanoseconds.
+    pub late_ns: u64,
 }
 
 impl Sample {
@@ -102,6 +118,24 @@ impl Sample {
         self.unknown += other.unknown;
         self.refused += other.refused;
         self.latencies.merge(&other.latencies);
+        self.bytes += other.bytes;
+        self.readers.merge(&other.readers);
+        self.busiest_thread_ns = self.busiest_thread_ns.max(other.busiest_thread_ns);
+        self.scheduled += other.scheduled;
+        self.late_ns = self.late_ns.saturating_add(other.late_ns);
+    }
+
+    /// Adds the results of the next period.
+    pub fn extend(&mut self, next: &Self) {
+        let busiest_thread_ns = self.busiest_thread_ns + next.busiest_thread_ns;
+        self.merge(next);
+        self.busiest_thread_ns = busiest_thread_ns;
+    }
+
+    /// Entries that were rejected, or have an unknown outcome.
+    #[must_use]
+    pub const fn errors(&self) -> u64 {
+        self.unknown + self.refused
     }
 }
 
@@ -112,6 +146,8 @@ pub struct PhaseTimes {
     pub phases: Vec<(String, LatencyHistogram)>,
     /// The number of elections that this replica won.
     pub elections: u64,
+    /// When this replica became a leader, in seconds since 1970, and of which group.
+    pub takeovers: Vec<(f64, u64)>,
 }
 
 /// One group's progress on one replica.
@@ -156,6 +192,8 @@ mod tests {
             load: Load::Open { rate: 7 },
             origin: 3,
             client: Client::Tasks,
+            workload: Workload { zipf: Some(0.5), ..Workload::default() },
+            seed: 1,
         };
         assert_eq!(plan.groups_of(0).collect::<Vec<_>>(), [2, 4, 6, 8]);
         for request in [Request::Load(plan), Request::Measure, Request::Evidence] {
@@ -165,7 +203,7 @@ mod tests {
         }
         let mut sample = Sample { commits: 3, ..Sample::default() };
         sample.latencies.record_n(7, 3);
-        for response in [Response::Ready, Response::Sample(sample), Response::Failed { text: "a\nb".into() }] {
+        for response in [Response::Ready, Response::Sample(sample.into()), Response::Failed { text: "a\nb".into() }] {
             let line = serde_json::to_string(&response).unwrap();
             assert!(!line.contains('\n'));
             assert_eq!(serde_json::from_str::<Response>(&line).unwrap(), response);

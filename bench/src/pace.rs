@@ -2,7 +2,7 @@
 //!
 //! Invariants: a closed loop has at most `window` entries in flight per group; an open loop's schedule never waits, so
 //! latency counts from the due time (no coordinated omission); each entry completes exactly once; a producer id is
-//! retired at its first uncommitted entry.
+//! retired at its first entry that fails for another reason than backpressure.
 
 use crate::conditions::Load;
 use crate::messages::Sample;
@@ -125,6 +125,8 @@ pub enum Completion {
     Unknown,
     /// Rejected: the entries will never take effect.
     Refused,
+    /// Rejected for backpressure. The leader is unchanged, so later entries keep their order and their producer id.
+    Overloaded,
 }
 
 /// The stream of entries proposed to one group.
@@ -191,11 +193,16 @@ impl Stream {
             Pace::Closed { .. } => now_ns,
             Pace::Open(_) => self.position,
         };
-        let chunk = Chunk { first: self.next, count, from };
+        self.position += count;
+        Chunk { first: self.issue(count), count, from }
+    }
+
+    /// Puts `count` entries in flight, for a caller that does its own pacing. Returns the first entry's stamp.
+    pub const fn issue(&mut self, count: u64) -> Stamp {
+        let first = self.next;
         self.next.sequence += count;
         self.outstanding += count;
-        self.position += count;
-        chunk
+        first
     }
 
     /// Records the outcome of a chunk of entries, received at `now_ns`.
@@ -203,34 +210,40 @@ impl Stream {
     /// # Panics
     /// If the chunk is larger than the number of entries in flight.
     pub fn complete(&mut self, chunk: Chunk, completion: Completion, pace: &Pace, now_ns: u64, sample: &mut Sample) {
-        assert!(chunk.count <= self.outstanding, "an entry is settled once");
-        self.outstanding -= chunk.count;
-        let Stamp { producer, sequence } = chunk.first;
+        self.settle(chunk.first, chunk.count, completion, sample);
+        match pace {
+            _ if completion != Completion::Committed => {}
+            Pace::Closed { .. } => sample.latencies.record_n(now_ns.saturating_sub(chunk.from), chunk.count),
+            Pace::Open(schedule) => {
+                for position in chunk.from..chunk.from + chunk.count {
+                    let due_ns = schedule.due_ns(position * schedule.streams + self.number());
+                    sample.latencies.record_n(now_ns.saturating_sub(due_ns), 1);
+                }
+            }
+        }
+    }
+
+    /// Records the outcome of `count` entries from `first` on, but not their latencies.
+    ///
+    /// # Panics
+    /// If fewer entries are in flight.
+    pub fn settle(&mut self, first: Stamp, count: u64, completion: Completion, sample: &mut Sample) {
+        assert!(count <= self.outstanding, "an entry is settled once");
+        self.outstanding -= count;
+        let Stamp { producer, sequence } = first;
         match completion {
             Completion::Committed => {
-                self.outcomes.acknowledge(producer, sequence, chunk.count);
-                sample.commits += chunk.count;
-                match pace {
-                    Pace::Closed { .. } => {
-                        sample.latencies.record_n(now_ns.saturating_sub(chunk.from), chunk.count);
-                    }
-                    Pace::Open(schedule) => {
-                        for position in chunk.from..chunk.from + chunk.count {
-                            let due_ns = schedule.due_ns(position * schedule.streams + self.number());
-                            sample.latencies.record_n(now_ns.saturating_sub(due_ns), 1);
-                        }
-                    }
-                }
-                return;
+                self.outcomes.acknowledge(producer, sequence, count);
+                sample.commits += count;
             }
             Completion::Unknown => {
-                self.outcomes.unknown(producer, sequence, chunk.count);
-                sample.unknown += chunk.count;
+                self.outcomes.unknown(producer, sequence, count);
+                sample.unknown += count;
             }
-            Completion::Refused => sample.refused += chunk.count,
+            Completion::Refused | Completion::Overloaded => sample.refused += count,
         }
         // Switch to a new producer id, so that verification does not order new entries relative to failed ones.
-        if producer == self.next.producer {
+        if matches!(completion, Completion::Unknown | Completion::Refused) && producer == self.next.producer {
             self.next = Stamp { producer: producer + 1, sequence: 1 };
         }
     }

@@ -1,14 +1,17 @@
 //! A replica process: a node whose state machines record the applied entries, and its in-process load generator.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use synod::{Config, Handle, Node, Options};
+use synod::{Config, Event, Handle, Node, OnEvent, Options};
 
 use crate::child::{log, requests, respond};
 use crate::conditions::{Client, Machine};
 use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
+use crate::measure::unix_seconds;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::task_load::{Call, TaskLoad};
 use crate::watch::Observers;
@@ -46,6 +49,7 @@ struct Replica {
     load: Option<Load>,
     /// Elections won before the measurement.
     elections: u64,
+    takeovers: Receiver<(f64, u64)>,
 }
 
 impl Replica {
@@ -55,7 +59,14 @@ impl Replica {
         let observers = Observers::new(&config.dir, shards);
         let machines = observers.machines().map_err(|error| error.to_string())?;
         let apply_threads = if machine == Machine::Threads { shards } else { 0 };
-        let options = Options { machines: Some(machines), apply_threads, ..Options::default() };
+        let (own_id, (took_over, takeovers)) = (config.node, channel());
+        let events: OnEvent = Arc::new(move |event| match event {
+            Event::LeaderChanged { group, leader, .. } if *leader == Some(own_id) && *group <= groups => {
+                let _ = took_over.send((unix_seconds(), *group));
+            }
+            _ => {}
+        });
+        let options = Options { machines: Some(machines), events: Some(events), apply_threads, ..Options::default() };
         let node = Node::start(config, options).map_err(|error| error.to_string())?;
         let handle = node.handle();
         let (saver, saved) = (observers.clone(), handle.clone());
@@ -67,7 +78,17 @@ impl Replica {
                 }
             }
         });
-        Ok(Self { _node: node, handle, groups, shards: shards as u64, observers, nodes, load: None, elections: 0 })
+        Ok(Self {
+            _node: node,
+            handle,
+            groups,
+            shards: shards as u64,
+            observers,
+            nodes,
+            load: None,
+            elections: 0,
+            takeovers,
+        })
     }
 
     fn handle_request(&mut self, request: Request) -> Response {
@@ -87,7 +108,7 @@ impl Replica {
                 self.sample();
                 Response::Done
             }
-            Request::Sample => Response::Sample(self.sample()),
+            Request::Sample => Response::Sample(self.sample().into()),
             Request::StopLoad => match &self.load {
                 None => Response::Outcomes(Vec::new()),
                 Some(Load::Inside(load)) => Response::Outcomes(load.stop()),
@@ -138,7 +159,7 @@ impl Replica {
             }
         }
         let elections = self.elections_won().saturating_sub(self.elections);
-        PhaseTimes { phases, elections }
+        PhaseTimes { phases, elections, takeovers: self.takeovers.try_iter().collect() }
     }
 
     fn status(&self) -> Vec<GroupStatus> {

@@ -12,6 +12,19 @@ use serde::{Deserialize, Serialize};
 /// The sleep time, and the lateness that counts as a stall.
 const SLEEP: Duration = Duration::from_millis(1);
 
+/// The shortest stall that is listed as a pause, and the most pauses listed.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSES_MAX: usize = 32;
+
+/// A long stall.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pause {
+    /// The time from the monitor's start to the pause's.
+    pub start: Duration,
+    /// The length of the pause.
+    pub length: Duration,
+}
+
 /// How often and for how long the host stalled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Stalls {
@@ -28,7 +41,7 @@ pub struct Stalls {
 pub struct StallMonitor {
     /// The thread ends when this is dropped.
     until: Sender<()>,
-    thread: JoinHandle<Stalls>,
+    thread: JoinHandle<(Stalls, Vec<Pause>)>,
 }
 
 impl StallMonitor {
@@ -39,16 +52,19 @@ impl StallMonitor {
         Self { until, thread: std::thread::spawn(move || watch(&over)) }
     }
 
-    /// Stops the thread and returns its measurements.
+    /// Stops the thread and returns its measurements, and the longest pauses.
+    ///
+    /// # Panics
+    /// If the thread has panicked.
     #[must_use]
-    pub fn end(self) -> Option<Stalls> {
+    pub fn end(self) -> (Stalls, Vec<Pause>) {
         drop(self.until);
-        self.thread.join().ok()
+        self.thread.join().expect("the monitor does not panic")
     }
 }
 
-fn watch(over: &Receiver<()>) -> Stalls {
-    let start = Instant::now();
+fn watch(over: &Receiver<()>) -> (Stalls, Vec<Pause>) {
+    let (start, mut pauses) = (Instant::now(), Vec::new());
     let (mut last, mut count, mut total, mut longest) = (start, 0, Duration::ZERO, Duration::ZERO);
     while over.recv_timeout(SLEEP) == Err(RecvTimeoutError::Timeout) {
         let now = Instant::now();
@@ -56,10 +72,15 @@ fn watch(over: &Receiver<()>) -> Stalls {
         if SLEEP < late {
             (count, total, longest) = (count + 1, total + late, longest.max(late));
         }
+        if PAUSE_MIN <= late {
+            let position = pauses.partition_point(|pause: &Pause| late <= pause.length);
+            pauses.insert(position, Pause { start: last + SLEEP - start, length: late });
+            pauses.truncate(PAUSES_MAX);
+        }
         last = now;
     }
     let percent = 100.0 * total.as_secs_f64() / start.elapsed().as_secs_f64().max(f64::MIN_POSITIVE);
-    Stalls { count, percent, max_ms: 1e3 * longest.as_secs_f64() }
+    (Stalls { count, percent, max_ms: 1e3 * longest.as_secs_f64() }, pauses)
 }
 
 #[cfg(test)]
@@ -70,7 +91,8 @@ mod tests {
     fn stalls_are_part_of_the_time() {
         let monitor = StallMonitor::start();
         std::thread::sleep(10 * SLEEP);
-        let seen = monitor.end().expect("its thread ends");
+        let (seen, pauses) = monitor.end();
+        assert_eq!(pauses.is_empty(), seen.max_ms < 5.0, "{seen:?}");
         assert!((0.0..=100.0).contains(&seen.percent), "{seen:?}");
         assert_eq!(0 < seen.count, 1.0 < seen.max_ms, "{seen:?}");
     }

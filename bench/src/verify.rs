@@ -9,10 +9,12 @@
 
 mod acknowledged;
 mod observer;
+mod positions;
 mod verdict;
 
 pub use acknowledged::Acknowledged;
 pub use observer::{Observer, PRODUCERS_MAX, ProducerLog, RUNS_MAX};
+pub use positions::Positions;
 pub use verdict::{DETAILS_MAX, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 
 /// The smallest entry size: each entry begins with its producer id and sequence number (a [`Stamp`]).

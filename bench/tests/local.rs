@@ -99,6 +99,13 @@ fn an_open_loop_from_another_process() {
 }
 
 #[test]
+fn a_workload_beyond_the_plain_one_runs_in_another_process() {
+    let (report, _) = run("--seconds 1 --groups 3 --shards 2 --window 4 --zipf 1 --reads 0.5 --tailers 1 --seed 7");
+    assert_eq!((report["client"].as_str(), &report["seeds"]), (Some("process"), &serde_json::json!([7])));
+    assert_eq!((report["reads"]["stale"].as_u64(), report["tailers"]["trimmed"].as_u64()), (Some(0), Some(0)));
+}
+
+#[test]
 fn a_load_from_another_process_over_tls() {
     let (report, _) = run("--seconds 0.5 --groups 2 --client process --payload 5000 --tls");
     assert_eq!(report["tls"], true);
@@ -109,9 +116,11 @@ fn a_killed_leader_comes_back_and_nothing_is_lost() {
     let (report, _) = run("--seconds 2.5 --groups 2 --window 8 --kill-leader-after 0.4");
     assert_eq!(report["client"], "process");
     let events = report["events"].as_array().unwrap();
-    let what: Vec<&str> = events.iter().map(|event| event["what"].as_str().unwrap()).collect();
+    let what: Vec<&str> =
+        events.iter().filter(|event| event["kind"] == "other").map(|event| event["what"].as_str().unwrap()).collect();
     assert_eq!(what.len(), 2, "{what:?}");
     assert!(what[0].starts_with("killed node") && what[1].starts_with("restarted node"), "{what:?}");
+    assert!(events.iter().any(|event| event["kind"] == "election"), "{events:?}");
     assert!(1 <= report["elections"].as_u64().unwrap());
 }
 

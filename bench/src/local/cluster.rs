@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     /// Starts the load.
-    pub(super) fn load(&mut self, conditions: &Conditions) -> Result<(), ClusterError> {
+    pub(super) fn load(&mut self, conditions: &Conditions, seed: u64) -> Result<(), ClusterError> {
         for (at, process) in self.loads().into_iter().enumerate() {
             let plan = LoadPlan {
                 first_group: 1,
@@ -235,6 +235,8 @@ impl Cluster {
                 payload: conditions.payload,
                 load: conditions.load,
                 origin: at as u32 + 1,
+                workload: conditions.workload.clone(),
+                seed,
             };
             call(process, &Request::Load(plan), done)?;
         }
@@ -275,12 +277,14 @@ impl Cluster {
     }
 
     /// The commit phase latencies and election counts of all running replicas.
-    pub(super) fn phases(&mut self) -> Result<Vec<PhaseTimes>, ClusterError> {
+    pub(super) fn phases(&mut self) -> Result<Vec<(u64, PhaseTimes)>, ClusterError> {
+        let nodes: Vec<u64> = self.up().map(|replica| replica.node).collect();
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
-        call_all(&mut up, &Request::Phases, |response| match response {
+        let times = call_all(&mut up, &Request::Phases, |response| match response {
             Response::Phases(times) => Some(times),
             _ => None,
-        })
+        })?;
+        Ok(nodes.into_iter().zip(times).collect())
     }
 
     /// The group statuses of each running node.
@@ -447,24 +451,24 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
         config.groups = conditions.groups.into();
         config.shards = conditions.shards.into();
         config.sync = match conditions.sync {
-            SyncMode::Durable => Sync::Durable,
+            SyncMode::Durable | SyncMode::Unknown => Sync::Durable,
             SyncMode::Os => Sync::Os,
         };
         config.io = conditions.io.into();
         config.disk = match conditions.disk {
-            Disk::Uring => DiskBackend::Uring,
+            Disk::Uring | Disk::Unknown => DiskBackend::Uring,
             Disk::Blocking => DiskBackend::Blocking,
         };
         config.preferred_leader = match conditions.leaders {
             Leaders::One => Some(1),
-            Leaders::Spread => None,
+            Leaders::Spread | Leaders::Unknown => None,
         };
-        config.spin_us = conditions.spin_us;
-        config.retain_mib = conditions.retain_mib;
-        config.wal_mib_max = conditions.retain_mib + WAL_HEADROOM_MIB;
+        config.spin_us = conditions.spin_us.unwrap_or(config.spin_us);
+        config.retain_mib = conditions.retain_mib.unwrap_or(config.retain_mib);
+        config.wal_mib_max = config.retain_mib + WAL_HEADROOM_MIB;
         // Enough for the retained WAL plus headroom until the oldest segment is reclaimed, so that no segment is
         // preallocated during the measurement.
-        config.spare_segments = (conditions.retain_mib / SEGMENT_MIB + 4).min(1024) as usize;
+        config.spare_segments = (config.retain_mib / SEGMENT_MIB + 4).min(1024) as usize;
         config.tls = conditions.tls.then(|| issue_cert(dir, &config, Principal::Node(config.node))).transpose()?;
         Ok(config)
     };
@@ -515,7 +519,7 @@ mod tests {
         let dir = RunDir::open(&root.path().join("run")).unwrap();
         let mut conditions = crate::conditions::sample();
         for (replicas, retain_mib, leaders) in [(1, 64, Leaders::One), (9, 1 << 20, Leaders::Spread)] {
-            (conditions.replicas, conditions.retain_mib, conditions.leaders) = (replicas, retain_mib, leaders);
+            (conditions.replicas, conditions.retain_mib, conditions.leaders) = (replicas, Some(retain_mib), leaders);
             for config in configs(&dir, &conditions).unwrap() {
                 config.validate().unwrap();
             }

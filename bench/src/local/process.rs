@@ -6,6 +6,7 @@
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -88,6 +89,8 @@ impl Process {
             let stderr = OpenOptions::new().create(true).append(true).open(log)?;
             Command::new(std::env::current_exe()?)
                 .args(arguments)
+                // Ctrl-C must reach only the controller, which then writes a partial report.
+                .process_group(0)
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(stderr)

@@ -35,7 +35,7 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
         Load::Open { rate } => format!("open loop at {} entries/s, latency from the due time", thousands(rate)),
     };
     let shape = format!(
-        "{}, {}, {} each, {} B entries",
+        "{}, {}, {} each, {} B entries{}",
         run.copies.map_or_else(
             || plural(run.replicas.into(), "replica"),
             |copies| format!("{} on {}", plural(copies.into(), "replica"), plural(run.replicas.into(), "node"))
@@ -43,9 +43,11 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
         plural(run.groups.into(), "group"),
         plural(run.shards.into(), "shard"),
         thousands(run.payload.into()),
+        if run.workload.sizes.is_some() || run.workload.samples.is_some() { " on average" } else { "" },
     );
     let client = match run.client {
         Client::Inside => "load inside the leader",
+        Client::Process if run.cluster.is_some() => "load on a running cluster",
         Client::Process => "load from a separate process",
         Client::Tasks => "tasks propose inside the leader",
         Client::Bare => "tasks use a bare channel inside the leader",
@@ -55,6 +57,7 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     let leaders = match run.leaders {
         Leaders::One => "one node leads",
         Leaders::Spread => "leaders spread over nodes",
+        Leaders::Unknown => "leaders unknown",
     };
     let kill = run.kill_leader_after.map_or_else(String::new, |at| format!(", leader killed after {}", seconds(at)));
     let time = format!("{} measured after {} of warm-up", seconds(run.seconds), seconds(run.warmup));
@@ -67,13 +70,15 @@ fn durability_and_host(report: &Report) -> String {
         (Durability::Durable, _) => "durable (synced to disk before the ack)",
         (Durability::Os, _) => "os (handed to the kernel, not synced)",
         (Durability::None, SyncMode::Durable) => "none (the directory is on tmpfs: synced, but to memory)",
-        (Durability::None, SyncMode::Os) => "none (the directory is on tmpfs)",
+        (Durability::None, _) => "none (the directory is on tmpfs)",
+        (Durability::Unknown, _) => "unknown",
     };
     let cpus = report.machine.cpus.map_or_else(|| ABSENT.to_owned(), |cpus| thousands(cpus.into()));
     let kernel = report.machine.kernel.as_deref().unwrap_or(ABSENT);
     let tls = if report.conditions.tls { "; TLS" } else { "" };
     let (disk, io) = (&report.conditions.disk, &report.conditions.io);
-    format!("durability: {durability}; disk {disk}{tls}; CPUs {cpus}, Linux {kernel}; io {io}")
+    let whose = if report.conditions.cluster.is_some() { "the generator's " } else { "" };
+    format!("durability: {durability}; disk {disk}{tls}; {whose}CPUs {cpus}, Linux {kernel}; io {io}")
 }
 
 fn conditions(report: &Report) -> String {
@@ -172,11 +177,21 @@ fn verification(report: &Report) -> String {
 /// Describes the verification results, summary first.
 pub(crate) fn verdict_lines(report: &Report) -> Vec<String> {
     let seen = &report.verification;
-    let replicas = plural(report.conditions.copies.unwrap_or(report.conditions.replicas).into(), "replica");
+    let replicas = report.load_results.verified_replicas.or(report.conditions.copies);
+    let replicas = plural(replicas.unwrap_or(report.conditions.replicas).into(), "replica");
+    let unread = report.load_results.trimmed_unread;
     let unknown =
         format!("{} of unknown outcome, of which {} took effect", count(seen.unknown), count(seen.unknown_applied));
     match seen.clean {
         None => vec!["not verified: the run has no verdict".to_owned()],
+        Some(true) if 0 < unread => vec![
+            format!(
+                "verified in part: {} of {} acknowledged entries, each exactly once and in order on {replicas} that agree",
+                count(seen.acked.map(|acked| acked.saturating_sub(unread))),
+                count(seen.acked)
+            ),
+            unknown,
+        ],
         Some(true) => vec![
             format!(
                 "verified: {} acknowledged entries, each exactly once and in order on {replicas} that agree",

@@ -18,6 +18,7 @@ use crate::files::RunDir;
 use crate::load::InsideLoad;
 use crate::local::cluster::{default_configs, segment_files};
 use crate::messages::LoadPlan;
+use crate::workload::Workload;
 
 pub(super) const POLL: Duration = Duration::from_millis(2);
 const PAGE_BYTES: usize = 4096;
@@ -171,7 +172,17 @@ impl Nodes {
     /// Starts a load generator on node 1. The previous one must have been stopped.
     pub(super) fn load(&self, groups: RangeInclusive<GroupId>, load: Load, payload: u32) -> Result<InsideLoad> {
         let (first_group, groups) = groups.into_inner();
-        let plan = LoadPlan { first_group, groups, shards: 1, payload, load, origin: 1, client: Client::Inside };
+        let plan = LoadPlan {
+            first_group,
+            groups,
+            shards: 1,
+            payload,
+            load,
+            origin: 1,
+            client: Client::Inside,
+            workload: Workload::default(),
+            seed: 0,
+        };
         Ok(InsideLoad::start(&self.handle(1), &plan)?)
     }
 

@@ -31,6 +31,8 @@ pub struct ReplicaEvidence<'a> {
     pub node: u64,
     /// The state machine's record of the applied entries.
     pub observer: &'a Observer,
+    /// If the record lacks entries that were trimmed before they could be read: the acknowledged ones among them.
+    pub trimmed: Option<&'a Acknowledged>,
     /// The engine's own count of applied entries: the index of the last one.
     pub applied: u64,
     /// The engine's running checksum over the applied entries.
@@ -78,12 +80,13 @@ impl Verdict {
     }
 }
 
-/// Verifies all groups, each of which should have `replicas` replicas.
+/// Verifies all groups, each of which should have `replicas` replicas if that is given.
 #[must_use]
-pub fn verdict(groups: &[GroupEvidence<'_>], replicas: usize) -> Verdict {
-    let mut judge = VerdictBuilder::new();
+pub fn verdict(groups: &[GroupEvidence<'_>], replicas: impl Into<Option<usize>>) -> Verdict {
+    let (mut judge, replicas) = (VerdictBuilder::new(), replicas.into());
     for group in groups {
-        judge.agreement(group, replicas);
+        judge.agreement(group, replicas.unwrap_or(group.replicas.len()));
+        judge.lengths(group);
         judge.counts(group);
         judge.entries(group);
     }
@@ -151,7 +154,9 @@ impl VerdictBuilder {
                 ("applied index", first.applied, other.applied),
                 ("chained checksum", first.chain.into(), other.chain.into()),
             ];
-            for (fact, left, right) in facts.into_iter().filter(|(_, left, right)| left != right) {
+            // The records of two replicas are comparable only if both are complete.
+            let skipped = if first.trimmed.or(other.trimmed).is_some() { 2 } else { 0 };
+            for (fact, left, right) in facts.into_iter().skip(skipped).filter(|(_, left, right)| left != right) {
                 self.verdict.replicas_agree = false;
                 let (a, b) = (first.node, other.node);
                 self.detail(if fact.contains("checksum") {
@@ -160,6 +165,17 @@ impl VerdictBuilder {
                     format!("group {}: {fact} {left} on node {a}, {right} on node {b}", group.group)
                 });
             }
+        }
+    }
+
+    /// Checks the length of each log that was not read in full: trimmed entries can only be counted.
+    fn lengths(&mut self, group: &GroupEvidence<'_>) {
+        let least = group.acknowledged.acknowledged_count();
+        let most = least + group.acknowledged.unknown_count();
+        let mut unread = group.replicas.iter().filter(|replica| replica.trimmed.is_some());
+        if let Some(ReplicaEvidence { node, applied, .. }) = unread.find(|one| !(least..=most).contains(&one.applied)) {
+            self.verdict.untracked += least.saturating_sub(*applied) + applied.saturating_sub(most);
+            self.detail(format!("group {}: node {node} has {applied} entries, not {least} to {most}", group.group));
         }
     }
 
@@ -208,7 +224,9 @@ impl VerdictBuilder {
                 replica.observer.producers().iter().map(|log| (log.producer, &log.runs)).collect();
             for (&producer, outcomes) in group.acknowledged.producers() {
                 let there = present.get(&producer).copied().unwrap_or(&nothing);
-                let missing = outcomes.acknowledged.difference(there);
+                let trimmed = replica.trimmed.and_then(|trimmed| trimmed.producers().get(&producer));
+                let trimmed = trimmed.map_or(&nothing, |trimmed| &trimmed.acknowledged);
+                let missing = outcomes.acknowledged.difference(there).difference(trimmed);
                 if !missing.is_empty() {
                     self.detail(describe("lacks acknowledged", group.group, replica.node, producer, &missing));
                 }
@@ -281,6 +299,7 @@ mod tests {
         let replicas = observers.iter().zip(1..).map(|(observer, node)| ReplicaEvidence {
             node,
             observer,
+            trimmed: None,
             applied: observer.entries(),
             chain: 5,
         });
@@ -344,7 +363,7 @@ mod tests {
     #[test]
     fn engines_that_disagree_are_found() {
         let (outcomes, observer) = (outcomes(), replica(GOOD));
-        let at = |node, applied, chain| ReplicaEvidence { node, observer: &observer, applied, chain };
+        let at = |node, applied, chain| ReplicaEvidence { node, observer: &observer, trimmed: None, applied, chain };
         for (odd, word) in [(at(3, 9, 5), "applied index 4 on node 1, 9 on node 3"), (at(3, 4, 6), "chained checksum")]
         {
             let replicas = vec![at(1, 4, 5), at(2, 4, 5), odd];
@@ -369,6 +388,22 @@ mod tests {
         outcomes.acknowledge(1, 2, 1);
         let verdict = judge(&outcomes, &[GOOD; 3]);
         assert_eq!((verdict.acked_twice, verdict.is_clean()), (1, false));
+    }
+
+    #[test]
+    fn only_trimmed_entries_may_be_missing_and_they_are_still_counted() {
+        let (outcomes, whole, mut trimmed) = (outcomes(), replica(GOOD), Acknowledged::new());
+        trimmed.acknowledge(1, 1, 1);
+        let judge = |read: &[(u64, u64)], applied| {
+            let part = replica(read);
+            let replicas = [(1, &whole, None), (2, &part, Some(&trimmed))]
+                .map(|(node, observer, trimmed)| ReplicaEvidence { node, observer, trimmed, applied, chain: 5 });
+            verdict(&[GroupEvidence { group: 1, acknowledged: &outcomes, replicas: replicas.into() }], None)
+        };
+        assert!(judge(&GOOD[1..], 4).is_clean());
+        assert_eq!(judge(&GOOD[2..], 4).lost, 1);
+        let too_long = judge(&GOOD[1..], 6);
+        assert!(!too_long.is_clean() && too_long.details[0].contains("6 entries, not 3 to 5"), "{too_long:?}");
     }
 
     #[test]

@@ -33,7 +33,12 @@ impl Connector {
     ///
     /// # Errors
     /// If the node does not respond or rejects the connection.
-    pub fn connect_polled(&self, member: Member, group: GroupId, timeout: Duration) -> Result<PolledClient, ClientError> {
+    pub fn connect_polled(
+        &self,
+        member: Member,
+        group: GroupId,
+        timeout: Duration,
+    ) -> Result<PolledClient, ClientError> {
         let (tcp, tls) = split_socket(self.dial(member, group, timeout)?.map_err(|error| lost(member, error))?);
         tcp.set_nonblocking(true).map_err(|error| lost(member, error))?;
         Ok(PolledClient { member, tcp, tls, decoder: Decoder::new(), queued: Vec::new(), sent: 0 })

@@ -1,0 +1,234 @@
+//! The flags that `local` and `run` share: the workload, which a file can also give, and the report files.
+//!
+//! Invariant: a workload file has exactly the flags' keys and ranges; a flag overrides the keys that contradict it.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde::Deserialize;
+use synod::limits::ENTRY_BYTES_MAX;
+
+use super::{Outputs, PAYLOAD_BYTES_MAX, Plan, UsageError, WINDOW_DEFAULT, in_range, run_dir};
+use crate::conditions::{Conditions, Load};
+use crate::verify::PAYLOAD_BYTES_MIN;
+use crate::workload::{Arrivals, Burst, Bytes, CatchUp, EntrySource, Seconds, Share, Sizes, Workload};
+
+const RUN_SECONDS_MAX: f64 = 86_400.0;
+
+/// The unvalidated settings of a workload, from flags or from a file.
+#[derive(Debug, Clone, Default, Args, Deserialize)]
+#[command(next_help_heading = "Workload")]
+#[serde(deny_unknown_fields)]
+struct WorkloadArgs {
+    /// Number of groups, each a replicated log (1 to 65536) [default: 8]
+    #[arg(long, value_name = "N")]
+    groups: Option<i64>,
+    /// Bytes per entry, such as 128 or 4KiB (16 to 1MiB; to 64MiB if the load runs inside the leader) [default: 128]
+    #[arg(long, value_name = "BYTES")]
+    payload: Option<Bytes>,
+    /// Entry sizes from a distribution instead: uniform:64..4KiB, lognormal:MEDIAN,SIGMA or mix:128=9,16KiB=1
+    #[arg(long, value_name = "SIZES", overrides_with_all = ["payload", "samples"])]
+    sizes: Option<Sizes>,
+    /// Entries from a file instead: each line is one, chosen at random
+    #[arg(long, value_name = "FILE", overrides_with = "payload")]
+    samples: Option<PathBuf>,
+    /// Closed loop: operations in flight per group (1 to 1048576) [default: 64]
+    #[arg(long, value_name = "N")]
+    window: Option<i64>,
+    /// Open loop instead: entries per second in all groups together, on a schedule
+    #[arg(long, value_name = "N")]
+    rate: Option<i64>,
+    /// How long to measure, after the warm-up, such as 0.5 or 2min [default: 10]
+    #[arg(long, value_name = "SECONDS")]
+    seconds: Option<Seconds>,
+    /// How long the load runs before the measurement begins [default: 1]
+    #[arg(long, value_name = "SECONDS")]
+    warmup: Option<Seconds>,
+    /// Choose groups by Zipf's law, not uniformly: the Kth group's share is proportional to 1/K^EXPONENT (0 to 5)
+    #[arg(long, value_name = "EXPONENT")]
+    zipf: Option<f64>,
+    /// The spacing of an open loop's operations [default: even]
+    #[arg(long, value_enum)]
+    arrivals: Option<Arrivals>,
+    /// Open loop: periodic bursts at this multiple of the rate between them (1 to 10000); the mean stays --rate
+    #[arg(long, value_name = "FACTOR")]
+    burst: Option<f64>,
+    /// The time from one burst's start to the next [default: 1]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(alias = "burst-every")]
+    burst_every: Option<Seconds>,
+    /// The length of a burst [default: a tenth of --burst-every]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(alias = "burst-length")]
+    burst_length: Option<Seconds>,
+    /// The share of operations that are linearizable reads, such as 0.8 or 80% (0 to 0.999); --rate counts only entries
+    #[arg(long, value_name = "SHARE")]
+    reads: Option<Share>,
+    /// Tailing readers per group, which measure the time from proposal to delivery (0 to 64)
+    #[arg(long, value_name = "N")]
+    tailers: Option<i64>,
+    /// Readers that pause for --catch-up-lag, read one group to its end, and repeat that (0 to 1024)
+    #[arg(long, value_name = "N")]
+    #[serde(alias = "catch-up-readers")]
+    catch_up_readers: Option<i64>,
+    /// How far those readers fall behind [default: the warm-up and half of the measurement]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(alias = "catch-up-lag")]
+    catch_up_lag: Option<Seconds>,
+    /// The seed of the workload's random choices [default: random, and stated in the report]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+}
+
+/// The unvalidated flags that `local` and `run` share.
+#[derive(Debug, Clone, Args)]
+pub struct LoadArgs {
+    #[command(flatten)]
+    flags: WorkloadArgs,
+    /// A TOML file with any of these settings, such as `rate = 5000` or `burst_every = "2 s"`; flags override it
+    #[arg(long, value_name = "FILE")]
+    workload: Option<PathBuf>,
+
+    /// For the reports, and the data of `local`: a new or empty directory, or that of an earlier run, whose files are
+    /// deleted
+    #[arg(long, value_name = "DIR", default_value_os_t = run_dir(Path::new("")), help_heading = "Report")]
+    dir: PathBuf,
+    /// A name for this run, shown in reports and comparisons
+    #[arg(long, value_name = "TEXT", help_heading = "Report")]
+    label: Option<String>,
+    /// Where to write the report as JSON [default: DIR/report.json]
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
+    json: Option<PathBuf>,
+    /// Where to write the latencies, for HdrHistogram plotters [default: DIR/report.hgrm]
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
+    hgrm: Option<PathBuf>,
+    /// Where to write each second's latencies, as HdrHistogram's interval log [default: DIR/report.hlog]
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
+    hlog: Option<PathBuf>,
+    /// Where to write the report as one HTML page [default: DIR/report.html]
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
+    html: Option<PathBuf>,
+}
+
+impl LoadArgs {
+    /// A plan whose conditions say nothing about the cluster yet.
+    pub(super) fn plan(self) -> Result<Plan, UsageError> {
+        let settings = match &self.workload {
+            Some(path) => self.flags.over(WorkloadArgs::read(path)?),
+            None => self.flags,
+        };
+        let conditions = settings.conditions().map_err(|error| match self.workload {
+            Some(path) => UsageError::WithWorkloadFile { error: Box::new(error), path },
+            None => error,
+        })?;
+        let file = |given: Option<PathBuf>, name: &str| given.unwrap_or_else(|| self.dir.join(name));
+        let outputs = Outputs {
+            json: file(self.json, "report.json"),
+            hgrm: file(self.hgrm, "report.hgrm"),
+            hlog: file(self.hlog, "report.hlog"),
+            html: file(self.html, "report.html"),
+        };
+        let files = outputs.named();
+        for (position, (flag, file)) in files.iter().enumerate() {
+            if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
+                return Err(UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() });
+            }
+        }
+        let seed = settings.seed.unwrap_or_else(|| fastrand::u32(..).into());
+        Ok(Plan { conditions, seed, label: self.label, dir: self.dir, outputs })
+    }
+}
+
+impl WorkloadArgs {
+    fn read(path: &Path) -> Result<Self, UsageError> {
+        let mut file: Self = synod::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
+        file.samples = file.samples.map(|samples| path.with_file_name("").join(samples));
+        Ok(file)
+    }
+
+    /// These settings, and those of `file` that they leave open.
+    fn over(self, mut file: Self) -> Self {
+        if self.payload.is_some() || self.sizes.is_some() || self.samples.is_some() {
+            (file.payload, file.sizes, file.samples) = (None, None, None);
+        }
+        if self.window.is_some() || self.rate.is_some() {
+            (file.window, file.rate) = (None, None);
+        }
+        if self.window.is_some() && self.rate.is_none() {
+            (file.arrivals, file.burst, file.burst_every, file.burst_length) = (None, None, None, None);
+        }
+        macro_rules! merged {
+            ($($key:ident)*) => { Self { $($key: self.$key.or(file.$key)),* } };
+        }
+        merged!(groups payload sizes samples window rate seconds warmup zipf arrivals burst burst_every burst_length
+            reads tailers catch_up_readers catch_up_lag seed)
+    }
+
+    fn conditions(&self) -> Result<Conditions, UsageError> {
+        let seconds = in_range("seconds", self.seconds.map_or(10.0, |time| time.0), 0.1, RUN_SECONDS_MAX)?;
+        let warmup = in_range("warmup", self.warmup.map_or(1.0, |time| time.0), 0.0, RUN_SECONDS_MAX)?;
+        let (groups, load) = (in_range("groups", self.groups.unwrap_or(8), 1, 65_536)?, self.load()?);
+        let workload = self.workload(warmup + seconds / 2.0)?;
+        Ok(Conditions::of_load(groups, self.payload(&workload)?, load, seconds, warmup, workload))
+    }
+
+    fn load(&self) -> Result<Load, UsageError> {
+        let window: Option<u32> = self.window.map(|window| in_range("window", window, 1, 1 << 20)).transpose()?;
+        match (self.rate, window) {
+            (Some(_), Some(window)) if window != WINDOW_DEFAULT => Err(UsageError::RateAndWindow { window }),
+            (Some(rate), _) => Ok(Load::Open { rate: in_range("rate", rate, 1, 1_000_000_000)? }),
+            (None, window) => Ok(Load::Closed { window: window.unwrap_or(WINDOW_DEFAULT) }),
+        }
+    }
+
+    fn workload(&self, default_lag: f64) -> Result<Workload, UsageError> {
+        for (flag, is_given, needs, is_met) in [
+            ("arrivals", self.arrivals == Some(Arrivals::Poisson), "rate", self.rate.is_some()),
+            ("burst", self.burst.is_some(), "rate", self.rate.is_some()),
+            ("burst-every", self.burst_every.is_some(), "burst", self.burst.is_some()),
+            ("burst-length", self.burst_length.is_some(), "burst", self.burst.is_some()),
+            ("catch-up-lag", self.catch_up_lag.is_some(), "catch-up-readers", self.catch_up_readers.is_some()),
+        ] {
+            if is_given && !is_met {
+                return Err(UsageError::Needs { flag, needs });
+            }
+        }
+        let burst = |factor| {
+            let every = in_range("burst-every", self.burst_every.map_or(1.0, |time| time.0), 0.001, RUN_SECONDS_MAX)?;
+            let length = in_range("burst-length", self.burst_length.map_or(every / 10.0, |time| time.0), 1e-5, every)?;
+            Ok::<_, UsageError>(Burst { factor: in_range("burst", factor, 1.0, 10_000.0)?, every, length })
+        };
+        let readers = in_range("catch-up-readers", self.catch_up_readers.unwrap_or(0), 0, 1024)?;
+        let lag =
+            in_range("catch-up-lag", self.catch_up_lag.map_or(default_lag, |time| time.0), 0.0, 2.0 * RUN_SECONDS_MAX)?;
+        Ok(Workload {
+            sizes: self.sizes.clone(),
+            samples: self.samples.clone(),
+            zipf: self.zipf.filter(|zipf| *zipf != 0.0).map(|zipf| in_range("zipf", zipf, 0.0, 5.0)).transpose()?,
+            arrivals: self.arrivals.unwrap_or_default(),
+            burst: self.burst.map(burst).transpose()?,
+            reads: in_range("reads", self.reads.map_or(0.0, |share| share.0), 0.0, 0.999)?,
+            tailers: in_range("tailers", self.tailers.unwrap_or(0), 0, 64)?,
+            catch_up: (0 < readers).then_some(CatchUp { readers, lag }),
+        })
+    }
+
+    /// The size of an entry; the mean, if sizes vary.
+    fn payload(&self, workload: &Workload) -> Result<u32, UsageError> {
+        const { assert!(ENTRY_BYTES_MAX as u64 <= PAYLOAD_BYTES_MAX && PAYLOAD_BYTES_MAX <= u32::MAX as u64) };
+        match (self.payload, self.sizes.is_some(), self.samples.is_some()) {
+            (_, false, false) => {}
+            (None, true, false) | (None, false, true) => return Ok(EntrySource::new(workload, 0)?.mean_bytes()),
+            _ => return Err(UsageError::SeveralSizes),
+        }
+        let given = self.payload.map_or(128, |bytes| bytes.0.round() as i64);
+        if (0..PAYLOAD_BYTES_MIN as i64).contains(&given) {
+            return Err(UsageError::PayloadTooSmall { given });
+        }
+        let payload: u32 = in_range("payload", given, PAYLOAD_BYTES_MIN as i64, PAYLOAD_BYTES_MAX as i64)?;
+        if (payload as usize) < workload.header_bytes() {
+            return Err(UsageError::PayloadTooSmallToTail { given: payload });
+        }
+        Ok(payload)
+    }
+}

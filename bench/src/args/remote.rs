@@ -1,0 +1,104 @@
+//! The flags of the commands that use a running cluster: `run` and `cleanup`.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use synod::limits::ENTRY_BYTES_MAX;
+
+use super::{LoadArgs, Plan, UsageError, in_range};
+use crate::measure::unix_seconds;
+
+/// The furthest that `--start-at` may lie ahead. A larger value is probably in another unit.
+const START_AHEAD_SECONDS_MAX: f64 = 86_400.0;
+
+pub(super) const RUN_EXAMPLES: &str = "\
+Examples:
+  synod-bench run --cluster demo/cluster.toml
+      8 new groups, with 64 entries in flight in each, for 10 seconds
+  synod-bench run --cluster cluster.toml --rate 20000 --arrivals poisson \\
+                  --sizes lognormal:256,1 --zipf 0.99 --reads 80% --tailers 1
+      a load like a database's
+  synod-bench run --cluster cluster.toml --start-at 1798444800 --json a.json
+      one of several generators that start together; `merge` joins their reports
+
+The run creates its own groups, and drops them at the end, also after an error or Ctrl-C. It writes to no other group. \
+While they exist, these groups take their share of the nodes' `retain_mib`, which shortens the windows of other groups. \
+With TLS, the certificate needs the role `admin`. If the process is killed, `synod-bench cleanup` drops its groups.
+
+The exit status is 1 after a violation or a failed or interrupted run, and 2 on a usage error. \
+`synod-bench local --help` explains the numbers.";
+
+/// When `run` reads the entries back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Verify {
+    /// After the load: does not disturb the measurement, but misses entries that were trimmed by then.
+    After,
+    /// While the load runs: adds one reader per replica to the load.
+    During,
+}
+
+/// The unvalidated flags of `synod-bench run`; see [`RunArgs::plan`].
+#[derive(Debug, Clone, Args)]
+pub struct RunArgs {
+    /// The cluster file, with its TLS settings if the cluster has TLS
+    #[arg(long, value_name = "FILE")]
+    cluster: PathBuf,
+    /// Place each group on N nodes (1 to 15) instead of all
+    #[arg(long, value_name = "N")]
+    copies: Option<i64>,
+    /// Threads that send the load (1 to 256) [default: the nodes' shards, at most this host's CPUs]
+    #[arg(long, value_name = "N")]
+    threads: Option<i64>,
+    /// Start the warm-up at this time, in seconds since 1970, such as $(($(date +%s) + 20))
+    #[arg(long, value_name = "TIME")]
+    start_at: Option<f64>,
+    /// When to read the entries back from every replica
+    #[arg(long, value_enum, default_value_t = Verify::After)]
+    verify: Verify,
+    #[command(flatten)]
+    load: LoadArgs,
+}
+
+/// The validated settings of `run` beside its [`Plan`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Remote {
+    /// The cluster file.
+    pub cluster: PathBuf,
+    /// The number of writer threads, if given.
+    pub threads: Option<usize>,
+    /// When the load starts, in seconds since 1970; `None` for at once.
+    pub start_at: Option<f64>,
+    /// When to read the entries back.
+    pub verify: Verify,
+}
+
+impl RunArgs {
+    /// Validates the flags.
+    ///
+    /// # Errors
+    /// When a value is out of range, two flags contradict each other, or the workload's files cannot be used.
+    pub fn plan(self) -> Result<(Plan, Remote), UsageError> {
+        let mut plan = self.load.plan()?;
+        plan.conditions.copies = self.copies.map(|copies| in_range("copies", copies, 1, 15)).transpose()?;
+        if ENTRY_BYTES_MAX < plan.conditions.payload as usize {
+            return Err(UsageError::PayloadFromOutside { given: plan.conditions.payload });
+        }
+        let now = unix_seconds();
+        if let Some(given) = self.start_at.filter(|time| !(now..now + START_AHEAD_SECONDS_MAX).contains(time)) {
+            return Err(UsageError::StartTime { given, now: now as u64 });
+        }
+        let threads = self.threads.map(|threads| in_range("threads", threads, 1, 256)).transpose()?;
+        Ok((plan, Remote { cluster: self.cluster, threads, start_at: self.start_at, verify: self.verify }))
+    }
+}
+
+/// The flags of `synod-bench cleanup`.
+#[derive(Debug, Clone, Args)]
+pub struct CleanupArgs {
+    /// The cluster file
+    #[arg(long, value_name = "FILE")]
+    pub cluster: PathBuf,
+    /// Drop the groups of this run, unless they are still being written; without it, only list the runs
+    #[arg(long, value_name = "NUMBER")]
+    pub run: Option<u64>,
+}

@@ -1,0 +1,113 @@
+//! Finds replicas and leaders, and connects to them. Both block, so an event loop leaves them to another thread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+use synod::client::protocol::GroupInfoV1;
+use synod::client::{Client, Connector, PolledClient};
+use synod::{GroupId, NodeId};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between two searches.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A node and one of its shards: the other end of a connection.
+pub(super) type Endpoint = (NodeId, u32);
+
+/// A group, and the node whose replica is wanted; `None` for the leader.
+pub(super) type Wanted = (GroupId, Option<NodeId>);
+
+/// The replicas that store entries, by group, as the responding nodes reported them.
+#[derive(Debug, Default)]
+pub(crate) struct Survey(BTreeMap<GroupId, Vec<(NodeId, GroupInfoV1)>>);
+
+impl Survey {
+    pub(crate) fn take(client: &mut Client) -> Self {
+        let mut survey = Self::default();
+        for member in client.cluster().members.clone() {
+            let groups = client.info(member.node, INFO_TIMEOUT).map(|info| info.groups).unwrap_or_default();
+            for info in groups.into_iter().filter(|info| !info.witness) {
+                survey.0.entry(info.group).or_default().push((member.node, info));
+            }
+        }
+        survey
+    }
+
+    pub(crate) fn replicas(&self, group: GroupId) -> &[(NodeId, GroupInfoV1)] {
+        self.0.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The leader of the highest epoch: an old leader may not know yet that it no longer leads.
+    pub(crate) fn leader(&self, group: GroupId) -> Option<&(NodeId, GroupInfoV1)> {
+        self.replicas(group).iter().filter(|(_, info)| 0 < info.epoch).max_by_key(|(_, info)| info.epoch)
+    }
+
+    fn endpoint(&self, (group, node): Wanted) -> Option<Endpoint> {
+        let replica = match node {
+            Some(node) => self.replicas(group).iter().find(|(host, _)| *host == node),
+            None => self.leader(group),
+        };
+        replica.map(|(node, info)| (*node, info.shard))
+    }
+}
+
+/// The result of a search.
+pub(super) struct Found {
+    /// The endpoint of each wanted replica, in the same order.
+    pub(super) endpoints: Vec<Option<Endpoint>>,
+    /// Connections to the endpoints that had none.
+    pub(super) connections: Vec<(Endpoint, PolledClient)>,
+}
+
+impl Found {
+    pub(super) fn new(cluster: &Connector, survey: &Survey, wanted: &[Wanted], open: &BTreeSet<Endpoint>) -> Self {
+        let endpoints: Vec<_> = wanted.iter().map(|wanted| survey.endpoint(*wanted)).collect();
+        let needed: BTreeSet<_> = endpoints.iter().flatten().copied().collect();
+        let connect = |&(node, shard): &Endpoint| {
+            let member = cluster.members.iter().find(|member| member.node == node)?;
+            let connected = cluster.connect_polled(*member, shard.into(), CONNECT_TIMEOUT);
+            Some(((node, shard), connected.inspect_err(|error| tracing::info!(%error, "no connection yet")).ok()?))
+        };
+        Self { endpoints, connections: needed.difference(open).filter_map(connect).collect() }
+    }
+}
+
+/// A thread that searches for a fixed list of replicas on request.
+pub(super) struct Discovery {
+    requests: Sender<BTreeSet<Endpoint>>,
+    results: Receiver<Found>,
+    is_searching: bool,
+}
+
+impl Discovery {
+    pub(super) fn start(cluster: Connector, wanted: Vec<Wanted>) -> Self {
+        let ((requests, requested), (found, results)) = (channel(), channel());
+        std::thread::spawn(move || {
+            let mut client = cluster.client();
+            for open in requested {
+                if found.send(Found::new(&cluster, &Survey::take(&mut client), &wanted, &open)).is_err() {
+                    return;
+                }
+                std::thread::sleep(PAUSE);
+            }
+        });
+        Self { requests, results, is_searching: false }
+    }
+
+    pub(super) const fn is_searching(&self) -> bool {
+        self.is_searching
+    }
+
+    /// Starts a search; `open` has the endpoints that need no new connection.
+    pub(super) fn search(&mut self, open: BTreeSet<Endpoint>) {
+        self.is_searching = self.requests.send(open).is_ok();
+    }
+
+    pub(super) fn result(&mut self) -> Option<Found> {
+        let found = self.is_searching.then(|| self.results.try_recv().ok())??;
+        self.is_searching = false;
+        Some(found)
+    }
+}

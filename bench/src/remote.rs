@@ -1,0 +1,206 @@
+//! `synod-bench run`: loads a running cluster in groups of its own, verifies them, drops them, and reports.
+//!
+//! Invariants: only groups that this run created are written to or dropped; the report states only settings that the
+//! nodes reported.
+
+mod groups;
+mod nodes;
+mod verification;
+mod watcher;
+
+pub use groups::cleanup;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use synod::client::{ClientError, Connector, ErrorKind};
+use synod::{ConfigError, GroupId};
+
+use crate::args::{Plan, Remote, Verify};
+use crate::conditions::{Durability, Leaders};
+use crate::files::{FilesError, RunDir, prepare_reports};
+use crate::generator::{Generator, Job, Prepared, Survey};
+use crate::live::Stage;
+use crate::measure::{Measurement, Outcome, Target, unix_seconds};
+use crate::messages::Sample;
+use crate::report::{EventKind, Host, Report};
+use crate::verify::Verdict;
+use crate::workload::SamplesError;
+use groups::OwnGroups;
+use nodes::{Nodes, Statistics};
+use verification::Verifier;
+use watcher::Watcher;
+
+/// The timeout of a query to one node.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A run on a cluster failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RemoteError {
+    /// The cluster file or a certificate cannot be read.
+    #[error("--cluster: {0}")]
+    Config(#[from] ConfigError),
+    /// The run directory or a report file cannot be used.
+    #[error(transparent)]
+    Files(#[from] FilesError),
+    /// The sample entries cannot be read.
+    #[error(transparent)]
+    Samples(#[from] SamplesError),
+    /// No node responds; has one line per node.
+    #[error("no node of the cluster responds: check that it runs, and the addresses in the cluster file\n{0}")]
+    Down(String),
+    /// No node accepts this client; has one line per node.
+    #[error("the cluster refuses this client: check the cluster file and its [tls] certificate\n{0}")]
+    Refused(String),
+    /// A request to the cluster failed.
+    #[error("cannot {doing}: {source}{}", remedy(source))]
+    Request {
+        /// The purpose of the request.
+        doing: String,
+        /// The cause.
+        source: ClientError,
+    },
+    /// Some groups got no leader, or lack replicas.
+    #[error("group {0} was created, but has no leader or lacks replicas: see `synod status`")]
+    NotReady(GroupId),
+    /// The preparations ended after `--start-at`.
+    #[error("the groups were ready {0:.1} s after --start-at: give all generators a later time")]
+    Late(f64),
+    /// The run's groups could not all be dropped.
+    #[error("{left} groups of this run could not be dropped: {source}\nDrop them with: {command}")]
+    Leftovers {
+        /// The number of groups.
+        left: usize,
+        /// The command that drops them.
+        command: String,
+        /// The cause.
+        source: ClientError,
+    },
+    /// `cleanup` was given a run that has no groups.
+    #[error("the cluster has no groups of run {0}: without --run, this command lists the runs")]
+    NoSuchRun(u64),
+    /// `cleanup` was given a run that is still writing.
+    #[error("the groups of run {0} are still being written, so nothing was dropped: stop that run first")]
+    StillRunning(u64),
+}
+
+fn remedy(error: &ClientError) -> &'static str {
+    match error.kind() {
+        ErrorKind::Denied => "; the benchmark creates and drops groups, so give it a certificate with the role `admin`",
+        ErrorKind::Unavailable => "; a quorum of the nodes must be up: see `synod status`",
+        _ => "",
+    }
+}
+
+/// Runs the benchmark and prints the report.
+///
+/// # Errors
+/// When the run could not be carried out, or its groups could not be dropped.
+pub fn run(plan: &Plan, remote: &Remote, command: String) -> Result<Outcome, RemoteError> {
+    let nodes = Nodes::connect(&remote.cluster)?;
+    let _dir = RunDir::open(&plan.dir)?;
+    prepare_reports(&plan.outputs)?;
+    let report = Report::unmeasured(plan.conditions.clone(), Durability::Unknown, Host::here(), command);
+    let mut run = Measurement::new(plan, report);
+    nodes.describe(&mut run);
+    run.interrupt.catch();
+    let mut groups = OwnGroups::choose(&nodes, &remote.cluster)?;
+    let verdict = groups.create(&nodes, &mut run).and_then(|survey| match survey {
+        Some(survey) => load(&mut run, remote, &nodes, groups.ids(), &survey),
+        None => Ok(None),
+    });
+    let dropped = groups.drop_all(|elapsed| run.idle(Stage::CleanUp, elapsed));
+    run.live.finish();
+    let outcome = verdict.and_then(|verdict| Ok(run.finish(verdict.as_ref())?));
+    if let (Err(error), Err(_)) = (&outcome, &dropped) {
+        eprintln!("synod-bench: {error}");
+    }
+    dropped.and(outcome)
+}
+
+/// Loads, measures and verifies the groups. There is no verdict after an interrupt, or if no replica responds.
+fn load(
+    run: &mut Measurement<'_>,
+    remote: &Remote,
+    nodes: &Nodes,
+    groups: Vec<GroupId>,
+    survey: &Survey,
+) -> Result<Option<Verdict>, RemoteError> {
+    let conditions = &mut run.report.conditions;
+    let leader = |group: &GroupId| survey.leader(*group).map(|(node, _)| *node);
+    let has_one_leader = groups.iter().all(|group| leader(group) == leader(&groups[0]));
+    conditions.leaders = if has_one_leader { Leaders::One } else { Leaders::Spread };
+    let copies = groups.iter().map(|group| survey.replicas(*group).len() as u16).min();
+    conditions.copies = copies.filter(|copies| conditions.copies.is_some() || *copies != conditions.replicas);
+
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = remote.threads.unwrap_or_else(|| cpus.min(conditions.shards.into())).min(groups.len());
+    let (payload, load, workload) = (conditions.payload, conditions.load, conditions.workload.clone());
+    let job = Job { groups: groups.clone(), threads, payload, load, workload, seed: run.plan.seed };
+    let prepared = Prepared::new(&nodes.cluster, job)?;
+    if !wait_for_start(run, remote.start_at)? {
+        return Ok(None);
+    }
+    let start_verifier = || Verifier::start(&nodes.cluster, &groups, survey, cpus);
+    let verifier = (remote.verify == Verify::During).then(start_verifier);
+    let watcher = Watcher::start(nodes.cluster.clone());
+    let mut target = Loaded { nodes, generator: prepared.start(), before: None };
+    let Ok(()) = run.run(&mut target);
+    let Loaded { generator, before, .. } = target;
+    generator.stop_proposing();
+    if let Some(before) = before {
+        nodes.statistics().report_since(&before, run);
+        let mut events = watcher.stop();
+        events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());
+        let start = run.report.started_unix_seconds.unwrap_or(0.0);
+        let elections = events.iter().filter(|event| event.kind == EventKind::Election && start <= event.unix_seconds);
+        run.report.elections = Some(elections.count() as u64);
+        run.node_events(events);
+    }
+    if run.interrupt.is_set() {
+        return Ok(None);
+    }
+    let outcomes = generator.stop();
+    Ok(verifier.unwrap_or_else(start_verifier).finish(&outcomes, run))
+}
+
+/// Returns false if the wait was interrupted.
+fn wait_for_start(run: &mut Measurement<'_>, start_at: Option<f64>) -> Result<bool, RemoteError> {
+    let Some(ahead) = start_at.map(|time| time - unix_seconds()) else { return Ok(true) };
+    let start = Instant::now() + Duration::try_from_secs_f64(ahead).map_err(|_| RemoteError::Late(-ahead))?;
+    run.live.note(&format!("ready; the load starts in {ahead:.1} s"));
+    Ok(run.interrupt.sleep_until(start))
+}
+
+/// The cluster while the load runs.
+struct Loaded<'a> {
+    nodes: &'a Nodes,
+    generator: Generator,
+    /// The nodes' statistics at the start of the measurement.
+    before: Option<Statistics>,
+}
+
+impl Target for Loaded<'_> {
+    type Error = std::convert::Infallible;
+
+    fn begin(&mut self) -> Result<(), Self::Error> {
+        self.before = Some(self.nodes.statistics());
+        self.sample().map(drop)
+    }
+
+    fn sample(&mut self) -> Result<Sample, Self::Error> {
+        Ok(self.generator.sample())
+    }
+}
+
+/// A client whose calls retry for `timeout`.
+fn client(cluster: &Connector, timeout: Duration) -> synod::client::Client {
+    let mut client = cluster.client();
+    client.set_timeout(timeout);
+    client
+}
+
+fn cleanup_command(file: &Path, run: u64) -> String {
+    format!("synod-bench cleanup --cluster {} --run {run}", crate::args::quote(&file.to_string_lossy()))
+}

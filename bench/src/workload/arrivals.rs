@@ -1,0 +1,131 @@
+//! When the operations of an open loop are due, and which group each operation goes to.
+//!
+//! Invariant: a [`Timetable`] never depends on the cluster's responses, and its mean rate is the requested one.
+
+use fastrand::Rng;
+
+use super::{Arrivals, Burst, Workload};
+
+/// Each group's share of the load. The first group is the busiest.
+pub(crate) fn group_weights(groups: usize, zipf: Option<f64>) -> Vec<f64> {
+    let weights: Vec<f64> = (1..=groups).map(|rank| (rank as f64).powf(-zipf.unwrap_or(0.0))).collect();
+    let total: f64 = weights.iter().sum();
+    weights.into_iter().map(|weight| weight / total).collect()
+}
+
+/// Chooses the group of each operation.
+#[derive(Debug)]
+pub(crate) enum GroupChoice {
+    RoundRobin { next: usize, groups: usize },
+    Weighted { cumulative: Vec<f64> },
+}
+
+impl GroupChoice {
+    pub(crate) fn new(workload: &Workload, weights: &[f64]) -> Self {
+        if workload.zipf.is_none() && workload.arrivals == Arrivals::Even {
+            return Self::RoundRobin { next: 0, groups: weights.len() };
+        }
+        let add = |sum: &mut f64, weight: &f64| {
+            *sum += weight;
+            Some(*sum)
+        };
+        Self::Weighted { cumulative: weights.iter().scan(0.0, add).collect() }
+    }
+
+    /// The position of the next operation's group in the weights.
+    pub(crate) fn next(&mut self, rng: &mut Rng) -> usize {
+        match self {
+            Self::RoundRobin { next, groups } => std::mem::replace(next, (*next + 1) % *groups),
+            Self::Weighted { cumulative } => {
+                let last = cumulative.len() - 1;
+                let point = rng.f64() * cumulative[last];
+                cumulative[..last].partition_point(|sum| *sum <= point)
+            }
+        }
+    }
+}
+
+/// The due times of an open loop's operations.
+#[derive(Debug)]
+pub(crate) struct Timetable {
+    start_ns: u64,
+    gap_ns: f64,
+    /// The next operation's time without bursts, in mean gaps since the start.
+    gaps: f64,
+    arrivals: Arrivals,
+    burst: Option<Burst>,
+    rng: Rng,
+}
+
+impl Timetable {
+    /// `rate` operations per second. The first is due `phase` gaps after the start, so that threads can interleave.
+    pub(crate) fn new(workload: &Workload, rate: f64, start_ns: u64, phase: f64, rng: Rng) -> Self {
+        Self { start_ns, gap_ns: 1e9 / rate, gaps: phase, arrivals: workload.arrivals, burst: workload.burst, rng }
+    }
+
+    /// When the next operation is due.
+    pub(crate) fn due_ns(&self) -> u64 {
+        let even_ns = self.gaps * self.gap_ns;
+        self.start_ns.saturating_add(self.burst.map_or(even_ns, |burst| with_bursts(even_ns, burst)) as u64)
+    }
+
+    pub(crate) fn advance(&mut self) {
+        self.gaps += match self.arrivals {
+            Arrivals::Even => 1.0,
+            Arrivals::Poisson => -(1.0 - self.rng.f64()).ln(),
+        };
+    }
+}
+
+/// Moves a time within its period, so that the start of each period is `factor` times as dense as the rest.
+fn with_bursts(even_ns: f64, Burst { factor, every, length }: Burst) -> f64 {
+    let (every_ns, length_ns) = (every * 1e9, length * 1e9);
+    let (periods, in_burst) = (even_ns / every_ns, length_ns * factor);
+    let work = periods.fract() * (in_burst + every_ns - length_ns);
+    periods.trunc() * every_ns + if work < in_burst { work / factor } else { length_ns + work - in_burst }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The due times of ten seconds at 1,000 operations per second.
+    fn times(workload: &Workload, seed: u64) -> Vec<u64> {
+        let mut timetable = Timetable::new(workload, 1000.0, 0, 0.5, Rng::with_seed(seed));
+        let next = || {
+            let due_ns = timetable.due_ns();
+            timetable.advance();
+            (due_ns < 10_000_000_000).then_some(due_ns)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn bursts_keep_the_mean_rate() {
+        let burst = Some(Burst { factor: 9.0, every: 1.0, length: 0.1 });
+        let times = times(&Workload { burst, ..Workload::default() }, 1);
+        assert!(times.is_sorted());
+        let in_bursts = times.iter().filter(|ns| *ns % 1_000_000_000 < 100_000_000).count();
+        assert_eq!((times.len(), in_bursts), (10_000, 5000));
+    }
+
+    #[test]
+    fn poisson_gaps_are_exponential_and_seeded() {
+        let workload = Workload { arrivals: Arrivals::Poisson, ..Workload::default() };
+        let one = times(&workload, 1);
+        assert!((9700..10_300).contains(&one.len()), "{}", one.len());
+        let above_the_mean = one.windows(2).filter(|pair| 1_000_000 < pair[1] - pair[0]).count();
+        assert!((3500..3850).contains(&above_the_mean), "{above_the_mean} is not 10,000 / e");
+        assert!(one == times(&workload, 1) && one != times(&workload, 2));
+    }
+
+    #[test]
+    fn groups_are_chosen_by_their_weights() {
+        for (zipf, expected) in [(None, [11_000; 3]), (Some(1.0), [18_000, 9000, 6000])] {
+            let mut choice = GroupChoice::new(&Workload { zipf, ..Workload::default() }, &group_weights(3, zipf));
+            let (mut rng, mut counts) = (Rng::with_seed(1), [0_u32; 3]);
+            (0..33_000).for_each(|_| counts[choice.next(&mut rng)] += 1);
+            assert!(counts.iter().zip(expected).all(|(count, expected)| count.abs_diff(expected) < 300), "{counts:?}");
+        }
+    }
+}

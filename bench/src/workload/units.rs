@@ -1,0 +1,81 @@
+//! Amounts with an optional unit, parsed alike from flags and from workload files.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Deserializer};
+
+macro_rules! amount {
+    ($(#[$meta:meta])* $name:ident, $example:literal, $units:expr) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, Copy, PartialEq)]
+        pub struct $name(pub f64);
+
+        impl FromStr for $name {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<Self, String> {
+                parse(text, &$units).map(Self).ok_or_else(|| format!("{text:?} is not {}", $example))
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                match toml::Value::deserialize(deserializer)? {
+                    toml::Value::String(text) => text.parse(),
+                    other => other.to_string().parse(),
+                }
+                .map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+
+amount! {
+    /// A size, in bytes.
+    Bytes,
+    "a size such as 128, 4KiB or 1.5MB",
+    [("b byte bytes", 1.0), ("k kib", 1024.0), ("m mib", 1_048_576.0), ("kb", 1e3), ("mb", 1e6)]
+}
+
+amount! {
+    /// A duration, in seconds.
+    Seconds,
+    "a time such as 10, 0.5s, 200ms or 2min",
+    [("ms", 1e-3), ("s sec second seconds", 1.0), ("m min minute minutes", 60.0), ("h hour hours", 3600.0)]
+}
+
+amount! {
+    /// A fraction of 1.
+    Share,
+    "a share such as 0.8 or 80%",
+    [("%", 0.01)]
+}
+
+/// `units` has each unit's spellings, separated by spaces, and its size.
+fn parse(text: &str, units: &[(&str, f64)]) -> Option<f64> {
+    let text = text.trim().replace('_', "").to_ascii_lowercase();
+    if let Ok(number) = text.parse() {
+        return Some(number);
+    }
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
+    let (_, size) = units.iter().find(|(names, _)| names.split(' ').any(|name| name == &text[number.len()..]))?;
+    // Rounded, so that 70% is 0.7 and not 0.7000000000000001.
+    Some((number.trim().parse::<f64>().ok()? * size * 1e9).round() / 1e9)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_are_optional_and_checked() {
+        for (text, bytes) in [("128", 128.0), (" 4 KiB", 4096.0), ("1.5kB", 1500.0), ("1_000 bytes", 1000.0)] {
+            assert_eq!(text.parse(), Ok(Bytes(bytes)));
+        }
+        assert_eq!(("200ms".parse(), "2 min".parse()), (Ok(Seconds(0.2)), Ok(Seconds(120.0))));
+        assert_eq!("70 %".parse(), Ok(Share(0.7)));
+        for text in ["", "KiB", "4 s", "1,5k", "4 KiB each"] {
+            assert!(text.parse::<Bytes>().unwrap_err().contains("such as 128"), "{text}");
+        }
+    }
+}
