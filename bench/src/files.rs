@@ -158,10 +158,12 @@ pub fn write_reports(report: &Report, latencies: &LatencyHistogram, outputs: &Ou
     json.push('\n');
     write(&outputs.json, &json)?;
     write(&outputs.hgrm, &hgrm::render(latencies))?;
+    let hlog = report.hlog().map_err(io::Error::other);
+    hlog.and_then(|hlog| fs::write(&outputs.hlog, hlog)).map_err(failed("write", &outputs.hlog))?;
     write(&outputs.html, &html::render(report, latencies)?)
 }
 
-fn write(path: &Path, text: &str) -> Result<(), FilesError> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), FilesError> {
     fs::write(path, text).map_err(failed("write", path))
 }
 

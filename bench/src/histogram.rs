@@ -123,6 +123,13 @@ impl LatencyHistogram {
         text
     }
 
+    /// The pairs of nanoseconds and count in the output of [`LatencyHistogram::encode`], without the cost of building
+    /// the histogram. Malformed pairs are skipped.
+    pub fn buckets(text: &str) -> impl Iterator<Item = (u64, u64)> {
+        let pairs = text.rsplit(';').next().unwrap_or_default().split(',').filter_map(|pair| pair.split_once(':'));
+        pairs.filter_map(|(value, count)| Some((value.parse().ok()?, count.parse().ok()?)))
+    }
+
     /// Parses the output of [`LatencyHistogram::encode`].
     ///
     /// # Errors

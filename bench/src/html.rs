@@ -3,16 +3,19 @@
 //! Invariants: all text from outside passes `escape`; colours in the plots are tokens that the style sheet maps, so
 //! that the page follows the reader's light or dark mode.
 
-mod plot;
+mod page;
+pub(crate) mod plot;
+
+pub(crate) use page::{Tone, banner, escape, figure, notes, page, series_legend, wide_figure};
 
 use std::fmt::Write as _;
 
 use crate::conditions::Disk;
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Phase, Report, setting, stalls, verdict_lines};
+use crate::report::{Phase, Report, event_lines, setting, stalls, verdict_lines};
 
-const STYLE: &str = include_str!("html/style.css");
+const EVENTS_LISTED_MAX: usize = 20;
 
 /// A plot of the HTML report could not be drawn.
 #[derive(Debug, thiserror::Error)]
@@ -27,61 +30,84 @@ pub struct HtmlError {
 /// # Errors
 /// When the plotting library fails.
 pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlError> {
-    let mut body = head(report);
+    let tone = match report.verification.clean {
+        Some(true) => Tone::Good,
+        Some(false) => Tone::Bad,
+        None => Tone::Open,
+    };
+    let mut body = banner(tone, &verdict_lines(report));
+    let load = &report.load_results;
+    let partial = load.partial.iter().map(|reason| format!("the run is partial: {reason}"));
+    let caveats = load.generator_limit.iter().chain(&load.caveats).chain(&report.notes).cloned();
+    body += &notes(&partial.chain(caveats).collect::<Vec<_>>());
     body += &cards(report);
-    body += "<div class=\"plots\">\n";
-    body += &figure(
-        "Latency by percentile",
-        "Every entry of the measured time. Both axes are logarithmic: each step to the right is a ten times rarer entry.",
-        &[],
-        plot::percentiles(latencies)?,
-    );
-    let marks = events(report);
-    body += &figure(
-        "Throughput over time",
-        &format!("Entries committed in each second.{marks}"),
-        &[],
-        plot::throughput(report)?,
-    );
-    body += &figure(
-        "Latency over time",
-        &format!("Of the entries committed in each second; logarithmic.{marks}"),
-        &[("a", "p50"), ("b", "p99")],
-        plot::latency(report)?,
-    );
-    body += &figure(
-        "Where the time goes",
-        "wal and remote run in parallel within quorum; remote_wal and network make up remote.",
-        &[("a", "mean"), ("b", "p50 to p99")],
-        plot::phases(report)?,
-    );
-    body += "</div>\n<div class=\"tables\">\n";
+    body += &plots(report, latencies)?;
+    body += "<div class=\"tables\">\n<div>\n";
     body += &phases(report);
+    body += &events(report);
+    body += "</div>\n";
     body += &conditions(report);
     body += "</div>\n";
-    Ok(format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>synod-bench report</title>\n<style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n{body}</main>\n</body>\n</html>\n"
-    ))
+    let title =
+        report.label.as_ref().map_or_else(|| "synod-bench report".to_owned(), |label| format!("synod-bench: {label}"));
+    Ok(page(&title, &setting(report), &body))
 }
 
-fn head(report: &Report) -> String {
-    let sentences = setting(report).map(|sentence| format!("<p>{}</p>\n", escape(&sentence)));
-    let class = match report.verification.clean {
-        Some(true) => "good",
-        Some(false) => "bad",
-        None => "open",
+fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlError> {
+    let mut out = "<div class=\"plots\">\n".to_owned();
+    out += &figure(
+        "Latency by percentile",
+        "Every entry of the measured time. Both axes are logarithmic: each step to the right is a ten times rarer entry.",
+        "",
+        plot::percentiles(&[(0, plot::percentile_points(latencies))])?,
+    );
+    out += &figure(
+        "Where the time goes",
+        "wal and remote run in parallel within quorum; remote_wal and network make up remote.",
+        &series_legend(&["mean", "p50 to p99"]),
+        plot::phases(report)?,
+    );
+    let (legend, throughput, latency) = match plot::seconds_per_point(report) {
+        1 => (
+            String::new(),
+            "Entries committed in each second.".to_owned(),
+            "Of the entries committed in each second".to_owned(),
+        ),
+        seconds => (
+            series_legend(&["mean", "worst second"]),
+            format!("Entries committed per second; each point covers {seconds} s."),
+            format!("Of the worst second in every {seconds} s"),
+        ),
     };
-    let mut lines = verdict_lines(report).into_iter().map(|line| escape(&line));
-    let gist = lines.next().unwrap_or_default();
-    let rest: String = lines.map(|line| format!("<li>{line}</li>")).collect();
-    let rest = if rest.is_empty() { rest } else { format!("<ul>{rest}</ul>") };
-    let label = report.label.as_deref().map_or_else(String::new, |label| format!(": {}", escape(label)));
-    format!(
-        "<header>\n<h1>synod-bench{label}</h1>\n{}</header>\n<section class=\"verdict {class}\"><strong>{gist}</strong>{rest}</section>\n",
-        sentences.concat()
-    )
+    out += &figure("Throughput over time", &throughput, &legend, plot::throughput(report)?);
+    out += &figure(
+        "Latency over time",
+        &format!("{latency}; logarithmic."),
+        &series_legend(&["p50", "p99"]),
+        plot::latency(report)?,
+    );
+    out += "</div>\n";
+    let marks = " Triangles mark events; a pause is one of the generator's host. Dashed lines are elections and other rare events.";
+    out += &wide_figure(
+        "Heat map of latency",
+        &format!(
+            "The stronger the colour, the more entries had that latency at that time; latency and colour are logarithmic.{}",
+            if report.events.is_empty() { "" } else { marks }
+        ),
+        "",
+        plot::heat_map(report)?,
+    );
+    Ok(out)
+}
+
+fn events(report: &Report) -> String {
+    let row = |(time, text): &(String, String)| format!("<tr><th>{time}</th><td>{}</td></tr>\n", escape(text));
+    let rows: String = event_lines(report, EVENTS_LISTED_MAX).iter().map(row).collect();
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("<section>\n<h2>Events</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
+    }
 }
 
 fn cards(report: &Report) -> String {
@@ -98,24 +124,6 @@ fn cards(report: &Report) -> String {
         out += &format!("<div><b>{value}</b> <span>{unit}</span><small>{what}</small></div>\n");
     }
     out + "</section>\n"
-}
-
-fn events(report: &Report) -> String {
-    let list: Vec<_> =
-        report.events.iter().map(|event| format!("{} s {}", decimal(event.at_seconds, 1), event.what)).collect();
-    if list.is_empty() { String::new() } else { format!(" Vertical lines: {}.", list.join("; ")) }
-}
-
-/// A plot with its title, caption and legend, all of them plain text.
-fn figure(title: &str, caption: &str, legend: &[(&str, &str)], plot: Option<String>) -> String {
-    let plot = plot.unwrap_or_else(|| "<p class=\"none\">not measured</p>\n".to_owned());
-    let legend: String =
-        legend.iter().map(|(class, name)| format!("<span class=\"key {class}\">{}</span>", escape(name))).collect();
-    let (title, caption) = (escape(title), escape(caption));
-    format!(
-        "<figure>\n<h2>{title}</h2>\n<div class=\"legend\">{legend}</div>\n<div role=\"img\" aria-label=\"{title}\">{plot}</div>\n\
-         <figcaption>{caption}</figcaption>\n</figure>\n"
-    )
 }
 
 fn phases(report: &Report) -> String {
@@ -192,21 +200,6 @@ fn conditions(report: &Report) -> String {
         .map(|(name, value)| format!("<tr><th>{name}</th><td>{}</td></tr>\n", escape(value)))
         .collect();
     format!("<section>\n<h2>Conditions</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
-}
-
-fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => out += "&amp;",
-            '<' => out += "&lt;",
-            '>' => out += "&gt;",
-            '"' => out += "&quot;",
-            '\'' => out += "&#39;",
-            c => out.push(c),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

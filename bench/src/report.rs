@@ -2,9 +2,10 @@
 //!
 //! Invariant: a number that was not measured is `None`: `null` in JSON, `-` in text. Keys never come and go.
 
+mod hlog;
 mod text;
 
-pub(crate) use text::{setting, stalls, verdict_lines};
+pub(crate) use text::{event_lines, setting, stalls, verdict_lines};
 
 use std::time::Duration;
 
@@ -71,6 +72,12 @@ pub struct Report {
     /// The histogram behind `latency_us`.
     #[serde(default)]
     pub histogram: Option<LatencyHistogram>,
+    /// The reports that `merge` combined into this one; empty for the report of a run.
+    #[serde(default)]
+    pub merged_from: Vec<String>,
+    /// Caveats about the results.
+    #[serde(default)]
+    pub notes: Vec<String>,
     /// The results of readers, and the limits of the load generator, as flat keys.
     #[serde(flatten)]
     pub load_results: LoadResults,
@@ -104,6 +111,8 @@ impl Report {
             timeline: Vec::new(),
             events: Vec::new(),
             histogram: None,
+            merged_from: Vec::new(),
+            notes: Vec::new(),
             load_results: LoadResults::default(),
         }
     }
@@ -116,6 +125,13 @@ impl Report {
         let rate = (0.0 < seconds).then(|| commits as f64 / seconds);
         self.commits_per_second = rate.map(round3);
         self.megabytes_per_second = rate.map(|rate| round3(rate * f64::from(self.conditions.payload) / 1e6));
+    }
+
+    /// The seconds that an element of the timeline covers: less than one at the end of a run of fractional length.
+    pub(crate) fn length_of(&self, second: &Second) -> f64 {
+        let is_last = self.timeline.last().is_some_and(|last| last.second == second.second);
+        let rest = self.measured_seconds.filter(|_| is_last).map(|all| all - f64::from(second.second));
+        rest.filter(|rest| (0.001..1.0).contains(rest)).unwrap_or(1.0)
     }
 
     /// A table for the terminal that ends with the paths of `files`.
@@ -405,6 +421,13 @@ pub enum EventKind {
     #[default]
     #[serde(other)]
     Other,
+}
+
+impl EventKind {
+    /// Whether a healthy run can have thousands of such events.
+    pub(crate) const fn is_routine(self) -> bool {
+        matches!(self, Self::Checkpoint | Self::Pause)
+    }
 }
 
 /// An event during the measurement.

@@ -1,7 +1,8 @@
 //! Tests of the page: whole, self-contained, escaped, and honest about what is missing.
 
+use super::page::STYLE;
 use super::*;
-use crate::report::sample;
+use crate::report::{Event, EventKind, Second, sample};
 
 /// Panics unless tags are balanced; knows the void elements that the page uses.
 fn check_well_formed(page: &str) {
@@ -24,12 +25,14 @@ fn check_well_formed(page: &str) {
 fn a_full_page_is_well_formed_and_self_contained() {
     let page = render(&sample::full(), &sample::histogram()).unwrap();
     check_well_formed(&page);
-    assert_eq!(page.matches("<svg ").count(), 4);
+    assert_eq!(page.matches("<svg ").count(), 5);
     for foreign in ["<script", "<link", "@import", "url(", "src=", "href="] {
         assert!(!page.contains(foreign), "{foreign}");
     }
     assert_eq!(page.matches("http").count(), page.matches("http://www.w3.org/2000/svg").count());
-    for part in ["prefers-color-scheme: dark", "width=device-width", "6.0 s killed node 1, a leader", "99.9999%"] {
+    for part in
+        ["prefers-color-scheme: dark", "width=device-width", "6.0 s</th><td>killed node 1, a leader", "99.9999%"]
+    {
         assert!(page.contains(part), "{part} is missing");
     }
     if let Some(file) = std::env::var_os("SYNOD_BENCH_SAMPLE_PAGE") {
@@ -42,7 +45,7 @@ fn a_page_without_measurements_has_no_plots_and_no_numbers() {
     let page = render(&sample::empty(), &LatencyHistogram::new()).unwrap();
     check_well_formed(&page);
     assert_eq!(page.matches("<svg ").count(), 0);
-    assert_eq!(page.matches("not measured").count(), 4);
+    assert_eq!(page.matches("not measured").count(), 5);
     assert!(page.contains("<b>-</b>") && !page.contains("NaN") && !page.contains("inf"));
 }
 
@@ -50,6 +53,7 @@ fn a_page_without_measurements_has_no_plots_and_no_numbers() {
 fn text_from_outside_is_escaped() {
     let mut report = sample::full();
     report.command = "<script>alert('x')</script> & \"y\"".into();
+    (report.label, report.notes) = (Some("</title><script>".into()), vec!["<img>".into()]);
     report.events[0].what = "<b>".into();
     report.verification.clean = Some(false);
     report.verification.violations = vec!["</li><img src=x>".into()];
@@ -92,4 +96,24 @@ fn odd_runs_are_drawn_too() {
     let mut slow = LatencyHistogram::new();
     slow.record_n(u64::MAX, u64::MAX);
     check_well_formed(&render(&report, &slow).unwrap());
+}
+
+#[test]
+fn a_day_gives_a_small_page_that_still_shows_one_slow_entry() {
+    let mut report = sample::full();
+    let usual = Second { histogram: Some("v1;0;150000:900000,300000:70".into()), ..report.timeline[0].clone() };
+    report.timeline = (0..86_400).map(|second| Second { second, ..usual.clone() }).collect();
+    let kinds = [EventKind::Pause, EventKind::Checkpoint, EventKind::Election].into_iter().cycle();
+    report.events =
+        (0..86_400).zip(kinds).map(|(at, kind)| Event { at_seconds: at.into(), what: "event".into(), kind }).collect();
+    let cells = |report: &Report| plot::heat_map(report).unwrap().unwrap().matches("<rect").count();
+    let before = cells(&report);
+    report.timeline[40_000].histogram = Some("v1;0;150000:900000,300000:70,490000:1".into());
+    assert_eq!(cells(&report), before + 1);
+    let page = render(&report, &sample::histogram()).unwrap();
+    assert!(page.len() < 500_000, "{}", page.len());
+    for part in ["\n20 h\n", "\nelection\n", "\ncheckpoint\n", "\npause\n", "86,380 more events"] {
+        assert!(page.contains(part), "{part} is missing");
+    }
+    assert!(report.text(&[]).lines().count() < 50);
 }

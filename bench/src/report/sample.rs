@@ -73,7 +73,7 @@ pub(crate) fn full() -> Report {
         .collect();
     report.timeline = (0..10)
         .map(|second| Second {
-            histogram: None,
+            histogram: Some(histogram.encode()),
             second,
             commits: [401_200, 411_873, 405_519, 409_004, 398_771, 407_312, 21_043, 361_900, 404_021, 402_800]
                 [second as usize],

@@ -9,6 +9,7 @@ use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, printable
 use crate::stalls::Stalls;
 
 const COLUMN: usize = 10;
+const EVENTS_LISTED_MAX: usize = 8;
 
 pub(super) fn render(report: &Report, files: &[&Path]) -> String {
     let mut out = String::new();
@@ -145,10 +146,26 @@ fn cost(report: &Report) -> String {
     for (name, value) in report.load_results.rows() {
         line(&mut out, format_args!("  {name:<9} {}", printable(&value)));
     }
-    for event in &report.events {
-        line(&mut out, format_args!("  at {:>6} s  {}", decimal(event.at_seconds, 1), event.what));
+    for (time, text) in event_lines(report, EVENTS_LISTED_MAX) {
+        line(&mut out, format_args!("  {time:<9} {}", printable(&text)));
+    }
+    for note in &report.notes {
+        line(&mut out, format_args!("  note      {}", printable(note)));
     }
     out
+}
+
+/// Up to `most` events as (time, description), then the number of the others. Routine events are left out first.
+pub(crate) fn event_lines(report: &Report, most: usize) -> Vec<(String, String)> {
+    let listed = report.events.iter().filter(|event| report.events.len() <= most || !event.kind.is_routine());
+    let mut lines: Vec<_> =
+        listed.take(most).map(|event| (format!("at {} s", decimal(event.at_seconds, 1)), event.what.clone())).collect();
+    let unlisted = (report.events.len() - lines.len()) as u64;
+    if 0 < unlisted {
+        let noun = if lines.is_empty() { "routine event" } else { "more event" };
+        lines.push(("events".to_owned(), format!("{}: see the heat map or the JSON", plural(unlisted, noun))));
+    }
+    lines
 }
 
 /// Describes the host's scheduling stalls.

@@ -44,8 +44,9 @@ pub(super) fn linear_axis(most: f64) -> Axis {
 
 /// Seconds from 0 to `end`, which is at least 1.
 pub(super) fn time_axis(end: u32) -> Axis {
+    let (unit, _) = time_unit(end);
     let end = f64::from(end.max(1));
-    let step = round_step(end / LABELS_MAX as f64).max(1.0);
+    let step = unit * round_step(end / unit / LABELS_MAX as f64).max(1.0);
     let labels = (0..).map(|n| step * f64::from(n)).take_while(|at| *at <= end).collect();
     Axis { range: 0.0..end, labels }
 }
@@ -107,8 +108,18 @@ pub(super) fn rate_label(rate: f64) -> String {
     }
 }
 
-pub(super) fn time_label(seconds: f64) -> String {
-    format!("{} s", short(seconds))
+/// The unit for the time axis of a run of `end` seconds: its length in seconds, and its name.
+const fn time_unit(end: u32) -> (f64, &'static str) {
+    match end {
+        ..600 => (1.0, "s"),
+        600..14_400 => (60.0, "min"),
+        _ => (3600.0, "h"),
+    }
+}
+
+pub(super) fn time_label(end: u32) -> impl Fn(f64) -> String {
+    let (unit, name) = time_unit(end);
+    move |seconds| format!("{} {name}", short(seconds / unit))
 }
 
 /// Formats a number with at most two decimals and no trailing zeros.
@@ -130,7 +141,8 @@ mod tests {
             ["0", "500 ns", "200 \u{b5}s", "1 ms", "2.5 ms", "1 s"]
         );
         assert_eq!([0.0, 500.0, 5000.0, 250_000.0, 1.5e6].map(rate_label), ["0", "500", "5,000", "250k", "1.5M"]);
-        assert_eq!([0.0, 2.0].map(time_label), ["0 s", "2 s"]);
+        assert_eq!([0.0, 2.0].map(time_label(10)), ["0 s", "2 s"]);
+        assert_eq!(time_label(86_400)(time_axis(86_400).labels[1]), "5 h");
     }
 
     #[test]

@@ -1,0 +1,158 @@
+//! A comparison as text and as a page.
+
+use super::statistics::Repeats;
+use super::{Comparison, Metric, Side};
+use crate::analysis::differences;
+use crate::analysis::table::Table;
+use crate::format::{ABSENT, decimal, micros, plural};
+use crate::html::{self, HtmlError, Tone, plot};
+use crate::report::{Phase, setting};
+
+/// `A`, `B`, and so on: the names of sides are too long for the head of a column.
+fn letter(index: usize) -> String {
+    ('A'..='Z').nth(index).map_or_else(|| format!("#{}", index + 1), String::from)
+}
+
+fn signed(percent: f64) -> String {
+    match percent {
+        percent if percent.abs() < 99.95 => format!("{percent:+.1}%"),
+        percent if percent < 1e5 => format!("{percent:+.0}%"),
+        _ => ">+99999%".to_owned(),
+    }
+}
+
+impl Metric {
+    fn title(self) -> String {
+        match self {
+            Self::Throughput => self.name().to_owned(),
+            Self::Phase(phase) => format!("phase {}, us", phase.name()),
+            _ => format!("{}, us", self.name()),
+        }
+    }
+
+    /// The cells for the mean and the range of a side.
+    fn cells(self, side: &Side) -> Vec<String> {
+        let show = |value: f64| if self == Self::Throughput { decimal(value, 0) } else { micros(value) };
+        let repeats = self.repeats(side);
+        let mut cells = vec![repeats.as_ref().map_or_else(|| ABSENT.to_owned(), |repeats| show(repeats.mean()))];
+        if 1 < side.runs.len() {
+            let range = repeats.as_ref().and_then(Repeats::range);
+            cells.push(range.map_or_else(|| ABSENT.to_owned(), |(low, high)| format!("{}..{}", show(low), show(high))));
+        }
+        cells
+    }
+}
+
+impl Comparison {
+    /// The table of one side against the baseline, and the verdict of each row.
+    fn table(&self, index: usize) -> (Table, Vec<&'static str>) {
+        let (baseline, side) = (&self.sides[0], &self.sides[index]);
+        let is_repeated = 2 < baseline.runs.len() + side.runs.len();
+        let mut head = vec!["metric".to_owned()];
+        for index in [0, index] {
+            head.push(letter(index));
+            head.extend((1 < self.sides[index].runs.len()).then(|| format!("range of {}", letter(index))));
+        }
+        head.push("change".into());
+        head.extend(is_repeated.then(|| "95% interval".into()));
+        head.push("verdict".into());
+        let (mut rows, mut verdicts) = (vec![head], Vec::new());
+        for metric in Metric::all().filter(|metric| metric.repeats(baseline).or(metric.repeats(side)).is_some()) {
+            let change = metric.change(baseline, side);
+            let interval = change.and_then(|change| change.interval);
+            let verdict = match change {
+                None => ABSENT,
+                Some(_) if interval.is_none() => "unrepeated",
+                Some(change) if change.is_noise() => "noise",
+                Some(change) if 0.0 < metric.loss(change) => "worse",
+                Some(_) => "better",
+            };
+            let mut row = [vec![metric.title()], metric.cells(baseline), metric.cells(side)].concat();
+            row.push(change.map_or_else(|| ABSENT.to_owned(), |change| signed(change.percent)));
+            if is_repeated {
+                row.push(
+                    interval
+                        .map_or_else(|| ABSENT.to_owned(), |(low, high)| format!("{}..{}", signed(low), signed(high))),
+                );
+            }
+            row.push(verdict.into());
+            rows.push(row);
+            verdicts.push(verdict);
+        }
+        (Table(rows), verdicts)
+    }
+
+    fn legend(&self) -> Vec<String> {
+        let name = |(index, side): (usize, &Side)| {
+            format!("{}: {} ({})", letter(index), side.name, plural(side.runs.len() as u64, "run"))
+        };
+        self.sides.iter().enumerate().map(name).collect()
+    }
+
+    /// The baseline's workload, and the parameters in which each other side differs.
+    fn workloads(&self) -> Vec<String> {
+        let baseline = &self.sides[0].runs[0].report;
+        let mut lines = vec![format!("workload of A: {}", setting(baseline)[0])];
+        for (index, side) in self.sides.iter().enumerate().skip(1) {
+            let found = differences::between(&side.runs[0].report, baseline);
+            lines.extend(found.iter().map(|difference| format!("{} differs from A in {difference}", letter(index))));
+        }
+        lines
+    }
+
+    /// The outcome of `--fail-if-worse`, summary first.
+    fn outcome(&self) -> Option<(Tone, Vec<String>)> {
+        let (limit, failures) = self.gate.as_ref()?;
+        Some(if failures.is_empty() {
+            (Tone::Good, vec![format!("passed: no checked metric is clearly worse by more than {limit}%")])
+        } else {
+            (Tone::Bad, [&[format!("FAILED, with a limit of {limit}%")], &failures[..]].concat())
+        })
+    }
+
+    pub(super) fn text(&self) -> String {
+        let lines =
+            |lines: &[String], head: &str| -> String { lines.iter().map(|line| format!("  {head}{line}\n")).collect() };
+        let mut parts = vec![lines(&self.legend(), "") + &lines(&self.workloads(), "")];
+        parts.extend((1..self.sides.len()).map(|index| self.table(index).0.text()));
+        parts.push(lines(&self.notes, "note: "));
+        parts.extend(self.outcome().map(|(_, outcome)| lines(&outcome[..1], "") + &lines(&outcome[1..], "  ")));
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n")
+    }
+
+    pub(super) fn html(&self, command: &str) -> Result<String, HtmlError> {
+        let mut body = self.outcome().map(|(tone, lines)| html::banner(tone, &lines)).unwrap_or_default();
+        body += &html::notes(&self.notes);
+        let legend = html::series_legend(&self.legend());
+        let mut curves = Vec::new();
+        for (index, side) in self.sides.iter().enumerate() {
+            for report in side.runs.iter().map(|run| &run.report) {
+                let points = report.histogram.as_ref().map(plot::percentile_points);
+                curves.push((index, points.unwrap_or_else(|| plot::summary_points(report))));
+            }
+        }
+        let means = |phase| self.sides.iter().map(|side| Some(Metric::Phase(phase).repeats(side)?.mean())).collect();
+        let phases: Vec<_> = Phase::ALL.into_iter().map(|phase| (phase.name(), means(phase))).collect();
+        body += "<div class=\"plots\">\n";
+        body += &html::figure(
+            "Latency by percentile",
+            "One line for each run: the gap between lines of one colour is noise. Both axes are logarithmic.",
+            &legend,
+            plot::percentiles(&curves)?,
+        );
+        body += &html::figure(
+            "Where the time goes",
+            "The mean of each phase. wal and remote run in parallel within quorum; remote_wal and network make up remote.",
+            &legend,
+            plot::latency_bars(&phases)?,
+        );
+        body += "</div>\n";
+        for index in 1..self.sides.len() {
+            let (table, verdicts) = self.table(index);
+            let title = format!("{} ({}) against {} (A)", self.sides[index].name, letter(index), self.sides[0].name);
+            body += &table.html(&title, |row| verdicts[row]);
+        }
+        Ok(html::page("synod-bench compare", &[self.workloads(), vec![command.to_owned()]].concat(), &body))
+    }
+}
