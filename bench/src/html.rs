@@ -79,15 +79,17 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
             format!("Of the worst second in every {seconds} s"),
         ),
     };
-    out += &figure("Throughput over time", &throughput, &legend, plot::throughput(report)?);
+    let has_lines = report.events.iter().any(|event| !event.kind.is_routine());
+    let lines = if has_lines { " Dashed lines are elections and other rare events." } else { "" };
+    out += &figure("Throughput over time", &(throughput + lines), &legend, plot::throughput(report)?);
     out += &figure(
         "Latency over time",
-        &format!("{latency}; logarithmic."),
+        &format!("{latency}; logarithmic.{lines}"),
         &series_legend(&["p50", "p99"]),
         plot::latency(report)?,
     );
     out += "</div>\n";
-    let marks = " Triangles mark events; a pause is one of the generator's host. Dashed lines are elections and other rare events.";
+    let marks = " Triangles mark events; the pauses are those of the generator's host.";
     out += &wide_figure(
         "Heat map of latency",
         &format!(
@@ -179,7 +181,7 @@ fn conditions(report: &Report) -> String {
         ("I/O driver", run.io.to_string()),
         ("log writes", if run.disk == Disk::Uring { "by the driver".into() } else { run.disk.to_string() }),
         ("connections", if run.tls { "mutual TLS" } else { "plain text" }.into()),
-        ("log kept per shard", format!("{} MiB", count(run.retain_mib))),
+        ("log kept per shard", run.retain_mib.map_or_else(|| ABSENT.to_owned(), |mib| format!("{} MiB", count(mib)))),
         ("commits measured", count(report.commits)),
         ("refused", count(report.refused)),
         ("elections", count(report.elections)),

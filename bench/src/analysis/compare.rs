@@ -125,9 +125,16 @@ impl Metric {
         Some(Change::between(&self.repeats(baseline)?, &self.repeats(side)?))
     }
 
-    /// By how many percent `change` is for the worse; negative for an improvement.
-    fn loss(self, change: Change) -> f64 {
-        if self == Self::Throughput { -change.percent } else { change.percent }
+    /// By how many percent a change is for the worse; negative for an improvement.
+    fn loss(self, percent: f64) -> f64 {
+        if self == Self::Throughput { -percent } else { percent }
+    }
+
+    /// Whether every run is worse than every run of the baseline by more than `limit` percent. One very bad run widens
+    /// the confidence interval, and must not thereby excuse the others.
+    fn is_always_worse(self, baseline: &Side, side: &Side, limit: f64) -> bool {
+        let changes = self.repeats(side).and_then(|repeats| repeats.pairwise_changes(&self.repeats(baseline)?));
+        changes.is_some_and(|changes| changes.iter().all(|percent| limit < self.loss(*percent)))
     }
 }
 
@@ -228,9 +235,11 @@ impl Comparison {
                     let lacking = if metric.repeats(side).is_none() { side } else { baseline };
                     Error::Usage(format!("--fail-if-worse cannot check {name}: {} did not measure it", lacking.name))
                 })?;
-                let loss = metric.loss(change);
+                let loss = metric.loss(change.percent);
                 let finding = format!("{side_name}: {name} is {}% worse", decimal(loss, 1));
-                if limit < loss && change.is_noise() {
+                if metric.is_always_worse(baseline, side, limit) {
+                    failures.push(format!("{finding}, and beyond the limit in every run"));
+                } else if limit < loss && change.is_noise() {
                     self.notes.push(format!("{finding}, but within the noise: more runs would decide"));
                 } else if limit < loss {
                     failures.push(finding);

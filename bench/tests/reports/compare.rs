@@ -35,6 +35,8 @@ fn only_a_regression_beyond_the_limit_and_the_noise_fails() {
     let text = bench(dir, "compare main noisy --fail-if-worse 10", 0);
     assert_eq!(verdict(&text), "noise");
     assert_has(&text, "more runs would decide");
+    write_side(dir, "erratic", &[10, 500, 600]);
+    assert_has(&bench(dir, "compare main erratic --fail-if-worse 10", 1), "beyond the limit in every run");
     assert_eq!(verdict(&bench(dir, "compare main/0.json slow/0.json --fail-if-worse 10", 1)), "unrepeated");
     let text = bench(dir, "compare main/0.json slow/0.json main/1.json slow/1.json slow/2.json", 0);
     assert_has(&text, "A: main (2 runs)\n  B: slow (3 runs)");

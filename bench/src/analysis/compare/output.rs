@@ -15,6 +15,7 @@ fn letter(index: usize) -> String {
 
 fn signed(percent: f64) -> String {
     match percent {
+        percent if percent.abs() < 0.05 => "0.0%".to_owned(),
         percent if percent.abs() < 99.95 => format!("{percent:+.1}%"),
         percent if percent < 1e5 => format!("{percent:+.0}%"),
         _ => ">+99999%".to_owned(),
@@ -64,7 +65,7 @@ impl Comparison {
                 None => ABSENT,
                 Some(_) if interval.is_none() => "unrepeated",
                 Some(change) if change.is_noise() => "noise",
-                Some(change) if 0.0 < metric.loss(change) => "worse",
+                Some(change) if 0.0 < metric.loss(change.percent) => "worse",
                 Some(_) => "better",
             };
             let mut row = [vec![metric.title()], metric.cells(baseline), metric.cells(side)].concat();

@@ -25,6 +25,13 @@ impl Repeats {
         (1 < self.0.len()).then(|| (values().fold(f64::MAX, f64::min), values().fold(0.0, f64::max)))
     }
 
+    /// The changes in percent from each run of `baseline` to each of these; `None` with fewer than three runs a side,
+    /// where all pairs can agree by chance.
+    pub(super) fn pairwise_changes(&self, baseline: &Self) -> Option<Vec<f64>> {
+        let changes = baseline.logs().flat_map(|from| self.logs().map(move |to| 100.0 * (to - from).exp_m1()));
+        (3 <= self.0.len().min(baseline.0.len())).then(|| changes.collect())
+    }
+
     fn runs(&self) -> f64 {
         self.0.len() as f64
     }

@@ -27,10 +27,10 @@ impl Ladder {
             return None;
         }
         let climbed = steps.iter().zip(&self.rates).take_while(|(step, rate)| step.rate == Some(**rate)).count();
-        // A missed p99 does not end the curve, and neither does one disturbed step.
+        // A missed p99, a late generator or one step with rejections can also occur far below the limit.
         let is_overloaded = match &steps[..climbed] {
             [.., last] if last.verdict == Verdict::RateNotAchieved => true,
-            [.., before, last] => !before.verdict.is_sustained() && !last.verdict.is_sustained(),
+            [.., before, last] => [before.verdict, last.verdict] == [Verdict::Rejections; 2],
             _ => false,
         };
         if climbed == steps.len() && climbed < self.rates.len() && !(is_overloaded && self.stops_at_overload) {

@@ -45,7 +45,7 @@ impl Curve {
             .map_or_else(|| "sustained rate".to_owned(), |us| format!("rate with a p99 within {} us", micros(us)));
         let Some(best) = best(&self.steps) else {
             let first = self.by_rate().first().map(|step| format!(" (step {}: {})", step.step, step.result()));
-            return format!("no step counts, so no {goal} is known{}", first.unwrap_or_default());
+            return format!("no step counts{}", first.unwrap_or_default());
         };
         let p99 = micros(best.latency_us.p99);
         let Some(rate) = best.rate else {
@@ -97,7 +97,7 @@ impl Sweep {
         };
         let mut lines = self.conclusions();
         if self.complete && 1 < lines.len() {
-            lines.insert(0, format!("{} curves", lines.len()));
+            lines.insert(0, "the result of each curve".to_owned());
         }
         let mut body = html::banner(tone, &lines);
         let names: Vec<_> = self.curves.iter().map(|curve| curve.name.clone()).collect();

@@ -65,11 +65,6 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Whether the cluster took the whole load, at whatever latency.
-    pub(super) const fn is_sustained(self) -> bool {
-        matches!(self, Self::Counts | Self::P99Missed)
-    }
-
     pub(super) const fn is_failure(self) -> bool {
         matches!(self, Self::Violation | Self::Failed)
     }
