@@ -323,7 +323,7 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             plan(&format!("--workload {} {flags}", file.display())).map(|plan| plan.conditions)
         };
-        let text = "\u{feff}rate = 500\r\nsizes = \"mix:1KiB=1\"\r\nseconds = \"1500 ms\"\r\nreads = \"50%\"\r\n";
+        let text = "\u{feff}rate = '500'\r\nsizes = \"mix:1KiB=1\"\r\nseconds = \"1500 ms\"\r\nreads = \"50%\"\r\n";
         let file = with_file(text, "").unwrap();
         assert_eq!((file.rate(), file.payload, file.seconds, file.workload.reads), (Some(500), 1024, 1.5, 0.5));
         assert_eq!(file.client, Client::Process);
@@ -337,8 +337,10 @@ mod tests {
         std::fs::write(dir.path().join("rows.txt"), [b'x'; 40]).unwrap();
         assert_eq!(with_file("samples = 'rows.txt'", "").unwrap().payload, 40);
         for (text, hint) in [
-            ("tailer = 1", "unknown key `tailer`: did you mean `tailers`?"),
-            ("payload = '4 apples'", "line 1"),
+            ("tailer = 1", "unknown field `tailer`, expected one of"),
+            ("payload = '4 apples'", "`payload`: \"4 apples\" is not a size"),
+            ("\nrate =", "line 2"),
+            ("seconds = '1.5 s'\narrivals = 'often'", "`arrivals`: unknown variant"),
             ("groups = 0", "workload.toml"),
             ("payload = 99\nsizes = 'mix:99=1'", "keep one"),
         ] {

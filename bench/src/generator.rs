@@ -149,7 +149,7 @@ impl Prepared {
 
     /// Starts the load.
     pub(crate) fn start(self) -> Generator {
-        let readers = Readers::start(&self.cluster, self.cursors, self.job.threads);
+        let readers = Readers::start(&self.cluster, self.cursors, self.job.threads, self.job.payload);
         let (mut writers, start_ns) = (Threads(Vec::new()), now_ns());
         for writer in self.writers {
             writers.spawn("writer", move |shared| writer.run(start_ns, shared));

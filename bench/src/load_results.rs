@@ -60,6 +60,8 @@ pub struct Tailers {
     pub latencies: LatencyHistogram,
     /// Entries that were trimmed before a reader got them.
     pub trimmed: u64,
+    /// Requests that failed, and were repeated.
+    pub failed: u64,
 }
 
 /// The results of readers that catch up.
@@ -75,6 +77,8 @@ pub struct CatchUps {
     pub reading_ns: u64,
     /// Entries that were trimmed before a reader got them.
     pub trimmed: u64,
+    /// Requests that failed, and were repeated.
+    pub failed: u64,
 }
 
 impl ReaderResults {
@@ -91,6 +95,7 @@ impl ReaderResults {
             let tailers = self.tailers.get_or_insert_default();
             tailers.latencies.merge(&other.latencies);
             add(&mut tailers.trimmed, other.trimmed);
+            add(&mut tailers.failed, other.failed);
         }
         if let Some(other) = &other.catch_up {
             let catch_up = self.catch_up.get_or_insert_default();
@@ -99,6 +104,7 @@ impl ReaderResults {
             add(&mut catch_up.bytes, other.bytes);
             add(&mut catch_up.reading_ns, other.reading_ns);
             add(&mut catch_up.trimmed, other.trimmed);
+            add(&mut catch_up.failed, other.failed);
         }
     }
 
@@ -107,28 +113,42 @@ impl ReaderResults {
             let [p50, p99, max] = [of.quantile_us(0.5), of.quantile_us(0.99), of.max_us()].map(micros);
             format!("p50 {p50} us, p99 {p99} us, max {max} us")
         };
-        let missed = |count| if count == 0 { String::new() } else { format!("; {} trimmed first", thousands(count)) };
+        let missed = |trimmed, failed| {
+            let counts = [(trimmed, "entries trimmed first"), (failed, "requests failed")].into_iter();
+            String::from_iter(
+                counts.filter(|(count, _)| 0 < *count).map(|(count, noun)| format!("; {} {noun}", thousands(count))),
+            )
+        };
         let reads = self.reads.as_ref().map(|Reads { latencies, failed, stale }| {
             let [count, failed, stale] = [latencies.count(), *failed, *stale].map(thousands);
             ("reads", format!("{count} linearizable: {}; {failed} failed, {stale} stale", percentiles(latencies)))
         });
-        let tailers = self.tailers.as_ref().map(|Tailers { latencies, trimmed }| {
+        let tailers = self.tailers.as_ref().map(|Tailers { latencies, trimmed, failed }| {
             let (count, times) = (thousands(latencies.count()), percentiles(latencies));
-            ("tailers", format!("{count} entries, from proposal to delivery: {times}{}", missed(*trimmed)))
+            ("tailers", format!("{count} entries, from proposal to delivery: {times}{}", missed(*trimmed, *failed)))
         });
-        let catch_up = self.catch_up.as_ref().map(|CatchUps { durations, entries, bytes, reading_ns, trimmed }| {
-            let speed = decimal((0 < *reading_ns).then(|| *bytes as f64 * 1e3 / *reading_ns as f64), 1);
-            let ends = match durations.max_us() {
-                None => "no reader reached the end".to_owned(),
-                Some(us) => {
-                    format!("caught up {}, in {} ms at most", plural(durations.count(), "time"), decimal(us / 1e3, 1))
-                }
-            };
-            (
-                "catch-up",
-                format!("{} entries at {speed} MB/s per reader; {ends}{}", thousands(*entries), missed(*trimmed)),
-            )
-        });
+        let catch_up =
+            self.catch_up.as_ref().map(|CatchUps { durations, entries, bytes, reading_ns, trimmed, failed }| {
+                let speed = decimal((0 < *reading_ns).then(|| *bytes as f64 * 1e3 / *reading_ns as f64), 1);
+                let ends = match durations.max_us() {
+                    None => "no reader reached the end".to_owned(),
+                    Some(us) => {
+                        format!(
+                            "caught up {}, in {} ms at most",
+                            plural(durations.count(), "time"),
+                            decimal(us / 1e3, 1)
+                        )
+                    }
+                };
+                (
+                    "catch-up",
+                    format!(
+                        "{} entries at {speed} MB/s per reader; {ends}{}",
+                        thousands(*entries),
+                        missed(*trimmed, *failed)
+                    ),
+                )
+            });
         [reads, tailers, catch_up].into_iter().flatten()
     }
 }

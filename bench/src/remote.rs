@@ -10,6 +10,7 @@ mod watcher;
 
 pub use groups::cleanup;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -128,9 +129,6 @@ fn load(
     survey: &Survey,
 ) -> Result<Option<Verdict>, RemoteError> {
     let conditions = &mut run.report.conditions;
-    let leader = |group: &GroupId| survey.leader(*group).map(|(node, _)| *node);
-    let has_one_leader = groups.iter().all(|group| leader(group) == leader(&groups[0]));
-    conditions.leaders = if has_one_leader { Leaders::One } else { Leaders::Spread };
     let copies = groups.iter().map(|group| survey.replicas(*group).len() as u16).min();
     conditions.copies = copies.filter(|copies| conditions.copies.is_some() || *copies != conditions.replicas);
 
@@ -142,7 +140,7 @@ fn load(
     if !wait_for_start(run, remote.start_at)? {
         return Ok(None);
     }
-    let start_verifier = || Verifier::start(&nodes.cluster, &groups, survey, cpus);
+    let start_verifier = || Verifier::start(&nodes.cluster, &groups, survey, cpus, payload);
     let verifier = (remote.verify == Verify::During).then(start_verifier);
     let watcher = Watcher::start(nodes.cluster.clone());
     let mut target = Loaded { nodes, generator: prepared.start(), before: None };
@@ -151,6 +149,7 @@ fn load(
     generator.stop_proposing();
     if let Some(before) = before {
         nodes.statistics().report_since(&before, run);
+        run.report.conditions.leaders = leaders(&Survey::take(&mut nodes.cluster.client()), &groups);
         let mut events = watcher.stop();
         events.retain(|event| event.kind != EventKind::Election || groups.binary_search(&event.group).is_ok());
         let start = run.report.started_unix_seconds.unwrap_or(0.0);
@@ -163,6 +162,16 @@ fn load(
     }
     let outcomes = generator.stop();
     Ok(verifier.unwrap_or_else(start_verifier).finish(&outcomes, run))
+}
+
+/// How the groups' leaders are placed. Asked after the load, since new groups may still move to their preferred leaders.
+fn leaders(survey: &Survey, groups: &[GroupId]) -> Leaders {
+    let nodes: BTreeSet<_> = groups.iter().filter_map(|group| survey.leader(*group)).map(|(node, _)| node).collect();
+    match nodes.len() {
+        0 => Leaders::Unknown,
+        1 => Leaders::One,
+        _ => Leaders::Spread,
+    }
 }
 
 /// Returns false if the wait was interrupted.

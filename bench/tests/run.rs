@@ -179,7 +179,8 @@ fn cleanup_drops_the_groups_of_a_killed_run() {
 
 #[test]
 fn entries_that_were_trimmed_unread_are_not_called_verified() {
-    let cluster = Cluster::start(false, |config| (config.retain_mib, config.wal_mib_max) = (8, 256));
+    let cluster =
+        Cluster::start(false, |config| (config.retain_mib, config.wal_mib_max, config.witnesses) = (8, 256, vec![3]));
     // A slow host may need longer to overflow the window.
     for seconds in [1, 4, 16, 64] {
         let text = ends_with(
@@ -189,6 +190,7 @@ fn entries_that_were_trimmed_unread_are_not_called_verified() {
         );
         if 0 < cluster.report("out").load_results.trimmed_unread {
             assert!(text.contains("verified in part") && text.contains("--verify during"), "{text}");
+            assert!(text.contains("on 2 replicas that agree"), "a witness has no entries: {text}");
             return;
         }
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Deserialize;
 use synod::limits::ENTRY_BYTES_MAX;
+use toml::{Table, Value};
 
 use super::{Outputs, PAYLOAD_BYTES_MAX, Plan, UsageError, WINDOW_DEFAULT, in_range, run_dir};
 use crate::conditions::{Conditions, Load};
@@ -55,11 +56,9 @@ struct WorkloadArgs {
     burst: Option<f64>,
     /// The time from one burst's start to the next [default: 1]
     #[arg(long, value_name = "SECONDS")]
-    #[serde(alias = "burst-every")]
     burst_every: Option<Seconds>,
     /// The length of a burst [default: a tenth of --burst-every]
     #[arg(long, value_name = "SECONDS")]
-    #[serde(alias = "burst-length")]
     burst_length: Option<Seconds>,
     /// The share of operations that are linearizable reads, such as 0.8 or 80% (0 to 0.999); --rate counts only entries
     #[arg(long, value_name = "SHARE")]
@@ -69,11 +68,9 @@ struct WorkloadArgs {
     tailers: Option<i64>,
     /// Readers that pause for --catch-up-lag, read one group to its end, and repeat that (0 to 1024)
     #[arg(long, value_name = "N")]
-    #[serde(alias = "catch-up-readers")]
     catch_up_readers: Option<i64>,
     /// How far those readers fall behind [default: the warm-up and half of the measurement]
     #[arg(long, value_name = "SECONDS")]
-    #[serde(alias = "catch-up-lag")]
     catch_up_lag: Option<Seconds>,
     /// The seed of the workload's random choices [default: random, and stated in the report]
     #[arg(long, value_name = "N")]
@@ -139,9 +136,27 @@ impl LoadArgs {
     }
 }
 
+/// Unquotes a quoted number, and lowercases a keyword.
+fn normalize(key: &str, value: Value) -> Value {
+    match value {
+        Value::String(text) if key != "samples" => {
+            let text = text.trim().to_lowercase();
+            text.parse().map(Value::Integer).or_else(|_| text.parse().map(Value::Float)).unwrap_or(Value::String(text))
+        }
+        other => other,
+    }
+}
+
 impl WorkloadArgs {
     fn read(path: &Path) -> Result<Self, UsageError> {
-        let mut file: Self = synod::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
+        let table: Table = synod::read_toml(path).map_err(|error| UsageError::WorkloadFile(error.to_string()))?;
+        let mut file = Self::default();
+        // One key at a time, so that an error can name its key.
+        for (key, value) in table {
+            let one = Table::from_iter([(key.replace('-', "_"), normalize(&key, value))]).try_into();
+            let invalid = |error: toml::de::Error| format!("{}: `{key}`: {}", path.display(), error.message());
+            file = file.or(one.map_err(|error| UsageError::WorkloadFile(invalid(error)))?);
+        }
         file.samples = file.samples.map(|samples| path.with_file_name("").join(samples));
         Ok(file)
     }
@@ -157,8 +172,12 @@ impl WorkloadArgs {
         if self.window.is_some() && self.rate.is_none() {
             (file.arrivals, file.burst, file.burst_every, file.burst_length) = (None, None, None, None);
         }
+        self.or(file)
+    }
+
+    fn or(self, other: Self) -> Self {
         macro_rules! merged {
-            ($($key:ident)*) => { Self { $($key: self.$key.or(file.$key)),* } };
+            ($($key:ident)*) => { Self { $($key: self.$key.or(other.$key)),* } };
         }
         merged!(groups payload sizes samples window rate seconds warmup zipf arrivals burst burst_every burst_length
             reads tailers catch_up_readers catch_up_lag seed)

@@ -13,11 +13,16 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two searches.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// A node and one of its shards: the other end of a connection.
-pub(super) type Endpoint = (NodeId, u32);
+/// Identifies a connection: a node, one of its shards, and a number that tells several connections to it apart.
+pub(super) type Endpoint = (NodeId, u32, usize);
 
-/// A group, and the node whose replica is wanted; `None` for the leader.
-pub(super) type Wanted = (GroupId, Option<NodeId>);
+/// The replicas that a thread uses.
+pub(super) struct Wanted {
+    /// Each group, and the node whose replica is wanted; `None` for the leader.
+    pub(super) replicas: Vec<(GroupId, Option<NodeId>)>,
+    /// The most replicas that share a connection.
+    pub(super) per_connection: usize,
+}
 
 /// The replicas that store entries, by group, as the responding nodes reported them.
 #[derive(Debug, Default)]
@@ -44,7 +49,8 @@ impl Survey {
         self.replicas(group).iter().filter(|(_, info)| 0 < info.epoch).max_by_key(|(_, info)| info.epoch)
     }
 
-    fn endpoint(&self, (group, node): Wanted) -> Option<Endpoint> {
+    /// The node and shard of a replica.
+    fn locate(&self, group: GroupId, node: Option<NodeId>) -> Option<(NodeId, u32)> {
         let replica = match node {
             Some(node) => self.replicas(group).iter().find(|(host, _)| *host == node),
             None => self.leader(group),
@@ -62,13 +68,19 @@ pub(super) struct Found {
 }
 
 impl Found {
-    pub(super) fn new(cluster: &Connector, survey: &Survey, wanted: &[Wanted], open: &BTreeSet<Endpoint>) -> Self {
-        let endpoints: Vec<_> = wanted.iter().map(|wanted| survey.endpoint(*wanted)).collect();
+    pub(super) fn new(cluster: &Connector, survey: &Survey, wanted: &Wanted, open: &BTreeSet<Endpoint>) -> Self {
+        let mut counts = BTreeMap::new();
+        let endpoint = |&(group, node): &_| {
+            let (node, shard) = survey.locate(group, node)?;
+            let earlier = counts.entry((node, shard)).and_modify(|count| *count += 1).or_insert(0);
+            Some((node, shard, *earlier / wanted.per_connection))
+        };
+        let endpoints: Vec<_> = wanted.replicas.iter().map(endpoint).collect();
         let needed: BTreeSet<_> = endpoints.iter().flatten().copied().collect();
-        let connect = |&(node, shard): &Endpoint| {
+        let connect = |endpoint @ &(node, shard, _): &Endpoint| {
             let member = cluster.members.iter().find(|member| member.node == node)?;
             let connected = cluster.connect_polled(*member, shard.into(), CONNECT_TIMEOUT);
-            Some(((node, shard), connected.inspect_err(|error| tracing::info!(%error, "no connection yet")).ok()?))
+            Some((*endpoint, connected.inspect_err(|error| tracing::info!(%error, "no connection yet")).ok()?))
         };
         Self { endpoints, connections: needed.difference(open).filter_map(connect).collect() }
     }
@@ -82,7 +94,7 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    pub(super) fn start(cluster: Connector, wanted: Vec<Wanted>) -> Self {
+    pub(super) fn start(cluster: Connector, wanted: Wanted) -> Self {
         let ((requests, requested), (found, results)) = (channel(), channel());
         std::thread::spawn(move || {
             let mut client = cluster.client();

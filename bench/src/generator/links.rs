@@ -17,7 +17,7 @@ use super::discovery::{Discovery, Endpoint, Found, Survey, Wanted};
 /// A connection with this many unsent bytes takes no more requests.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// After this long without a response, the leaders may have changed although the connection is open.
-const SUSPECT_AFTER_NS: u64 = 2_000_000_000;
+const SUSPECT_AFTER_NS: u64 = 1_000_000_000;
 /// After this long without a response, a connection is closed.
 const RESPONSE_TIMEOUT_NS: u64 = 30_000_000_000;
 /// The longest sleep, which is also the delay in noticing a request to stop.
@@ -70,9 +70,9 @@ pub(super) struct Links<T> {
 }
 
 impl<T> Links<T> {
-    pub(super) fn new(cluster: &Connector, wanted: Vec<Wanted>, survey: &Survey) -> Self {
+    pub(super) fn new(cluster: &Connector, wanted: Wanted, survey: &Survey) -> Self {
         let found = Found::new(cluster, survey, &wanted, &[].into());
-        let routes = vec![None; wanted.len()];
+        let routes = vec![None; wanted.replicas.len()];
         let discovery = Discovery::start(cluster.clone(), wanted);
         let mut links = Self { links: Vec::new(), routes, lacks_routes: true, discovery };
         links.adopt(found);

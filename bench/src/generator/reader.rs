@@ -12,7 +12,7 @@ use synod::client::protocol::{ReplyV1, Request};
 use synod::limits::{CLIENT_OUTBOX_BYTES_MAX, READ_BYTES_MAX};
 use synod::{GroupId, NodeId, now_ns};
 
-use super::discovery::Survey;
+use super::discovery::{Survey, Wanted};
 use super::links::{Ended, Links};
 use super::{CpuMeter, Job, Shared, Threads};
 use crate::messages::Sample;
@@ -20,11 +20,11 @@ use crate::runs::RunSet;
 use crate::verify::{Observer, PAYLOAD_BYTES_MIN};
 
 /// How long a node waits for new entries before it responds without any.
-const WAIT_MS: u32 = 1000;
-/// The responses to a thread's requests in flight must fit into a connection's send queue, or the node closes it.
+const WAIT_MS: u32 = 500;
+/// The responses to a connection's requests must fit into the node's send queue, or the node closes the connection.
 const IN_FLIGHT_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 2;
-const READ_BYTES_MIN: usize = 4 << 10;
-const SLEEP: Duration = Duration::from_millis(5);
+const READ_BYTES_MIN: usize = 32 << 10;
+const REST: Duration = Duration::from_millis(5);
 
 /// Why a log is read.
 #[derive(Debug)]
@@ -110,6 +110,14 @@ impl Cursor {
         }
     }
 
+    fn count_failure(&self, sample: &mut Sample) {
+        match self.purpose {
+            Purpose::Tail => sample.readers.tailers.get_or_insert_default().failed += 1,
+            Purpose::CatchUp { .. } => sample.readers.catch_up.get_or_insert_default().failed += 1,
+            Purpose::Verify { .. } => {}
+        }
+    }
+
     fn is_paused(&self, now_ns: u64) -> bool {
         matches!(self.purpose, Purpose::CatchUp { began_ns, .. } if now_ns < began_ns)
     }
@@ -143,7 +151,8 @@ pub(crate) struct Readers(Threads<Cursor>);
 
 impl Readers {
     /// Tailing readers get up to `threads` threads of their own, so that bulk reads do not delay them.
-    pub(crate) fn start(cluster: &Connector, cursors: Vec<Cursor>, threads: usize) -> Self {
+    /// `payload` is the mean size of an entry.
+    pub(crate) fn start(cluster: &Connector, cursors: Vec<Cursor>, threads: usize, payload: u32) -> Self {
         let mut shares: Vec<Vec<Cursor>> = (0..2 * threads).map(|_| Vec::new()).collect();
         for (number, cursor) in cursors.into_iter().enumerate() {
             shares[2 * (number % threads) + usize::from(matches!(cursor.purpose, Purpose::Tail))].push(cursor);
@@ -151,7 +160,7 @@ impl Readers {
         let mut running = Threads(Vec::new());
         for cursors in shares.into_iter().filter(|cursors| !cursors.is_empty()) {
             let cluster = cluster.clone();
-            running.spawn("reader", move |shared| read(&cluster, cursors, shared));
+            running.spawn("reader", move |shared| read(&cluster, cursors, payload, shared));
         }
         Self(running)
     }
@@ -166,19 +175,55 @@ impl Readers {
     }
 }
 
-fn read(cluster: &Connector, mut cursors: Vec<Cursor>, shared: &Shared) -> Vec<Cursor> {
+/// How a thread's cursors share their connections.
+#[derive(Clone, Copy)]
+struct Pacing {
+    bytes_max: u32,
+    wait_ms: u32,
+    in_flight_max: usize,
+    per_connection: usize,
+    /// The pause of a cursor that has nothing to read.
+    rest: Duration,
+}
+
+impl Pacing {
+    /// All `cursors` have the same purpose.
+    fn new(cursors: &[Cursor], payload: u32) -> Self {
+        // Verification takes turns, so that it works for any sizes, and polls seldom.
+        if let Purpose::Verify { .. } = cursors[0].purpose {
+            let (in_flight_max, rest) = (IN_FLIGHT_BYTES_MAX / READ_BYTES_MAX, REST * (1 + cursors.len() as u32 / 16));
+            return Self {
+                bytes_max: READ_BYTES_MAX as u32,
+                wait_ms: 0,
+                in_flight_max,
+                per_connection: usize::MAX,
+                rest,
+            };
+        }
+        let bytes_max = (IN_FLIGHT_BYTES_MAX / cursors.len()).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        Self {
+            bytes_max: bytes_max as u32,
+            wait_ms: if let Purpose::Tail = cursors[0].purpose { WAIT_MS } else { 0 },
+            in_flight_max: usize::MAX,
+            // A response has at least one entry, whatever its size.
+            per_connection: IN_FLIGHT_BYTES_MAX / bytes_max.max(4 * payload as usize).min(READ_BYTES_MAX),
+            rest: REST,
+        }
+    }
+}
+
+fn read(cluster: &Connector, mut cursors: Vec<Cursor>, payload: u32, shared: &Shared) -> Vec<Cursor> {
     let start_ns = now_ns();
     for cursor in &mut cursors {
         if let Purpose::CatchUp { lag_ns, began_ns } = &mut cursor.purpose {
             *began_ns = start_ns + *lag_ns;
         }
     }
-    let wanted = cursors.iter().map(|cursor| (cursor.group, Some(cursor.node))).collect();
+    let pacing = Pacing::new(&cursors, payload);
+    let replicas = cursors.iter().map(|cursor| (cursor.group, Some(cursor.node))).collect();
+    let wanted = Wanted { replicas, per_connection: pacing.per_connection };
     let mut links = Links::new(cluster, wanted, &Survey::take(&mut cluster.client()));
-    let bytes_max = (IN_FLIGHT_BYTES_MAX / cursors.len()).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-    // Only tailing readers wait at the node, so the others can take turns.
-    let is_tailing = matches!(cursors[0].purpose, Purpose::Tail);
-    let (wait_ms, mut permits) = if is_tailing { (WAIT_MS, usize::MAX) } else { (0, IN_FLIGHT_BYTES_MAX / bytes_max) };
+    let mut permits = pacing.in_flight_max;
     let mut ready: VecDeque<usize> = (0..cursors.len()).collect();
     // The cursors that pause, lack a route or are at the end of their log, and when they are tried again.
     let (mut resting, mut retry_ns) = (Vec::new(), 0);
@@ -193,9 +238,10 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, shared: &Shared) -> Vec<C
                 sample.readers.catch_up.get_or_insert_default().reading_ns += now - sent_ns;
             }
             if !cursor.advance(response, now, &mut sample) {
+                cursor.count_failure(&mut sample);
                 links.reroute(position, from);
             }
-            if is_tailing || index_before < cursor.next_index {
+            if 0 < pacing.wait_ms || index_before < cursor.next_index {
                 ready.push_back(position)
             } else {
                 resting.push(position)
@@ -206,7 +252,7 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, shared: &Shared) -> Vec<C
         drop(sample);
         if retry_ns <= now {
             ready.extend(resting.drain(..));
-            retry_ns = now + SLEEP.as_nanos() as u64;
+            retry_ns = now + pacing.rest.as_nanos() as u64;
         }
         while 0 < permits
             && let Some(position) = ready.pop_front()
@@ -217,11 +263,11 @@ fn read(cluster: &Connector, mut cursors: Vec<Cursor>, shared: &Shared) -> Vec<C
                 continue;
             };
             let (client, id) = link.begin((position, now));
-            let (group, from_index, bytes_max) = (cursor.group, cursor.next_index, bytes_max as u32);
+            let (group, from_index, Pacing { bytes_max, wait_ms, .. }) = (cursor.group, cursor.next_index, pacing);
             client.queue(id, &Request::Read { group, from_index, bytes_max, wait_ms });
             permits -= 1;
         }
-        links.exchange(if resting.is_empty() { Duration::MAX } else { SLEEP }, &mut ended);
+        links.exchange(if resting.is_empty() { Duration::MAX } else { pacing.rest }, &mut ended);
     }
     cursors
 }

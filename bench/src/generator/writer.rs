@@ -11,7 +11,7 @@ use synod::client::Connector;
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
 use synod::{Consistency, now_ns};
 
-use super::discovery::Survey;
+use super::discovery::{Survey, Wanted};
 use super::links::{Ended, Links};
 use super::{CpuMeter, GroupOutcome, Job, Shared};
 use crate::conditions::Load;
@@ -103,8 +103,9 @@ impl Writer {
         };
         let mut operation_rng = Rng::with_seed(job.seed ^ (thread as u64) << 48);
         let mut entry_rng = operation_rng.fork();
+        let wanted = Wanted { replicas: ids().map(|id| (*id, None)).collect(), per_connection: usize::MAX };
         Self {
-            links: Links::new(cluster, ids().map(|id| (*id, None)).collect(), survey),
+            links: Links::new(cluster, wanted, survey),
             groups: ids().map(group).collect(),
             due: Vec::new(),
             paused: Vec::new(),

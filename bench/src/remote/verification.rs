@@ -32,7 +32,13 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    pub(super) fn start(cluster: &Connector, groups: &[GroupId], survey: &Survey, threads: usize) -> Self {
+    pub(super) fn start(
+        cluster: &Connector,
+        groups: &[GroupId],
+        survey: &Survey,
+        threads: usize,
+        payload: u32,
+    ) -> Self {
         let replicas = groups.iter().flat_map(|group| survey.replicas(*group).iter().map(|(node, _)| (*group, *node)));
         let progress: BTreeMap<_, _> = replicas.map(|replica| (replica, Arc::new(AtomicU64::new(1)))).collect();
         let cursor = |(&(group, node), next_index): (&Replica, &Arc<_>)| {
@@ -42,7 +48,7 @@ impl Verifier {
                 Purpose::Verify { record: LogRecord::default(), next_index: Arc::clone(next_index) },
             )
         };
-        let readers = Readers::start(cluster, progress.iter().map(cursor).collect(), threads);
+        let readers = Readers::start(cluster, progress.iter().map(cursor).collect(), threads, payload);
         Self { cluster: cluster.clone(), readers, progress }
     }
 
