@@ -20,9 +20,11 @@ const TOP: f64 = 92.0;
 const BOTTOM: f64 = 322.0;
 const LATENCY_MAX_US: f64 = 100_000.0;
 
-/// Whether the system fell behind the rate that `run` offered.
+/// Whether the system fell behind the rate that `run` offered. A stall at the end of a run also lowers the
+/// throughput, but only a backlog raises the median latency.
 pub fn is_saturated(run: &Run, figures: &Figures) -> bool {
     matches!(run.load, Load::Open { rate, .. } if figures.entries_per_second < 0.9 * f64::from(rate))
+        && 10_000.0 < figures.p50_us
 }
 
 /// A system's medians up to its saturation. A rate that most rounds did not reach is left out.
@@ -143,7 +145,13 @@ pub fn svg(results: &Results) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::tests::results;
+    use crate::results::tests::{results, run};
+
+    #[test]
+    fn a_stall_is_not_saturation() {
+        let figures = |p50_us| Figures { entries_per_second: 3_000.0, p50_us, ..Figures::default() };
+        assert_eq!([800.0, 50_000.0].map(|p50_us| is_saturated(&run(5_000), &figures(p50_us))), [false, true]);
+    }
 
     #[test]
     fn a_curve_ends_at_saturation_or_where_most_rounds_did() {

@@ -102,7 +102,7 @@ pub mod tests {
     }
 
     fn figures(entries_per_second: f64) -> Figures {
-        Figures { entries_per_second, p50_us: 500.0, p99_us: 900.0, ..Figures::default() }
+        Figures { entries_per_second, p50_us: 50_000.0, p99_us: 90_000.0, ..Figures::default() }
     }
 
     /// Each record is a round, an offered rate and the achieved rate.
