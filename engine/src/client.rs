@@ -19,6 +19,7 @@ mod nodes;
 pub(crate) mod placement;
 mod polled_client;
 pub mod protocol;
+mod read_ahead;
 mod retry;
 pub(crate) mod roles;
 mod sessions;
@@ -44,6 +45,7 @@ pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
 pub use polled_client::PolledClient;
 use protocol::{ReplyV1, Request};
+use read_ahead::ReadStart;
 
 /// The default timeout of a call, including retries.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,6 +62,9 @@ pub struct Client {
     leaders: HashMap<GroupId, NodeId>,
     /// The node that last accepted a placement command or located a group; it is tried first.
     last_contact: Option<NodeId>,
+    reads_ahead: bool,
+    /// The read that was sent ahead, and its request id.
+    sent_ahead: Option<(ReadStart, u64)>,
 }
 
 impl Client {
@@ -75,6 +80,8 @@ impl Client {
             connections: HashMap::new(),
             leaders: HashMap::new(),
             last_contact: None,
+            reads_ahead: false,
+            sent_ahead: None,
         }
     }
 
@@ -109,6 +116,7 @@ impl Client {
         timeout: Duration,
         run: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
+        self.sent_ahead = None;
         let member = self.cluster.find(node)?;
         let shard = group % self.cluster.shards.max(1) as u64;
         let key = (node, shard);

@@ -96,7 +96,7 @@ fn read_all(input: &mut impl Read, batches: &AheadSender<Result<Entries, End>>) 
                 Ok(None) => break,
                 Err(error) => Err(End::Line(error)),
             };
-            let (over, bytes) = (batch.is_err(), batch.as_ref().map_or(0, |batch| batch.iter().map(<[u8]>::len).sum()));
+            let (over, bytes) = (batch.is_err(), batch.as_ref().map_or(0, |batch| batch.concatenated().len()));
             if !batches.send(batch, bytes) || over {
                 return;
             }
@@ -126,7 +126,7 @@ impl Session {
             match input.next(|limit| self.wait(limit, &mut progress))? {
                 Ok(batch) => {
                     self.lines_read += batch.len() as u64;
-                    self.bytes += batch.iter().map(|entry| entry.len() as u64).sum::<u64>();
+                    self.bytes += batch.concatenated().len() as u64;
                     self.waiting.update(false, true);
                     let appended = self.appender.append(&batch);
                     self.on_appended(appended)?;

@@ -2,6 +2,8 @@
 //!
 //! Invariant: the concatenated entries equal the input.
 
+use std::io::BufRead;
+
 use synod::Entries;
 use synod::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
 
@@ -43,7 +45,7 @@ impl Lines {
     pub(crate) fn next_batch(&mut self) -> Result<Option<Entries>, LineTooLong> {
         let mut batch = Entries::new();
         let mut batch_bytes = 0;
-        while let Some(newline) = self.bytes[self.searched..].iter().position(|byte| *byte == b'\n') {
+        while let Some(newline) = find_newline(&self.bytes[self.searched..]) {
             let end = self.searched + newline + 1;
             let line_bytes = end - self.start;
             if !batch.is_empty() && BATCH_BYTES < batch_bytes + line_bytes {
@@ -89,6 +91,12 @@ impl Lines {
     fn too_long(&self) -> LineTooLong {
         LineTooLong { line: self.taken + 1 }
     }
+}
+
+/// The position of the first newline. `skip_until` searches by words, several times faster than a loop over the bytes.
+fn find_newline(bytes: &[u8]) -> Option<usize> {
+    let last = { bytes }.skip_until(b'\n').ok()?.checked_sub(1)?;
+    (bytes[last] == b'\n').then_some(last)
 }
 
 #[cfg(test)]

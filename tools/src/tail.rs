@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,7 +62,7 @@ const RESPONSE_TIMEOUT: (Duration, Duration) = (Duration::from_secs(1), Duration
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for finding the leader, as in the other commands.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// `PIPE_BUF`: a write of this size to a writable pipe never blocks. Regular files get larger writes.
+/// `PIPE_BUF`: a write of this size to a writable pipe never blocks. Files and `/dev/null` get larger writes.
 const PIPE_WRITE_BYTES: usize = 4096;
 const FILE_WRITE_BYTES: usize = 256 << 10;
 /// The polling interval for a full pipe.
@@ -101,7 +101,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Some(timeout) => find_end(&mut client, (node, group), timeout)?,
         None => u64::MAX,
     };
-    let output = Output::new()?;
+    let mut output = Output::new()?;
     let mut copier = Copier::new(&mut client, (node, group), end, timeout);
     copier.follows = args.source.node.is_none();
     let Some(name) = &args.reader else { return copier.copy(args.from.unwrap_or(1), &output) };
@@ -181,6 +181,7 @@ struct Copier<'a> {
 impl<'a> Copier<'a> {
     fn new(client: &'a mut Client, (node, group): (NodeId, GroupId), end: u64, timeout: Option<Duration>) -> Self {
         let now = Instant::now();
+        client.set_read_ahead(true);
         Self {
             client,
             node,
@@ -371,6 +372,8 @@ pub(crate) struct Output {
     out: File,
     is_pipe: bool,
     piece_bytes: usize,
+    /// Whether a write may block. Otherwise a poll precedes each write, so that signals and cursor updates are handled.
+    may_block: bool,
     consumed: Mutex<Consumed>,
     /// Set by SIGINT or SIGTERM, to stop writing.
     interrupted: Arc<AtomicBool>,
@@ -393,9 +396,10 @@ impl Output {
         // Bypass the standard library's buffer, which would accept entries that never reach the consumer.
         let out = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
         let kind = fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
-        let piece_bytes = if kind == Ok(FileType::RegularFile) { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
+        let is_file = kind == Ok(FileType::RegularFile) || kind == Ok(FileType::CharacterDevice) && !out.is_terminal();
+        let piece_bytes = if is_file { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
         let is_pipe = kind == Ok(FileType::Fifo);
-        Ok(Self { out, is_pipe, piece_bytes, consumed: Mutex::default(), interrupted: Arc::default() })
+        Ok(Self { out, is_pipe, piece_bytes, may_block: true, consumed: Mutex::default(), interrupted: Arc::default() })
     }
 
     /// Sets the first index that will be written.
@@ -404,7 +408,8 @@ impl Output {
     }
 
     /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
-    fn end_with_signals(&self) -> Result<(), ToolError> {
+    fn end_with_signals(&mut self) -> Result<(), ToolError> {
+        self.may_block = false;
         for signal in [SIGINT, SIGTERM] {
             flag::register_conditional_default(signal, Arc::clone(&self.interrupted))
                 .and_then(|_| flag::register(signal, Arc::clone(&self.interrupted)))
@@ -436,20 +441,20 @@ impl Output {
         let wanted = usize::try_from(end - read.first_index).unwrap_or(usize::MAX);
         let mut entries = read.entries.iter().take(wanted).peekable();
         let (mut next, mut whole) = (read.first_index, read.first_index);
-        let (mut piece, mut ends) = (Vec::new(), Vec::new());
+        let (mut rest, mut piece_bytes, mut ends) = (read.entries.concatenated(), 0, Vec::new());
         while let Some(entry) = entries.next() {
-            piece.extend_from_slice(entry);
+            piece_bytes += entry.len();
             next += 1;
-            ends.push((piece.len() as u64, next));
-            if entries.peek().is_some_and(|more| piece.len() + more.len() <= self.piece_bytes) {
+            ends.push((piece_bytes as u64, next));
+            if entries.peek().is_some_and(|more| piece_bytes + more.len() <= self.piece_bytes) {
                 continue;
             }
             let failed = |error| ToolError::Io { what: format!("cannot write index {whole} to stdout"), error };
-            if !self.write_piece(&piece, &ends).map_err(failed)? {
+            if !self.write_piece(&rest[..piece_bytes], &ends).map_err(failed)? {
                 break;
             }
             whole = next;
-            piece.clear();
+            (rest, piece_bytes) = (&rest[piece_bytes..], 0);
             ends.clear();
         }
         // Prunes the list of entries in the pipe.
@@ -465,9 +470,10 @@ impl Output {
             let before = consumed.written;
             consumed.in_pipe.extend(ends.iter().map(|(end, next)| (before + end, *next)));
         }
+        let mut polls = !self.may_block;
         while !piece.is_empty() {
             // After a signal, finish the current entry unless that would block.
-            if self.poll(PollFlags::OUT, PIPE_POLL).is_empty() {
+            if polls && self.poll(PollFlags::OUT, PIPE_POLL).is_empty() {
                 if self.interrupted.load(Ordering::Relaxed) {
                     return Ok(false);
                 }
@@ -480,6 +486,8 @@ impl Output {
                     piece = &piece[bytes..];
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                // The parent process has made stdout non-blocking.
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => polls = true,
                 Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(false),
                 Err(error) => return Err(error),
             }

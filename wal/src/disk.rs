@@ -12,6 +12,7 @@ pub mod blocking;
 pub mod files;
 mod helper;
 pub mod portable;
+mod runs;
 mod signal;
 mod smooth;
 #[cfg(all(feature = "uring", target_os = "linux"))]

@@ -89,6 +89,14 @@ impl Entries {
         self.ends.push(self.bytes.len() as u32);
     }
 
+    /// Appends a batch's entries, except for the first `skip`; the caller has checked that there is room.
+    pub(crate) fn append_batch(&mut self, batch: Batch<'_>, skip: usize) {
+        let skip = skip.min(batch.len());
+        let (base, start) = (self.bytes.len(), skip.checked_sub(1).map_or(0, |last| batch.end(last)));
+        self.bytes.extend_from_slice(&batch.bytes[start..]);
+        self.ends.extend((skip..batch.len()).map(|at| (base + batch.end(at) - start) as u32));
+    }
+
     pub(crate) fn clear(&mut self) {
         self.ends.clear();
         self.bytes.clear();
@@ -108,6 +116,11 @@ impl Entries {
             [end] => f(&[[1, end].map(u32::to_le_bytes).as_flattened(), &self.bytes]),
             _ => f(&self.parts(&mut Vec::new())),
         }
+    }
+
+    /// The bytes of all entries, in order and without separators.
+    pub fn concatenated(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// The entries in order.
@@ -221,6 +234,20 @@ mod tests {
             let decoded = Batch::decode(&body).unwrap();
             prop_assert!(decoded.iter().eq(entries.iter().map(Vec::as_slice)));
             prop_assert!(batch.iter().eq(entries.iter().map(Vec::as_slice)));
+        }
+
+        #[test]
+        fn a_batch_is_appended_from_any_entry_on(
+            entries in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..10), 1..10),
+            skip in 0usize..12,
+        ) {
+            let mut batch = Entries::new();
+            entries.iter().for_each(|entry| batch.append_one(entry));
+            let mut all = Entries::one(b"first").unwrap();
+            all.append_batch(Batch::decode(&body(&batch)).unwrap(), skip);
+            let expected: Vec<&[u8]> = std::iter::once(&b"first"[..]).chain(batch.iter().skip(skip)).collect();
+            prop_assert_eq!(all.concatenated(), expected.concat());
+            prop_assert!(all.iter().eq(expected));
         }
 
         #[test]

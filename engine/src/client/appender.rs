@@ -267,6 +267,10 @@ impl Appender {
                     && last.entries.bytes.len() + bytes <= bytes_max
                     && last.entries.has_room(more, bytes, BATCH_ENTRIES_MAX) =>
             {
+                if last.entries.bytes.len() >= WINDOW_BYTES_MIN / 2 {
+                    // The batch is likely to fill up: grow it once, instead of copying it at every doubling.
+                    last.entries.bytes.reserve_exact(bytes_max - last.entries.bytes.len());
+                }
                 last.entries.append(entries);
                 last.calls.push(count);
             }
@@ -418,8 +422,12 @@ impl Appender {
             self.on_response(position, reply);
             return Ok(());
         }
-        let request = Request::Append { group: self.group, session, entries: batch.entries.clone() };
-        batch.request = Some((client.send(&[request])?, now));
+        // Lend the entries to the request, to save a copy.
+        let request = Request::Append { group: self.group, session, entries: std::mem::take(&mut batch.entries) };
+        let id = client.send(std::slice::from_ref(&request));
+        let Request::Append { entries, .. } = request else { unreachable!("the request was built above") };
+        batch.entries = entries;
+        batch.request = Some((id?, now));
         if self.in_flight().count() == 1 {
             self.last_response = self.clock.now();
         }

@@ -6,6 +6,7 @@ use super::error::unexpected;
 use super::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
+use super::read_ahead::ReadStart;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
@@ -40,8 +41,7 @@ impl Client {
         wait: Duration,
         answer: Duration,
     ) -> Result<CommittedEntries, ClientError> {
-        let request = Request::Read { group, from_index, bytes_max: 1 << 20, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(answer))? {
+        match self.call_read(ReadStart { node, group, from_index }, wait, wait.saturating_add(answer))? {
             ReplyV1::InParts { index, parts, next_index } => {
                 let read = self.with_connection(node, group, answer, |connection| {
                     connection.read_in_parts(group, index, parts, answer)

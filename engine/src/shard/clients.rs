@@ -9,7 +9,11 @@ pub(crate) mod submissions;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use synod_transport::frame::{FRAME_BODY_BYTES_MAX, encode_frame};
+use rkyv::api::high::to_bytes_in;
+use rkyv::rancor::Failure;
+use synod_transport::frame::{
+    FRAME_ALIGN, FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, append_frame_with, encode_frame, padded_len,
+};
 use synod_transport::tls::Access;
 
 use super::context::Context;
@@ -18,7 +22,7 @@ use super::request::{Notice, ReplyTo};
 use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX, ENTRY_BYTES_MAX};
 use crate::api::outcome::{GroupId, Outcome};
 use crate::client::message::Response;
-use crate::client::protocol::ReplyV1;
+use crate::client::protocol::{ArchivedReplyV1, ReplyV1};
 use crate::client::roles::denial;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::large::LargePermit;
@@ -125,6 +129,17 @@ impl Clients {
 
     /// Queues a reply. Closes the connection if its outbox is full.
     pub(crate) fn reply(&mut self, connection: u64, request: u64, reply: &ReplyV1, cx: &mut Context) {
+        if let ReplyV1::Entries { ends, bytes, .. } = reply
+            && let body_bytes = size_of::<ArchivedReplyV1>() + size_of_val(&ends[..]) + bytes.len() + FRAME_ALIGN
+            && body_bytes <= FRAME_BODY_BYTES_MAX as usize
+        {
+            // Entries can be long, so they are encoded in place. The header's size keeps the archive aligned.
+            let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + padded_len(body_bytes));
+            append_frame_with(&mut frame, CLIENT_REPLY, request, |frame| {
+                to_bytes_in::<_, Failure>(reply, frame).expect("a reply of plain types always has an archive");
+            });
+            return self.send_frame(connection, frame, cx);
+        }
         let mut body = reply.encode();
         if body.len() > FRAME_BODY_BYTES_MAX as usize {
             // Unbounded replies are paged, so this is a bug, but not worth stopping the node for.
@@ -137,8 +152,12 @@ impl Clients {
 
     /// Queues an encoded reply, which must fit in a wire frame.
     pub(crate) fn send_reply(&mut self, connection: u64, request: u64, body: &[u8], cx: &mut Context) {
+        self.send_frame(connection, encode_frame(CLIENT_REPLY, request, body), cx);
+    }
+
+    fn send_frame(&mut self, connection: u64, frame: Vec<u8>, cx: &mut Context) {
         let Some(outbox) = self.outbox(connection) else { return };
-        match outbox.push_control(encode_frame(CLIENT_REPLY, request, body)) {
+        match outbox.push_control(frame) {
             Ok(()) => self.ready.push(connection),
             Err(full) => {
                 tracing::warn!(connection, %full, "closing a client that is not reading its replies");

@@ -5,6 +5,7 @@
 //! may send it, a `LogRequest` and an arm in `translate_log`.
 
 use synod_core::Slot;
+use synod_wal::ops::RecordPlace;
 
 use super::catalog::migration::MigrationMessage;
 use super::catch_up::checkpoints::CheckpointReply;
@@ -169,8 +170,10 @@ pub(crate) struct ReadRequest {
 pub(crate) enum ReadPurpose {
     /// Chosen values for a lagging replica.
     Learn { group: GroupIdx, peer: u16 },
-    /// Entries for a reader. `firsts` has the index of each slot's first entry.
-    Entries { group: GroupIdx, request: ReadRequest, firsts: Vec<u64> },
+    /// Entries for a reader, which has not requested the first `skip` entries of the first batch.
+    Entries { group: GroupIdx, request: ReadRequest, skip: usize },
+    /// Entries that a reader is expected to request next.
+    Ahead { locations: Vec<RecordPlace> },
     /// Entries for the group's state machine.
     StateMachine { group: GroupIdx, slots: Vec<(Slot, u64)> },
     /// Parts of a large entry being reassembled.
@@ -195,7 +198,7 @@ impl ReadPurpose {
             | Self::Part { group, .. }
             | Self::Migration { group }
             | Self::BaseState { group, .. } => Some(*group),
-            Self::Compaction => None,
+            Self::Compaction | Self::Ahead { .. } => None,
         }
     }
 }

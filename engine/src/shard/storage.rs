@@ -16,6 +16,7 @@ pub(crate) mod disk_reads;
 pub(crate) mod formats;
 pub(crate) mod frames;
 pub(crate) mod pins;
+pub(crate) mod read_ahead;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod retention;
@@ -185,5 +186,6 @@ impl Storage {
     /// Drops the disk reads in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.disk_reads.in_flight.clear();
+        self.disk_reads.ahead.clear();
     }
 }

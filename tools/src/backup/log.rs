@@ -37,6 +37,7 @@ impl Log {
     /// Finds the nodes that store a group's entries. With `only`, reads use just that node.
     pub(crate) fn open(cluster: &Connector, group: GroupId, only: Option<NodeId>) -> Result<Self, ToolError> {
         let mut client = cluster.client();
+        client.set_read_ahead(true);
         let waiting = Waiting::new(cluster, WaitFor::Leader(group), "to answer");
         // A newly created group needs a moment to elect a leader.
         let (leader, _) = client.leader(group)?;

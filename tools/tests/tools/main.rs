@@ -22,6 +22,7 @@ mod local;
 mod lock;
 mod member;
 mod network;
+mod old_log;
 mod operations;
 mod pipe;
 mod placement;

@@ -241,6 +241,12 @@ impl SegmentFiles {
         }
     }
 
+    /// Opens a segment for direct reads, if the system has them.
+    pub(crate) fn direct_reader(&self, generation: u64) -> Option<File> {
+        let open = || OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(self.path(generation)).ok();
+        (self.direct && DIRECT_FLAG != 0).then(open).flatten()
+    }
+
     /// Opens a file for aligned writes, with direct I/O where the file system supports it.
     pub(crate) fn writer(&self, path: &Path, create: bool) -> io::Result<File> {
         let flags = if self.direct { DIRECT_FLAG } else { 0 };

@@ -11,6 +11,7 @@ use std::{
     collections::VecDeque,
     fs::File,
     io,
+    ops::Range,
     os::unix::fs::FileExt,
     path::Path,
     sync::{
@@ -18,21 +19,21 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
+    time::Duration,
 };
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 use memmap2::MmapMut;
 
 use crate::{
-    PAGE_BYTES,
     disk::{
         files::{SegmentFiles, sync_directory},
+        runs::{DIRECT_BYTES_MIN, RUN_BYTES_MAX, first_run, is_legal},
         signal::Signal,
         smooth::PIECE_BYTES,
     },
     ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData},
     platform,
-    record::{RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, record_bytes},
     segment::{End, SegmentHeader},
 };
 
@@ -42,6 +43,10 @@ const JOBS_MAX: usize = 256;
 /// process's file descriptors.
 const OPEN_SEGMENTS_MAX: usize = 8;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// The buffer for direct reads is freed after this long without a job.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const _: () = assert!(RUN_BYTES_MAX <= HUGE_PAGE_BYTES);
 
 /// Lowers this thread's priority, so that shards run first when CPUs are scarce. Does nothing where the system does not
 /// allow it.
@@ -96,6 +101,7 @@ impl FileThread {
             done: done_in,
             signal,
             open: Vec::new(),
+            run_memory: None,
             reclaim_failed: false,
         };
         let thread = std::thread::Builder::new().name("synod-wal-files".into()).spawn(move || {
@@ -196,12 +202,14 @@ struct Worker {
     signal: Signal,
     /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
     open: Vec<(u64, File)>,
+    /// The buffer for direct reads.
+    run_memory: Option<MmapMut>,
     reclaim_failed: bool,
 }
 
 impl Worker {
     fn run(mut self) {
-        while let Some(job) = self.deferred.pop_front().or_else(|| self.jobs.recv().ok()) {
+        while let Some(job) = self.next_job() {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
@@ -217,6 +225,15 @@ impl Worker {
         }
     }
 
+    /// Waits for the next job; `None` once the driver is dropped.
+    fn next_job(&mut self) -> Option<Job> {
+        let soon = || self.run_memory.as_ref().and_then(|_| self.jobs.recv_timeout(IDLE_TIMEOUT).ok());
+        self.deferred.pop_front().or_else(soon).or_else(|| {
+            self.run_memory = None;
+            self.jobs.recv().ok()
+        })
+    }
+
     /// Sends a completion to the shard's thread. If the receiver is gone, no further jobs come either.
     fn complete(&self, completion: DiskDone) {
         if self.done.send(completion).is_ok() {
@@ -225,7 +242,16 @@ impl Worker {
     }
 
     fn serve_read(&mut self, request: u64, places: &[RecordPlace]) {
-        let result = places.iter().map(|place| self.read(place)).collect();
+        let mut result = Vec::with_capacity(places.len());
+        while result.len() < places.len() {
+            let rest = &places[result.len()..];
+            let (count, pages) = first_run(rest);
+            let run = &rest[..count];
+            match self.read_direct(run, pages) {
+                Some(records) => result.extend(records),
+                None => result.extend(run.iter().map(|place| self.read(place))),
+            }
+        }
         self.complete(DiskDone::Read { request, result });
     }
 
@@ -307,8 +333,10 @@ impl Worker {
         // Reserving detects a full disk early. It is not enough by itself: the first write to a reserved block changes
         // metadata.
         platform::reserve(&file, self.files.segment_bytes)?;
-        let mut memory = MmapMut::map_anon(2 * HUGE_PAGE_BYTES)?;
-        let zeros = huge_page(&mut memory);
+        let mut memory = map_huge_page()?;
+        let zeros = &mut huge_page(&mut memory)[..PIECE_BYTES];
+        // Touch the memory: untouched pages all map to the same zero page.
+        zeros.fill(0);
         let (mut offset, mut read) = (0, 0);
         // No pauses between writes: each would still delay the WAL syncs behind it, and more syncs would be affected
         // (measured: p90 rose by half).
@@ -344,15 +372,28 @@ impl Worker {
         self.files.shorten(generation, bytes);
     }
 
+    /// Reads a long run with direct I/O. `None` for a short run, and on any I/O error: reading the records singly then
+    /// shows which of them are affected.
+    fn read_direct(&mut self, run: &[RecordPlace], pages: Range<u64>) -> Option<Vec<Result<Vec<u8>, DiskError>>> {
+        if pages.end - pages.start < DIRECT_BYTES_MIN {
+            return None;
+        }
+        let file = self.files.direct_reader(run[0].generation)?;
+        if self.run_memory.is_none() {
+            self.run_memory = map_huge_page().ok();
+        }
+        let buffer = &mut huge_page(self.run_memory.as_mut()?)[..(pages.end - pages.start) as usize];
+        file.read_exact_at(buffer, pages.start).ok()?;
+        let record = |place: &RecordPlace| {
+            let record = buffer[(place.offset - pages.start) as usize..][..place.bytes as usize].to_vec();
+            place.check(|| self.files.file(place.generation), &record).map(|()| record)
+        };
+        Some(run.iter().map(record).collect())
+    }
+
     fn read(&mut self, place: &RecordPlace) -> Result<Vec<u8>, DiskError> {
-        let bytes = place.bytes as usize;
-        let end = place.offset.checked_add(u64::from(place.bytes));
-        let legal = (RECORD_HEADER_BYTES..=record_bytes(RECORD_BODY_BYTES_MAX)).contains(&bytes)
-            && bytes.is_multiple_of(RECORD_ALIGN)
-            && PAGE_BYTES as u64 <= place.offset
-            && end.is_some();
-        if !legal {
-            let text = format!("invalid record location: {bytes} bytes at byte {}", place.offset);
+        if !is_legal(place) {
+            let text = format!("invalid record location: {} bytes at byte {}", place.bytes, place.offset);
             return Err(DiskError::invalid("read", self.files.file(place.generation), text));
         }
         let record = self.read_file(place).map_err(|error| self.error("read", place.generation, &error))?;
@@ -389,15 +430,16 @@ impl Worker {
     }
 }
 
-/// The first piece of a huge page in `memory`, zeroed. A disk transfers contiguous memory in one request, but 4 KiB
-/// pages one by one: a huge page fills a file in two thirds of the time (measured). Falls back to ordinary pages.
-fn huge_page(memory: &mut MmapMut) -> &[u8] {
-    platform::advise_huge_pages(memory);
+/// Memory that contains a huge page. A disk transfers contiguous memory in one request, but 4 KiB pages one by one: a
+/// huge page fills a file in two thirds of the time (measured). Falls back to ordinary pages.
+fn map_huge_page() -> io::Result<MmapMut> {
+    MmapMut::map_anon(2 * HUGE_PAGE_BYTES).inspect(platform::advise_huge_pages)
+}
+
+/// The huge page in memory from [`map_huge_page`].
+fn huge_page(memory: &mut MmapMut) -> &mut [u8] {
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-    let zeros = &mut memory[start..start + PIECE_BYTES];
-    // Touch the memory: untouched pages all map to the same zero page.
-    zeros.fill(0);
-    zeros
+    &mut memory[start..start + HUGE_PAGE_BYTES]
 }
 
 fn ensure_absent(path: &Path) -> io::Result<()> {
@@ -410,15 +452,15 @@ fn ensure_absent(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PAGE_BYTES;
     use crate::disk::{DiskConfig, SyncMode};
+    use crate::record::{RECORD_HEADER_BYTES, RecordHeader, body_crc};
 
-    #[test]
-    fn reads_do_not_wait_for_a_file_that_is_filled_with_zeros() {
-        let directory = tempfile::tempdir().unwrap();
-        let config = DiskConfig { directory: directory.path().into(), segment_bytes: 4 << 20, sync: SyncMode::Durable };
+    fn worker(directory: &Path) -> (Worker, Sender<Job>, Receiver<DiskDone>) {
+        let config = DiskConfig { directory: directory.into(), segment_bytes: 4 << 20, sync: SyncMode::Durable };
         let (jobs_in, jobs) = bounded(JOBS_MAX);
         let (done, answers) = bounded(JOBS_MAX);
-        let mut worker = Worker {
+        let worker = Worker {
             files: SegmentFiles::open(&config).unwrap(),
             stop: Arc::default(),
             jobs,
@@ -426,8 +468,45 @@ mod tests {
             done,
             signal: Signal::new().unwrap(),
             open: Vec::new(),
+            run_memory: None,
             reclaim_failed: false,
         };
+        (worker, jobs_in, answers)
+    }
+
+    #[test]
+    fn in_a_long_run_only_damaged_or_missing_records_fail() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut worker, _jobs, answers) = worker(directory.path());
+        let record = |byte| {
+            let body = vec![byte; 300_000];
+            let header = RecordHeader { body_len: 300_000, body_crc: body_crc(&[&body]), ..RecordHeader::default() };
+            [&header.encode()[..], &body].concat()
+        };
+        let records: Vec<_> = (1..=10).map(record).collect();
+        let mut file = vec![0; PAGE_BYTES];
+        let append = |record: &Vec<u8>| {
+            file.extend_from_slice(&[0xff; 64]);
+            let place = RecordPlace { generation: 1, offset: file.len() as u64, bytes: record.len() as u32 };
+            file.extend_from_slice(record);
+            place
+        };
+        let places: Vec<_> = records.iter().map(append).collect();
+        file[places[2].offset as usize + 1000] ^= 1;
+        file.truncate(places[9].offset as usize + 1000);
+        std::fs::write(worker.files.path(1), file).unwrap();
+
+        worker.serve_read(1, &places);
+        let Ok(DiskDone::Read { result, .. }) = answers.try_recv() else { panic!("the read has completed") };
+        let expected = (0..).zip(records).map(|(number, record)| (number != 2 && number != 9).then_some(record));
+        assert!(result.into_iter().map(Result::ok).eq(expected));
+        assert_eq!(worker.run_memory.is_some(), worker.files.direct_reader(1).is_some());
+    }
+
+    #[test]
+    fn reads_do_not_wait_for_a_file_that_is_filled_with_zeros() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut worker, jobs_in, answers) = worker(directory.path());
         let places = [RecordPlace { generation: 1, offset: PAGE_BYTES as u64, bytes: RECORD_HEADER_BYTES as u32 }];
         let read = |request| Job::Read { request, places: places.into() };
         for job in [read(1), Job::Discard { generation: 1 }, read(2)] {

@@ -17,7 +17,6 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::shard::storage::Storage;
-use crate::shard::storage::records::split_value_record;
 use crate::state::group_idx::GroupIdx;
 
 /// A shard's tailing reads.
@@ -57,6 +56,7 @@ impl Reads {
                 }
                 ReadPurpose::Learn { .. } | ReadPurpose::StateMachine { .. } | ReadPurpose::Reassembly { .. } => {}
                 ReadPurpose::Migration { .. } | ReadPurpose::BaseState { .. } | ReadPurpose::Compaction => {}
+                ReadPurpose::Ahead { .. } => {}
             }
         }
         for request in requests.into_iter().chain(waiters) {
@@ -104,28 +104,15 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
         let skip = request.from_index.saturating_sub(*first) as usize;
         payload.with_body(|body| {
             let batch = Batch::decode(body).expect("batches are validated on arrival");
-            batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
+            entries.append_batch(batch, skip);
         });
     }
-    CommittedEntries { first_index: request.from_index, entries, next_index: group.apply.next_index, parts: 0 }
+    response_to(request, entries, group)
 }
 
-/// Decodes entries from WAL records.
-pub(crate) fn decode_entries(
-    result: Vec<Result<Vec<u8>, DiskError>>,
-    firsts: &[u64],
-    request: &ReadRequest,
-    next_index: u64,
-) -> Result<CommittedEntries, ReadError> {
-    let mut entries = Entries::new();
-    for (record, first) in result.into_iter().zip(firsts) {
-        let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
-        let batch = split_value_record(&record).and_then(|(_, body)| Batch::decode(body).ok());
-        let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
-        let skip = request.from_index.saturating_sub(*first) as usize;
-        batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
-    }
-    Ok(CommittedEntries { first_index: request.from_index, entries, next_index, parts: 0 })
+/// The response to a read that found these entries.
+pub(crate) fn response_to(request: &ReadRequest, entries: Entries, group: &Group) -> CommittedEntries {
+    CommittedEntries { first_index: request.from_index, entries, next_index: group.apply.next_index, parts: 0 }
 }
 
 impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {

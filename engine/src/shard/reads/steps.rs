@@ -4,7 +4,7 @@
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
 
-use super::entries::read_memory;
+use super::entries::{read_memory, response_to};
 use super::hints::send_hint_now;
 use super::read_index::{
     IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
@@ -292,9 +292,20 @@ impl Shard {
             let entries = read_memory(group, start, &request);
             return clients.send_response(request.reply, Ok(entries), cx);
         }
-        let (slots, locations) = storage.locations_from(&groups[idx], start, request.bytes_max);
-        let firsts = slots.iter().map(|(_, first)| *first).collect();
-        storage.read_disk(locations, ReadPurpose::Entries { group: idx, request, firsts });
+        let (group, bytes_max) = (&groups[idx], request.bytes_max);
+        let (slots, locations) = storage.locations_from(group, start, bytes_max);
+        // A reader that continues from its last response starts at a batch's first entry.
+        let skip = (request.from_index - index) as usize;
+        match (skip == 0).then(|| storage.take_read_ahead(&locations)).flatten() {
+            Some(entries) => {
+                let response = response_to(&request, entries, group);
+                clients.send_response(request.reply, Ok(response), cx);
+            }
+            None => storage.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip }),
+        }
+        if skip == 0 && !slots.is_empty() {
+            storage.read_ahead(storage.locations_from(group, start + slots.len(), bytes_max).1);
+        }
     }
 
     /// Retries a group's tailing reads. A read that still has no entries and has not timed out waits again.
@@ -308,6 +319,7 @@ impl Shard {
 
     /// Completes waiting reads that have timed out or whose caller is gone. Visits only groups with readers.
     pub(crate) fn expire_reads(&mut self) {
+        self.storage.expire_reads_ahead(self.cx.now_ns);
         let mut waiting = std::mem::take(&mut self.reads.tailing.waiting);
         waiting.sort_unstable();
         waiting.dedup();

@@ -6,6 +6,7 @@ use synod_core::Slot;
 use synod_wal::ops::{DiskOp, RecordPlace};
 
 use super::Storage;
+use super::read_ahead::ReadAhead;
 use crate::shard::group::Group;
 use crate::shard::request::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
@@ -15,7 +16,8 @@ pub(super) struct DiskReads {
     /// Disk reads in flight, by request id.
     pub(super) in_flight: HashMap<u64, ReadPurpose>,
     /// The id of the last disk read.
-    last_request_id: u64,
+    pub(super) last_request_id: u64,
+    pub(super) ahead: Vec<ReadAhead>,
 }
 
 impl Storage {

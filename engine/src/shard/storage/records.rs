@@ -8,13 +8,15 @@ use std::rc::Rc;
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::index::SlotLocation;
+use synod_wal::ops::DiskError;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
 use super::frames::{FramedValue, InFlightFrame, TrackedRecord};
-use crate::api::batch::Entries;
+use crate::api::batch::{Batch, Entries};
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
+use crate::api::reads::ReadError;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
@@ -49,6 +51,19 @@ pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])>
         }
         _ => None,
     }
+}
+
+/// The entries of the batches in WAL records, except for the first `skip` entries of the first batch.
+pub(crate) fn entries_of(records: Vec<Result<Vec<u8>, DiskError>>, mut skip: usize) -> Result<Entries, ReadError> {
+    let mut entries = Entries::new();
+    entries.bytes.reserve_exact(records.iter().flatten().map(Vec::len).sum());
+    for record in records {
+        let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
+        let batch = split_value_record(&record).and_then(|(_, body)| Batch::decode(body).ok());
+        let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
+        entries.append_batch(batch, std::mem::take(&mut skip));
+    }
+    Ok(entries)
 }
 
 /// Which of a group's records are appended, and which are durable.

@@ -6,6 +6,7 @@ use synod_wal::ops::DiskError;
 
 use super::Storage;
 use super::pins::CursorStep;
+use super::records::entries_of;
 use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
@@ -16,7 +17,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::layout::redirect;
 use crate::shard::catch_up::serve::{on_base_state_read, on_learn_read};
-use crate::shard::reads::entries::{decode_entries, on_part_read};
+use crate::shard::reads::entries::{on_part_read, response_to};
 use crate::shard::request::{ReadPurpose, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
@@ -80,11 +81,11 @@ impl Shard {
         let Self { cx, groups, peers, clients, storage, catalog, .. } = self;
         match purpose {
             ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, peers),
-            ReadPurpose::Entries { group, request, firsts } => {
-                let next_index = groups[group].apply.next_index;
-                let response = decode_entries(result, &firsts, &request, next_index);
+            ReadPurpose::Entries { group, request, skip } => {
+                let response = entries_of(result, skip).map(|entries| response_to(&request, entries, &groups[group]));
                 clients.send_response(request.reply, response, cx);
             }
+            ReadPurpose::Ahead { locations } => storage.on_read_ahead(&locations, result, cx.now_ns),
             ReadPurpose::StateMachine { group, slots } => self.on_replay_read(group, &slots, result),
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
             ReadPurpose::Migration { group } => catalog.on_departure_read(group, result, cx, groups),
