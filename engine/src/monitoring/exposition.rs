@@ -53,9 +53,26 @@ fn encode_value(encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
         Value::Counter(value) => encoder.encode_counter::<NoLabelSet, _, f64>(value, None),
         Value::Gauge(value) => encoder.encode_gauge(value),
         Value::Histogram(times) => {
-            // The library represents +Inf as `f64::MAX`.
-            let buckets: Vec<_> = times.iter().map(|(end, count)| (end.min(f64::MAX), count)).collect();
+            let buckets: Vec<_> = times.iter().collect();
             encoder.encode_histogram::<NoLabelSet>(times.sum(), times.count(), &buckets, None)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitoring::Buckets;
+
+    /// Without that bucket, Prometheus computes no quantile.
+    #[test]
+    fn a_histogram_ends_with_one_infinite_bucket_in_both_formats() {
+        for accept in ["text/plain", OPEN_METRICS] {
+            let samples = vec![(Vec::new(), Value::Histogram(Buckets::default()))];
+            let (_, text) = encode(vec![Family { name: "wait_seconds", help: "Waits.", samples }], accept);
+            let bounds: Vec<f64> = text.lines().filter_map(|line| line.split('"').nth(1)?.parse().ok()).collect();
+            let (last, finite) = bounds.split_last().unwrap();
+            assert!(last.is_infinite() && finite.iter().all(|bound| *bound < 60.0), "{text}");
         }
     }
 }
