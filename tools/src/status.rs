@@ -103,7 +103,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             report.problems.iter().for_each(complain);
             report.note().filter(|_| args.wait.is_some()).into_iter().for_each(complain);
             if args.placement {
-                placement::table(&report.survey)
+                placement::table(&cluster, &report.survey)
             } else if args.nodes {
                 report.nodes_table()
             } else {

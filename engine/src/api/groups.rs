@@ -93,7 +93,7 @@ pub enum GroupError {
     #[error("there is no group {0}: see `synod group list`")]
     UnknownGroup(GroupId),
     /// The group is static: it is defined by the nodes' config, not created at run time.
-    #[error("group {0} is one of the `groups` in the config, which always exist: choose a number after them")]
+    #[error("group {0} is one of the `groups` in the config, whose numbers are reserved: choose a number after them")]
     Configured(GroupId),
     /// The group id is out of range.
     #[error("{0} cannot be a group's number: choose one below 2^62")]

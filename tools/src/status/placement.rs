@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use synod::GroupId;
 use synod::placement::GroupLayout;
+use synod::{Cluster, GroupId};
 
 use crate::placement::list;
 use crate::survey::Survey;
@@ -31,7 +31,7 @@ fn named(groups: &[GroupId]) -> String {
     if more.is_empty() { list(first) } else { format!("{} and {} more", list(first), more.len()) }
 }
 
-pub(super) fn table(survey: &Survey) -> String {
+pub(super) fn table(cluster: &Cluster, survey: &Survey) -> String {
     let mut out = String::new();
     for (lacking, GroupLayout { group, nodes, moving, .. }) in degraded(survey) {
         let is = if *moving { "is moving to" } else { "belongs on" };
@@ -50,10 +50,10 @@ pub(super) fn table(survey: &Survey) -> String {
         let layout = survey.layout.node(*node);
         let (state, groups): (_, Vec<GroupId>) = match answer {
             Ok(up) => ("up", up.groups.iter().map(|entry| entry.group).collect()),
-            Err(_) => (
-                "down",
-                survey.layout.groups.iter().filter(|entry| entry.is_on(*node)).map(|entry| entry.group).collect(),
-            ),
+            Err(_) => {
+                let is_here = |group: &GroupId| survey.layout.group(*group).is_none_or(|entry| entry.is_on(*node));
+                ("down", survey.groups(cluster).into_iter().filter(is_here).collect())
+            }
         };
         let state = if layout.is_some_and(|entry| entry.drained) { "drained" } else { state };
         let leads = groups.iter().filter(|group| survey.leader(**group) == Some(*node)).count();

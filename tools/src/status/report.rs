@@ -112,10 +112,11 @@ impl Report {
     /// Describes the groups that `--wait` ignores, because they have too few replicas to survive a node failure.
     pub(super) fn note(&self) -> Option<String> {
         let exempt: &[GroupId] = self.verdict.as_ref().ok()?;
-        let first = name(*exempt.first()?);
-        let (who, verb) = match exempt.len() - 1 {
-            0 => (first, "was"),
-            more => (format!("{first} and {more} more"), "were"),
+        let (who, verb) = match exempt {
+            [] => return None,
+            [only] => (name(*only), "was"),
+            [first, second] => (format!("{} and {}", name(*first), name(*second)), "were"),
+            [first, more @ ..] => (format!("{} and {} more groups or directories", name(*first), more.len()), "were"),
         };
         Some(format!("{who} {verb} given only one or two copies, and cannot make progress while one copy is down"))
     }

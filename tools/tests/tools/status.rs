@@ -148,12 +148,15 @@ fn few_copies_on_purpose_pass_with_a_line_and_only_while_they_are_up() {
     let mut two = TestCluster::start(2, 1, 1);
     two.join(3, |_| ());
     let waited = two.run("status --wait 50");
-    assert!(waited.stderr.contains("group 1 and 1 more were given only one or two copies"), "{}", waited.stderr);
+    assert!(waited.stderr.contains("group 1 and directory 0 were given only one or two copies"), "{}", waited.stderr);
     waited.success();
     let told = wait_for("ok", || Some(json(&two)).filter(|told| told["ok"] == true));
     assert!(told["can_stop_any_node"] == false && told["notes"][0].is_string(), "{told}");
     two.kill(2);
     assert!(!two.run("status --wait 0").status.success());
+    let placement = String::from_utf8_lossy(two.run("status --placement").stdout.as_ref()).into_owned();
+    let is_listed = |line: &str| line.split_whitespace().eq(["2", "-", "down", "1", "0", "1"]);
+    assert!(placement.lines().any(is_listed), "a node that is down still has its replicas: {placement}");
 
     let three = TestCluster::start(3, 1, 1);
     three.wait_whole();
