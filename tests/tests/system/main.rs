@@ -24,6 +24,7 @@ mod log_store;
 mod model;
 mod monitoring;
 mod moving;
+mod producers;
 mod quorums;
 mod repair;
 mod router;

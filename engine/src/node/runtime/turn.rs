@@ -15,6 +15,10 @@ use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::request::Notice;
 
+/// A write that completes at once is processed in the same turn. With a single voter and a producer, each such write
+/// leads to another, so without a limit the turn would starve the mailbox, the sockets and the ticks.
+const WRITES_PER_TURN_MAX: usize = 4;
+
 impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
         loop {
@@ -24,11 +28,11 @@ impl Driver {
                 yield_now().await;
                 yield_now().await;
             }
-            if let Err(error) = self.run_turn() {
-                self.finish(Err(error));
-                return;
-            }
-            if self.shard.borrow().wants_turn() {
+            let is_cut_short = match self.run_turn() {
+                Ok(is_cut_short) => is_cut_short,
+                Err(error) => return self.finish(Err(error)),
+            };
+            if is_cut_short || self.shard.borrow().wants_turn() {
                 self.turn.set();
                 // Let other tasks run first.
                 yield_now().await;
@@ -45,11 +49,13 @@ impl Driver {
         shard.complete().is_ok() && shard.writes.has_completed()
     }
 
-    fn run_turn(&self) -> Result<(), String> {
+    /// Returns whether the turn ended at [`WRITES_PER_TURN_MAX`], with work left.
+    fn run_turn(&self) -> Result<bool, String> {
         let mut shard = self.shard.borrow_mut();
         let mut disk = self.disk();
         let mut done = Vec::new();
-        loop {
+        let mut writes = 0;
+        while writes < WRITES_PER_TURN_MAX {
             shard.cx.now_ns = now_ns();
             if let Err(reason) = shard.complete() {
                 self.persist_suspect(&shard, &reason);
@@ -79,6 +85,7 @@ impl Driver {
             for done in done.drain(..) {
                 on_disk(&mut shard, done)?;
             }
+            writes += 1;
         }
         shard.catch_up.store_ops().drain(..).for_each(|op| self.checkpoint_thread.submit(op));
         self.ticks.borrow_mut().need(shard.next_tick_ns());
@@ -108,7 +115,7 @@ impl Driver {
             }
         }
         self.send_migration_messages();
-        Ok(())
+        Ok(writes == WRITES_PER_TURN_MAX)
     }
 
     /// Sends jobs to the apply threads. Called before the part of an event loop turn that may block on a write.

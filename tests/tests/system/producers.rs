@@ -1,0 +1,47 @@
+//! Producers: code that proposes on a shard's own thread.
+
+use std::sync::mpsc::{Sender, channel};
+
+use futures_util::FutureExt;
+use synod::{GroupId, Handle, LocalShard, LoneWrite, Outcome, Pending, Producer};
+use synod_sim::{Cluster, PATIENCE};
+
+const COMMITS: u64 = 300;
+
+/// Keeps one entry in flight in group 1. After its first commit it proposes to group 2 through the mailbox, and after
+/// its last it reports whether that proposal has completed.
+struct Relentless {
+    node: Handle,
+    commits: u64,
+    is_in_flight: bool,
+    mailed: Option<Pending<Outcome>>,
+    was_served: Sender<bool>,
+}
+
+impl Producer for Relentless {
+    fn completed(&mut self, _: GroupId, _: u64, _: u32, outcome: Outcome, _: u64) {
+        outcome.unwrap();
+        (self.commits, self.is_in_flight) = (self.commits + 1, false);
+        match self.commits {
+            1 => self.mailed = Some(self.node.propose(2, b"mail")),
+            COMMITS => self.was_served.send(self.mailed.take().unwrap().now_or_never().is_some()).unwrap(),
+            _ => {}
+        }
+    }
+
+    fn wake(&mut self, shard: &mut LocalShard<'_>) {
+        if !self.is_in_flight && self.commits < COMMITS {
+            self.is_in_flight = shard.propose(1, self.commits, b"entry").is_ok();
+        }
+    }
+}
+
+#[test]
+fn a_producer_on_a_single_voter_does_not_starve_the_mailbox() {
+    let cluster = Cluster::start(1, |c| (c.groups, c.shards, c.lone_write) = (2, 1, LoneWrite::Blocking));
+    let (node, _) = (cluster.leader(1), cluster.leader(2));
+    let (was_served, report) = channel();
+    let producer = Relentless { node: node.clone(), commits: 0, is_in_flight: false, mailed: None, was_served };
+    node.on_shard(1, move |shard| shard.attach(Box::new(producer))).unwrap();
+    assert!(report.recv_timeout(PATIENCE).unwrap());
+}
