@@ -399,15 +399,10 @@ mod tests {
         let idx = shard.groups.find(1).unwrap();
         let (uid, before) = (shard.groups[idx].ids.uid, shard.groups[idx].records.written);
         let append = |storage: &mut Storage, slot| {
-            let numbers = [slot, 0, 0, 0, 0, 0, 0];
-            let header = RecordHeader {
-                kind: kind::LEARNED,
-                flags: BATCH,
-                numbers,
-                body_len: 1000,
-                ..incarnation_header(uid, 0)
-            };
-            storage.append_migrated(idx, &header, &[7; 1000]);
+            let (numbers, body) = ([slot, 0, 0, 0, 0, 0, 0], [7; 1000]);
+            let header = RecordHeader { kind: kind::LEARNED, flags: BATCH, numbers, ..incarnation_header(uid, 0) };
+            let header = RecordHeader { body_len: 1000, body_crc: synod_wal::record::body_crc(&[&body]), ..header };
+            storage.append_migrated(idx, &header, &body);
         };
         append(&mut shard.storage, 1);
         shard.groups[idx].apply.slot = Slot(1);
