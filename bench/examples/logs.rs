@@ -24,13 +24,15 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use memmap2::MmapMut;
 use rustix::process::{Pid, Signal, kill_process};
 use synod::client::{Client, Connector};
 use synod::{Entries, GroupId, Keep, NodeId};
-use synod_wal::{AlignedBuf, FileSource, SegmentSource};
+use synod_wal::{FileSource, SegmentSource};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 const LINE_BYTES: usize = 1000;
 /// The log is this many copies of the input file. The WAL then exceeds the default `retain_mib`.
 const COPIES: usize = 3;
@@ -232,14 +234,18 @@ fn evict_from_page_cache(wal: &Path) -> Result<()> {
 
 /// Reads all segments with direct I/O, at `limit` MB/s at most, and returns MB/s.
 fn read_disk(wal: &Path, limit: Option<f64>) -> Result<f64> {
-    let (mut segments, mut buffer) = (FileSource::new(wal), AlignedBuf::new(1 << 20));
-    buffer.resize(1 << 20);
+    // A disk fills contiguous memory much faster than 4 KiB pages, so read into a huge page, as the nodes do.
+    let (mut segments, mut memory) = (FileSource::new(wal), MmapMut::map_anon(2 * HUGE_PAGE_BYTES)?);
+    #[cfg(target_os = "linux")]
+    let _ = memory.advise(memmap2::Advice::HugePage);
+    let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
+    let buffer = &mut memory[start..][..1 << 20];
     let mut generations = segments.generations()?;
     generations.sort_unstable();
     let (begin, mut bytes) = (Instant::now(), 0);
     for generation in generations {
         for offset in (0..segments.len(generation)?).step_by(buffer.len()) {
-            bytes += segments.read_at(generation, offset, &mut buffer)?;
+            bytes += segments.read_at(generation, offset, buffer)?;
             if let Some(limit) = limit {
                 std::thread::sleep(Duration::from_secs_f64(bytes as f64 / 1e6 / limit).saturating_sub(begin.elapsed()));
             }
