@@ -44,7 +44,8 @@ pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, H
     body += &plots(report, latencies)?;
     body += "<div class=\"tables\">\n<div>\n";
     body += &phases(report);
-    body += &events(report);
+    body += &facts("Load", &load.rows());
+    body += &facts("Events", &event_lines(report, EVENTS_LISTED_MAX));
     body += "</div>\n";
     body += &conditions(report);
     body += "</div>\n";
@@ -102,14 +103,14 @@ fn plots(report: &Report, latencies: &LatencyHistogram) -> Result<String, HtmlEr
     Ok(out)
 }
 
-fn events(report: &Report) -> String {
-    let row = |(time, text): &(String, String)| format!("<tr><th>{time}</th><td>{}</td></tr>\n", escape(text));
-    let rows: String = event_lines(report, EVENTS_LISTED_MAX).iter().map(row).collect();
+/// A table of names and values, all plain text; nothing if there are no rows.
+fn facts(title: &str, rows: &[(impl AsRef<str>, String)]) -> String {
     if rows.is_empty() {
-        rows
-    } else {
-        format!("<section>\n<h2>Events</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
+        return String::new();
     }
+    let row = |name: &str, value: &str| format!("<tr><th>{}</th><td>{}</td></tr>\n", escape(name), escape(value));
+    let rows: String = rows.iter().map(|(name, value)| row(name.as_ref(), value)).collect();
+    format!("<section class=\"facts\">\n<h2>{title}</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
 }
 
 fn cards(report: &Report) -> String {
@@ -194,14 +195,7 @@ fn conditions(report: &Report) -> String {
         ("CPUs", count(report.machine.cpus.map(u64::from))),
         ("kernel", report.machine.kernel.clone().unwrap_or_else(|| ABSENT.to_owned())),
     ];
-    let rows: String = report
-        .load_results
-        .rows()
-        .iter()
-        .chain(&rows)
-        .map(|(name, value)| format!("<tr><th>{name}</th><td>{}</td></tr>\n", escape(value)))
-        .collect();
-    format!("<section>\n<h2>Conditions</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
+    facts("Conditions", &rows)
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use serde_json::error::Category;
 
 use super::Error;
-use crate::report::{Phase, Report};
+use crate::conditions::{Conditions, Durability, Load};
+use crate::report::{Host, Phase, Report};
+use crate::workload::Workload;
 
 /// No run, with its warm-up, is that long.
 const RUN_SECONDS_MAX: f64 = 1e6;
@@ -43,6 +45,8 @@ pub(super) enum Unreadable {
     Syntax(serde_json::Error),
     #[error("not the report of a run, or a damaged one: {0}")]
     Content(serde_json::Error),
+    #[error("damaged report: `{0}` has an invalid value: {1}")]
+    Value(String, serde_json::Error),
     #[error("damaged report: `{0}` is out of range")]
     Range(&'static str),
     #[error("second {0} of the timeline: {1}")]
@@ -88,11 +92,27 @@ fn parse(bytes: Vec<u8>) -> Result<Report, Unreadable> {
     }
     let report = serde_json::from_str(text).map_err(|error| match error.classify() {
         Category::Eof => Unreadable::Truncated(error.line()),
-        Category::Data => Unreadable::Content(error),
+        Category::Data => invalid_key(text).unwrap_or(Unreadable::Content(error)),
         Category::Syntax | Category::Io => Unreadable::Syntax(error),
     })?;
     check_ranges(&report)?;
     Ok(report)
+}
+
+/// Finds the key with an invalid value by trying each in a valid report. Serde names no key, and for flattened fields
+/// not even the right line.
+fn invalid_key(text: &str) -> Option<Unreadable> {
+    let conditions = Conditions::of_load(1, 1, Load::Closed { window: 1 }, 0.0, 0.0, Workload::default());
+    let valid = Report::unmeasured(conditions, Durability::Unknown, Host { cpus: None, kernel: None }, String::new());
+    let valid = serde_json::to_value(valid).ok()?;
+    let mut object: serde_json::Map<_, _> = serde_json::from_str(text).ok()?;
+    // These two are valid only as a pair.
+    object.retain(|key, _| key != "window" && key != "rate");
+    object.into_iter().find_map(|(key, value)| {
+        let mut trial = valid.clone();
+        trial[&key] = value;
+        serde_json::from_value::<Report>(trial).err().map(|error| Unreadable::Value(key, error))
+    })
 }
 
 /// JSON begins with an ASCII character, so a zero byte reveals UTF-16 even without a byte-order mark.
@@ -180,6 +200,7 @@ mod tests {
             (&RELEASED.as_bytes()[..900], "truncated after line"),
             (b"<!doctype html>", "not valid JSON"),
             (b"{\"name\": 1}", "missing field `version`"),
+            (RELEASED.replace("uring", "Uring").as_bytes(), "`disk` has an invalid value"),
             (histogram.as_bytes(), "damaged latency histogram"),
             (RELEASED.replace("522452.991", "-1").as_bytes(), "`latency_us` is out of range"),
             (RELEASED.replace("\"second\": 1", "\"second\": 4294967295").as_bytes(), "`timeline` is out of range"),

@@ -62,6 +62,9 @@ pub(super) fn run(args: Args, command: &str) -> Result<ExitCode, Error> {
     if !words.first().is_some_and(|word| word == "local" || word == "run") {
         words.insert(0, if words.iter().any(|word| is_flag(word, "cluster")) { "run" } else { "local" }.into());
     }
+    if words[0] == "run" && !flags.shards.is_empty() {
+        return Err(Error::Usage("a running cluster has its own number of shards: drop --shards, or --cluster".into()));
+    }
     let ladder = ladder(&flags, words.iter().any(|word| is_flag(word, "window")))?;
     let combinations = combinations(&flags);
     // A typing error should neither cost the previous sweep's files, nor show only after an hour.

@@ -204,7 +204,7 @@ fn frame<'a, 'b>(
     const CHARACTER_WIDTH: usize = 15;
     let widest = y.labels.iter().map(|at| y_label(*at).chars().count()).max().unwrap_or(0);
     let mut chart = ChartBuilder::on(root)
-        .margin(12)
+        .margin(16)
         .margin_right(60)
         .x_label_area_size(52)
         .y_label_area_size((24 + widest * CHARACTER_WIDTH) as u32)

@@ -112,7 +112,7 @@ fn a_day_gives_a_small_page_that_still_shows_one_slow_entry() {
     assert_eq!(cells(&report), before + 1);
     let page = render(&report, &sample::histogram()).unwrap();
     assert!(page.len() < 500_000, "{}", page.len());
-    for part in ["\n20 h\n", "\nelection\n", "\ncheckpoint\n", "\npause\n", "86,380 more events"] {
+    for part in ["\n20 h\n", "\nelection\n", "\ncheckpoint\n", "\npause\n", "86,380 more"] {
         assert!(page.contains(part), "{part} is missing");
     }
     assert!(report.text(&[]).lines().count() < 50);

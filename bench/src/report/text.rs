@@ -162,8 +162,8 @@ pub(crate) fn event_lines(report: &Report, most: usize) -> Vec<(String, String)>
         listed.take(most).map(|event| (format!("at {} s", decimal(event.at_seconds, 1)), event.what.clone())).collect();
     let unlisted = (report.events.len() - lines.len()) as u64;
     if 0 < unlisted {
-        let noun = if lines.is_empty() { "routine event" } else { "more event" };
-        lines.push(("events".to_owned(), format!("{}: see the heat map or the JSON", plural(unlisted, noun))));
+        let noun = if lines.is_empty() { "pauses or checkpoints" } else { "more" };
+        lines.push(("events".to_owned(), format!("{} {noun}: see the heat map or the JSON", thousands(unlisted))));
     }
     lines
 }

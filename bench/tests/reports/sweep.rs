@@ -59,6 +59,7 @@ fn usage_errors_are_reported_before_anything_is_deleted() {
         ("sweep --secnods 3", "--seconds"),
         ("sweep --groups 1,many", "many"),
         ("sweep --window 8 --to 5k", "closed loop"),
+        ("sweep --cluster none.toml --shards 1,2", "its own number of shards"),
         ("sweep --from 5k --to 1k", "--from is above --to"),
     ] {
         assert_has(&bench(root.path(), line, 2), cause);

@@ -136,7 +136,7 @@ pub(crate) fn heat_map(report: &Report) -> Plot {
             for alike in rows.map(shade).chunk_by(|a, b| a == b) {
                 let high = low + row_height * alike.len() as f64;
                 if 0.0 < alike[0] {
-                    let colour = SERIES[0].mix(0.1 + 0.9 * (alike[0] / HEAT_SHADES).powf(1.5));
+                    let colour = SERIES[0].mix(0.18 + 0.82 * (alike[0] / HEAT_SHADES).powf(1.5));
                     chart.draw_series([Rectangle::new([(start, low), (end, high)], colour.filled())])?;
                 }
                 low = high;
