@@ -326,10 +326,7 @@ impl Storage {
         let count = groups.user_groups().count().max(1) as u64;
         // The same estimate as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
-        // If the WAL cannot hold both the windows and the segments' unused tails, the windows shrink. The oldest and
-        // the open segment are only partly within the windows.
-        let fits = self.writer.segments_max().saturating_sub(2) * self.writer.segment_capacity();
-        RetentionWindow { bytes: self.retention.bytes.min(fits) / count, slots: slots / count }
+        RetentionWindow { bytes: self.retention.bytes.min(self.room_for_windows(groups)) / count, slots: slots / count }
     }
 
     /// Whether the index locates a slot's value in a segment newer than `generation`.

@@ -144,6 +144,19 @@ impl Storage {
         2 * PAGE_BYTES as u64 + summaries_bytes(groups).min(self.writer.segment_capacity() / SUMMARY_SPACING)
     }
 
+    /// The most that the groups' windows may retain together. With more, a WAL at its limit could have too little
+    /// waste to be compacted, and would reject proposals for good.
+    pub(super) fn room_for_windows(&self, groups: &Groups) -> u64 {
+        // The oldest and the open segment are only partly within the windows.
+        self.room_beside(2, groups).saturating_sub(self.writer.bytes_max() / COMPACTION_DIVISOR)
+    }
+
+    /// The bytes of values that the WAL holds at its limit, if `reserved` segments hold none.
+    fn room_beside(&self, reserved: u64, groups: &Groups) -> u64 {
+        let segments = self.writer.segments_max().saturating_sub(reserved);
+        segments * self.writer.segment_capacity().saturating_sub(self.segment_overhead(groups))
+    }
+
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
     pub(crate) fn room_until_trimmed(&self, cx: &Context, groups: &Groups) -> u64 {
         let (mut kept, mut others) = (0, 0);
@@ -157,8 +170,7 @@ impl Storage {
         }
         let compaction = if others > 0 { self.writer.bytes_max() / COMPACTION_DIVISOR } else { 0 };
         let taken = kept + others * self.retention_window(groups).bytes + compaction + summaries_bytes(groups);
-        let segments = self.writer.segments_max().saturating_sub(RESERVED_SEGMENTS);
-        (segments * self.writer.segment_capacity().saturating_sub(self.segment_overhead(groups))).saturating_sub(taken)
+        self.room_beside(RESERVED_SEGMENTS, groups).saturating_sub(taken)
     }
 
     /// Refreshes the space measurement that admission control uses.
