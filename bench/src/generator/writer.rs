@@ -22,8 +22,6 @@ use crate::workload::{EntrySource, GroupChoice, Piece, Timetable, Workload, grou
 
 /// The size limit of a request, in bytes; a single entry may exceed it.
 const REQUEST_BYTES_MAX: u32 = 256 << 10;
-/// A group's window of entries is split into at least this many requests, for pipelining.
-const REQUESTS_PER_WINDOW: usize = 4;
 /// An open loop stops filling the backlogs at this many operations. The others keep their due times.
 const BACKLOG_MAX: usize = 1 << 21;
 /// The most operations that become due in one wake-up, so that responses are read in between.
@@ -254,10 +252,7 @@ impl Writer {
         let group = &mut self.groups[position];
         let Some(link) = self.links.route(position).filter(|_| !group.is_paused) else { return };
         let (id, is_timed) = (group.stream.group, 0 < self.workload.tailers);
-        let (count_max, closed_start_ns) = match self.load {
-            Load::Closed { window } => ((window as usize).div_ceil(REQUESTS_PER_WINDOW), Some(now_ns)),
-            Load::Open { .. } => (usize::MAX, None),
-        };
+        let closed_start_ns = matches!(self.load, Load::Closed { .. }).then_some(now_ns);
         while !link.is_full()
             && let Some(due_ns) = group.reads.pop_front()
         {
@@ -270,7 +265,7 @@ impl Writer {
         while !link.is_full() && !group.appends.is_empty() {
             self.pieces.clear();
             let mut bytes = 0;
-            while self.pieces.len() < count_max.min(group.appends.len())
+            while self.pieces.len() < group.appends.len()
                 && (bytes == 0 || bytes + self.next_piece.bytes <= REQUEST_BYTES_MAX)
             {
                 bytes += self.next_piece.bytes;
