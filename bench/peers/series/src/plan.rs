@@ -117,7 +117,7 @@ pub fn tables() -> Vec<Table> {
                 ("ratio of CPU time", Cell::Ratio(synod(load, ""), best(Floor, load), Cpu)),
             ]
         }),
-        Table::new("shards", [closed(64, 16, 64)], |load| {
+        Table::new("shards", [closed(64, 16, 64), closed(4096, 16, 1)], |load| {
             let [one, two] = [1, 2].map(|shards| synod(load, &format!("--replicas 1 --shards {shards}")));
             vec![
                 (shape, label(load)),
