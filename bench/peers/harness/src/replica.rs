@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,8 @@ impl Replica {
     ///
     /// From then on, the process exits when its parent does, even if that is killed.
     pub fn connect(&self) -> Result<Vec<(u64, TcpStream)>> {
+        // Lets the disk finish the preparation of the files. `synod-bench local` waits as long.
+        std::thread::sleep(Duration::from_millis(300));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         Event::Listening { port: listener.local_addr()?.port() }.emit();
         let mut line = String::new();
