@@ -389,6 +389,8 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use synod_wal::ops::{DiskDone, DiskOp};
+
     use super::*;
     use crate::shard::tests::started_with;
     use crate::state::payload::BATCH;
@@ -396,6 +398,14 @@ mod tests {
     #[test]
     fn an_anchor_counts_the_values_before_it_in_its_frame_and_no_others() {
         let mut shard = started_with(1);
+        while shard.storage.writer.open_generation().is_none() {
+            let done = match shard.storage.disk_ops().remove(0) {
+                DiskOp::Prepare { generation, .. } => DiskDone::Prepared { generation, result: Ok(()) },
+                DiskOp::Write { ticket, .. } => DiskDone::Written { ticket, result: Ok(()) },
+                op => panic!("{op:?} is no part of opening a WAL"),
+            };
+            shard.on_disk(done).unwrap();
+        }
         let idx = shard.groups.find(1).unwrap();
         let (uid, before) = (shard.groups[idx].ids.uid, shard.groups[idx].records.written);
         let append = |storage: &mut Storage, slot| {
