@@ -17,7 +17,7 @@ use crate::format::{decimal, micros, thousands};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
 use crate::messages::Sample;
-use crate::report::{Event, EventKind, LatencyUs, PhaseUs, PhasesUs, Report, Second, Verification};
+use crate::report::{Event, EventKind, LatencyUs, PhaseUs, PhasesUs, Report, Second, Verification, round3};
 use crate::stalls::StallMonitor;
 use crate::verify::Verdict;
 
@@ -224,7 +224,7 @@ impl<'a> Measurement<'a> {
         report.histogram = Some(total.latencies.clone());
         report.load_results.readers = total.readers.clone();
         if report.conditions.client == Client::Process {
-            report.megabytes_per_second = Some((total.bytes as f64 / time.as_secs_f64() / 1e3).round() / 1e3);
+            report.megabytes_per_second = Some(round3(total.bytes as f64 / time.as_secs_f64() / 1e6));
             let percent = (100.0 * total.busiest_thread_ns as f64 / time.as_nanos() as f64).round().min(100.0);
             report.load_results.generator_cpu_percent = Some(percent);
             report.load_results.generator_limit = generator_limit(percent, total);
@@ -232,7 +232,7 @@ impl<'a> Measurement<'a> {
     }
 
     fn event(&mut self, at_seconds: f64, kind: EventKind, what: String) {
-        self.report.events.push(Event { at_seconds: (at_seconds * 1e3).round() / 1e3, what, kind });
+        self.report.events.push(Event { at_seconds: round3(at_seconds), what, kind });
     }
 
     /// Records a fault that was injected just now.

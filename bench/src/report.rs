@@ -442,7 +442,7 @@ pub struct Event {
     pub kind: EventKind,
 }
 
-fn round3(number: f64) -> f64 {
+pub(crate) fn round3(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
