@@ -9,6 +9,8 @@
 //! `--client process` a [`generator`] of any [`workload`]. [`remote`] runs that generator against a running cluster;
 //! it shares [`measure`] with `local`. [`upkeep`] runs its nodes in one process instead.
 //!
+//! [`analysis`] has the subcommands that work on reports: `compare`, `merge` and `sweep`.
+//!
 //! Invariants: a number that was not measured is never shown (`null` in JSON, `-` in text); a run is clean only if
 //! every acknowledged entry was found exactly once, in order, on every replica.
 
