@@ -22,6 +22,8 @@ pub(super) const BATCH_COMMANDS_TARGET: usize = 64;
 /// A batch waits at most `GAP` for each further expected client, and at most `DELAY_MAX` in total.
 const GAP: Duration = Duration::from_micros(100);
 const DELAY_MAX: Duration = Duration::from_micros(500);
+/// The share of the active clients for which a batch waits.
+const AWAITED_SHARE: f32 = 0.75;
 const PEAK_DECAY: f32 = 0.98;
 const BATCH_ENTRIES_MAX: usize = 1024;
 
@@ -47,10 +49,12 @@ impl Waiting {
         Count { commands: self.reads.iter().map(|(reads, _)| reads.len()).sum(), expects_more: false }
     }
 
-    /// A batch waits for half of the active clients, so that one half is being synced while the other sends. Otherwise
-    /// a fast disk syncs every few writes, which takes CPU from the clients.
-    fn write_count(&self) -> Count {
-        Count { commands: self.entries.len(), expects_more: (self.writers.len() as f32) < self.writers_peak / 2.0 }
+    /// A batch waits for most of the active clients: otherwise a fast disk syncs every few writes, which takes CPU from
+    /// the clients. A leader with followers does not wait, because its engine batches writes during each round trip.
+    fn write_count(&self, has_followers: bool) -> Count {
+        // Rounded down, so that an occasional second client delays one batch, and not every batch until the peak decays.
+        let is_small = (self.writers.len() as f32) < self.writers_peak.floor() * AWAITED_SHARE;
+        Count { commands: self.entries.len(), expects_more: is_small && !has_followers }
     }
 }
 
@@ -69,7 +73,7 @@ impl Batcher {
     }
 
     /// Yields to other clients while they add commands, or more are expected. The thread does not sleep.
-    async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> Count) {
+    async fn let_others_join(&self, group: GroupId, count: impl Fn(&Waiting) -> Count) {
         let begin = Instant::now();
         let (mut seen, mut seen_at) = (count(&self.waiting(group)).commands, begin);
         while seen < BATCH_COMMANDS_TARGET {
@@ -132,7 +136,8 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
     match writers {
         None => return write::submit(cluster, group, entries).await,
         Some(1) => {
-            batcher.let_others_join(group, Waiting::write_count).await;
+            let has_followers = cluster.topology.has_followers(group);
+            batcher.let_others_join(group, |waiting| waiting.write_count(has_followers)).await;
             let (all, writers) = {
                 let mut waiting = batcher.waiting(group);
                 waiting.bytes = 0;
@@ -151,4 +156,21 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
         Some(_) => {}
     }
     response.await.unwrap_or_else(|_| vec![Err(Failure::Unknown("the server stops".into())); entries.len()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waits(writers: usize, writers_peak: f32, has_followers: bool) -> bool {
+        let writers = (0..writers).map(|_| (channel().0, 1)).collect();
+        Waiting { writers, writers_peak, ..Waiting::default() }.write_count(has_followers).expects_more
+    }
+
+    #[test]
+    fn a_batch_waits_for_three_quarters_of_the_active_clients() {
+        assert!(waits(29, 40.0, false) && !waits(30, 40.0, false));
+        assert!(!waits(1, 40.0, true), "the engine batches during round trips");
+        assert!(waits(1, 2.0, false) && !waits(1, 2.0 * PEAK_DECAY, false), "the second client has not returned");
+    }
 }

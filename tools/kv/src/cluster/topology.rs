@@ -25,6 +25,8 @@ const LEADS: u8 = 1;
 const IS_LOCAL: u8 = 2;
 /// The group has a placement policy, and one of its replicas is at its memory limit.
 const IS_FULL: u8 = 4;
+/// This node leads the group, and other nodes have replicas.
+const HAS_FOLLOWERS: u8 = 8;
 
 /// The state that a node reports in heartbeat responses.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -142,6 +144,10 @@ impl Topology {
     /// Whether this node has a voting, non-witness replica of the group.
     pub(super) fn is_local(&self, group: GroupId) -> bool {
         self.has(group, IS_LOCAL)
+    }
+
+    pub(super) fn has_followers(&self, group: GroupId) -> bool {
+        self.has(group, HAS_FOLLOWERS)
     }
 
     pub(super) fn is_full(&self, group: GroupId) -> bool {
@@ -299,7 +305,8 @@ impl Topology {
             });
             // If a group is on all nodes, its replicas are equally full, so the leader's own check is enough.
             let is_full = route.is_placed && { statuses }.any(|status| status.full.binary_search(group).is_ok());
-            let flags = [(leads, LEADS), (route.votes, IS_LOCAL), (is_full, IS_FULL)];
+            let has_followers = leads && route.replicas.len() > 1;
+            let flags = [(leads, LEADS), (route.votes, IS_LOCAL), (is_full, IS_FULL), (has_followers, HAS_FOLLOWERS)];
             self.flags[*group as usize]
                 .store(flags.iter().filter(|flag| flag.0).map(|flag| flag.1).sum(), Ordering::Relaxed);
         }
