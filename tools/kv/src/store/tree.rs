@@ -5,7 +5,7 @@
 //!
 //! Invariants: all leaves have the same depth, no node is empty, and a record of more than [`LONG_BYTES`] has a leaf to itself.
 
-use std::hint::black_box;
+use std::hint::{black_box, select_unpredictable};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -250,10 +250,33 @@ impl<const W: usize> Tree<W> {
         self.rank(order, &[]).unwrap_or_else(|rank| rank)
     }
 
+    /// For each order, the last leaf that may contain the order. The binary searches advance in lockstep.
+    fn leaves_by_order(&self, orders: impl Iterator<Item = u64>) -> Vec<(&Leaf<W>, u64)> {
+        let Some(root) = &self.0 else { return Vec::new() };
+        let mut searches: Vec<_> = orders.map(|order| (std::slice::from_ref(root), order)).collect();
+        let mut leaves = Vec::with_capacity(searches.len());
+        while leaves.len() < searches.len() {
+            for (nodes, order) in &mut searches {
+                match &nodes[0].body {
+                    Body::Branch(children) => *nodes = children,
+                    Body::Leaf(leaf) => leaves.push((leaf, *order)),
+                }
+            }
+            while searches.iter().any(|(nodes, _)| nodes.len() > 1) {
+                for (nodes, order) in &mut searches {
+                    let (low, high) = nodes.split_at(nodes.len() / 2);
+                    // A mispredicted branch would wait for the cache miss.
+                    *nodes = select_unpredictable(low.is_empty() | (high[0].order <= *order), high, low);
+                }
+            }
+        }
+        leaves
+    }
+
     /// Loads the records with these orders into the CPU cache. Lookups are dominated by cache misses, which overlap if
     /// each step runs for all keys before the next step.
     pub(crate) fn prefetch(&self, orders: impl Iterator<Item = u64>) {
-        let leaves: Vec<_> = orders.filter_map(|order| Some((self.leaf_by_key(order, &[], |_| ())?, order))).collect();
+        let leaves = self.leaves_by_order(orders);
         let head = |leaf: &Leaf<W>| leaf.packed().iter().step_by(64).take(3).fold(0, |sum, byte| sum ^ byte);
         black_box(leaves.iter().fold(0, |sum, (leaf, _)| sum ^ head(leaf)));
         black_box(leaves.iter().fold(0, |sum, (leaf, order)| sum ^ leaf.touch(*order)));
@@ -411,6 +434,19 @@ mod tests {
             assert!(expected.clone().all(|record| tree.get(record.order, record.name) == Some(record.value)));
             assert_eq!(tree.bytes(), expected.map(|record| 6 + record.bytes()).sum::<usize>());
         }
+    }
+
+    #[test]
+    fn prefetching_finds_the_leaves_that_lookups_find() {
+        let mut tree = Tree::<4>::default();
+        assert!(tree.leaves_by_order(0..9).is_empty());
+        for count in 1..2000 {
+            tree.insert(Record { order: count * 7919 % 10_000, name: b"key", value: &[0; 100] }, |_| ());
+            let orders = (count % 97..10_000).step_by(997);
+            let expected = orders.clone().map(|order| tree.leaf_by_key(order, b"key", |_| ()).unwrap().packed());
+            assert!(tree.leaves_by_order(orders).iter().map(|(leaf, _)| leaf.packed()).eq(expected));
+        }
+        assert!(check(tree.0.as_ref().unwrap()) >= 3);
     }
 
     #[test]
