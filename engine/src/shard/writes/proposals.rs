@@ -250,8 +250,8 @@ impl Writes {
 
     /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
-        let refill = self.proposals.refill.wait(now_ns).map(|(until_ns, _)| until_ns);
-        refill.or_else(|| self.proposals.rounds.delay(self.proposals.dirty_bytes, now_ns))
+        let Proposals { refill, rounds, dirty_bytes, .. } = &self.proposals;
+        refill.delay(*dirty_bytes, now_ns).or_else(|| rounds.delay(*dirty_bytes, now_ns))
     }
 
     /// How many more proposals and submissions would end the batching delay; 0 if no number would.

@@ -1,10 +1,12 @@
 //! Briefly delays the next batch so that callers who just got a response can join it.
 //!
-//! Closed-loop callers on other threads propose again one by one. If the first one started a round, the rest would wait
-//! for the next, and from then on each round would carry only half of them. So the shard waits for them, for at most
-//! half the latency of their last proposals. Waits that time out back off exponentially.
+//! Closed-loop callers, on other threads or over TCP, propose again one by one. If the first one started a round, the
+//! rest would wait for the next, and from then on each round would carry only half of them. So the shard waits for them,
+//! for at most half the latency of their last proposals. Waits that time out back off exponentially.
 //!
 //! Invariant: a wait is bounded by [`WAIT_NS_MAX`] and [`CALLERS_MAX`], and a lone caller never starts one.
+
+use super::rounds::BYTES_MAX;
 
 /// This many callers are enough to amortize a WAL frame.
 const CALLERS_MAX: u32 = 512;
@@ -54,11 +56,19 @@ impl Refill {
     pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
         (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
     }
+
+    /// The time until which `bytes` of queued proposals wait, unless the awaited callers propose first.
+    pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
+        self.wait(now_ns).filter(|_| bytes < BYTES_MAX).map(|(until_ns, _)| until_ns)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::outcome::Committed;
+    use crate::shard::group::{ProposalReply, ProposalRun};
+    use crate::shard::tests::started_with;
 
     /// The number of rounds, out of 1,000, in which the batch waits if `returning` of 8 callers propose again in time.
     fn waits(returning: u32) -> usize {
@@ -78,6 +88,27 @@ mod tests {
     #[test]
     fn callers_are_waited_for_only_while_they_come_back() {
         assert_eq!([waits(8), waits(7)], [1000, 11]);
+    }
+
+    #[test]
+    fn requests_over_tcp_are_waited_for() {
+        let mut shard = started_with(1);
+        shard.cx.now_ns += 1000;
+        let (group, committed) = (shard.groups.find(1).unwrap(), Committed { slot: 1, first_index: 1, count: 1 });
+        for request in 0..3 {
+            let reply = ProposalReply::Client(100, request);
+            let run = ProposalRun { reply, tag: 0, count: 1, submitted_ns: 0, handle: None };
+            shard.writes.proposals.completions.push((run, group, Ok(committed)));
+        }
+        shard.deliver_completions();
+        assert_eq!(shard.writes.awaited_proposals(shard.cx.now_ns), 3);
+    }
+
+    #[test]
+    fn a_large_batch_does_not_wait() {
+        let mut refill = Refill::default();
+        refill.on_responses(8, 400, 1000);
+        assert_eq!([BYTES_MAX - 1, BYTES_MAX].map(|bytes| refill.delay(bytes, 1000)), [Some(1200), None]);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 use crate::metrics::SlotTimes;
 
 /// With this many bytes queued, a WAL frame is worth starting at once.
-const BYTES_MAX: usize = 64 << 10;
+pub(super) const BYTES_MAX: usize = 64 << 10;
 /// The newest slot has a weight of one over this in the moving averages.
 const AVERAGE_OVER: u64 = 8;
 

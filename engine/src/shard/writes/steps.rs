@@ -54,7 +54,10 @@ impl Shard {
                 }
                 let is_caller = matches!(
                     run.reply,
-                    ProposalReply::Awaited(_) | ProposalReply::Callback(_) | ProposalReply::Executed(_)
+                    ProposalReply::Awaited(_)
+                        | ProposalReply::Callback(_)
+                        | ProposalReply::Executed(_)
+                        | ProposalReply::Client(..)
                 );
                 if is_caller && outcome.is_ok() {
                     (callers, took_ns) = (callers + 1, latency_ns);
