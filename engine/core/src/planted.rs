@@ -153,6 +153,8 @@ bugs! {
     DriftIsIgnored,
     /// Responses that do not fit into one iteration of the event loop are never sent.
     AnswersAreDropped,
+    /// Entries that were read ahead for one reader are returned to another.
+    ReadAheadServesAnyReader,
     /// A busy group does not announce its low watermark, so followers never trim.
     BusyGroupsAreNotTold,
     /// Files are named without a sync of their directory. Injected by the simulator's disk.

@@ -1,7 +1,7 @@
 //! Groups under load: batching, the cache, catch-up rate limits and divergence detection.
 
 use super::{Schedule, schedules};
-use crate::shards::{Setup, Shards};
+use crate::shards::{Setup, Shards, answer};
 
 /// However many proposals end in one turn, each is answered.
 fn every_proposal_is_answered() {
@@ -29,6 +29,25 @@ fn the_cache_fills_only_for_readers_and_voters_that_lag() {
     world.kill(2);
     world.run(10_000);
     assert_eq!(filled(&mut world), [true, false]);
+}
+
+/// Two readers of old entries take turns, so each read finds the other reader's read-ahead too.
+fn readers_far_behind_get_their_own_entries() {
+    let entry = |index: u64| vec![index as u8; 100 << 10];
+    let mut world = Shards::new(Setup::default()).configured(|config| config.cache_mib = 1).led();
+    for index in 1..=60 {
+        world.propose_in(1, 0, &entry(index));
+        world.run(5);
+    }
+    for index in (1..=10).flat_map(|index| [index, index + 20]) {
+        let (told, reply) = answer();
+        world.shard(0).read(1, index, reply);
+        assert!(told.lock().unwrap().is_none() || 1 < index, "the first entry is only on disk");
+        world.turn(0);
+        world.run(5);
+        let read = told.lock().unwrap().take().expect("the read has ended").expect("the entry is retained");
+        assert!(read.entries.iter().next() == Some(&entry(index)[..]), "index {index} has another entry");
+    }
 }
 
 /// With a limit, proposals share slots up to it, and not one more.
@@ -175,6 +194,7 @@ fn who_has_applied_something_else_than_most_ends() {
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     the_cache_fills_only_for_readers_and_voters_that_lag,
     every_proposal_is_answered shows AnswersAreDropped,
+    readers_far_behind_get_their_own_entries shows ReadAheadServesAnyReader,
     slots_hold_no_more_entries_than_they_may,
     followers_of_a_busy_group_learn_what_all_have shows BusyGroupsAreNotTold,
     a_voter_that_is_waited_for_hurries shows LaggardsNeverHurry,

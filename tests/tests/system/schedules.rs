@@ -104,6 +104,7 @@ tests! {
     a_frame_that_rots_before_a_later_segment_is_damage,
     a_page_that_cannot_be_read_is_damage,
     every_proposal_is_answered,
+    readers_far_behind_get_their_own_entries,
     slots_hold_no_more_entries_than_they_may,
     followers_of_a_busy_group_learn_what_all_have,
     a_voter_that_is_waited_for_hurries,

@@ -5,6 +5,7 @@
 //!   changes, so nothing needs invalidation when a log is trimmed or compacted, or a group leaves the shard.
 //! - There are at most `READS_AHEAD_MAX` such reads, each of at most `READ_BYTES_MAX` bytes or one batch.
 
+use synod_core::planted::{Bug, is};
 use synod_wal::ops::{DiskError, RecordPlace};
 
 use super::Storage;
@@ -84,7 +85,7 @@ impl Storage {
     }
 
     fn position_ahead(&self, locations: &[RecordPlace]) -> Option<usize> {
-        self.disk_reads.ahead.iter().position(|ahead| ahead.locations == locations)
+        self.disk_reads.ahead.iter().position(|ahead| ahead.locations == locations || is(Bug::ReadAheadServesAnyReader))
     }
 }
 
