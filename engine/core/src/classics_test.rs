@@ -747,6 +747,18 @@ fn who_missed_a_silent_leaders_election_takes_its_order() {
 }
 
 #[test]
+fn the_target_of_a_transfer_needs_no_catch_up() {
+    let mut w = World::new(3);
+    w.elect(1, &ALL);
+    w.propose(1);
+    w.settle(&ALL);
+    assert!(w.chosen(3) < w.chosen(1), "the last commit is not announced yet");
+    w.act(1, |r, out| r.transfer_leadership(member(3), false, out));
+    w.settle_but(&[1, 3], |packet| matches!(packet.2, Wire::Message(Message::LearnRequest { .. })));
+    assert!(w.node(3).replica.epoch().is_some());
+}
+
+#[test]
 fn a_promise_to_a_followed_leader_is_durable_before_the_next_vote() {
     let mut w = World::new(3);
     let first = w.elect(1, &ALL);

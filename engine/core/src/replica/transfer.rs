@@ -22,9 +22,11 @@ impl<P: Payload> Replica<P> {
     /// Tells a voter to campaign. The caller must have stopped proposing, and must stop serving lease reads. `stays` is
     /// passed through to the voter.
     pub fn transfer_leadership(&self, to: MemberId, stays: bool, out: Out<'_, P>) {
-        if let Some(ballot) = self.epoch()
+        if let (Some(ballot), Role::Leader(leader)) = (self.epoch(), &self.role)
             && !self.electorate.is_witness(to)
         {
+            // A target that lacks the commit index would have to fetch slots from this node, which may be slow or stop.
+            out.push(Action::Send { to, message: leader.commit_message(self.log().chosen(), self.low) });
             out.push(Action::Send { to, message: Message::Campaign { ballot, stays } });
         }
     }
