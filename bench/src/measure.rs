@@ -62,7 +62,7 @@ pub enum Outcome {
     Verified,
     /// Verification found violations.
     Violated,
-    /// The run was interrupted, or no replica could be verified.
+    /// The run was interrupted, all of its entries failed, or no replica could be verified.
     Unverified,
 }
 
@@ -270,6 +270,10 @@ impl<'a> Measurement<'a> {
         live.finish();
         report.events.sort_by(|one, other| one.at_seconds.total_cmp(&other.at_seconds));
         report.verification = verdict.map(Verification::from).unwrap_or_default();
+        if let Some(text) = total_failure(&total) {
+            report.verification.clean.take_if(|is_clean| *is_clean);
+            report.load_results.caveats.push(text);
+        }
         if 0 < stale_reads {
             report.verification.clean = Some(false);
             let text = format!("{} linearizable reads missed an acknowledged entry", thousands(stale_reads));
@@ -322,6 +326,16 @@ fn combine<'a>(events: impl Iterator<Item = &'a NodeEvent>) -> Vec<(NodeEvent, u
         }
     }
     combined
+}
+
+/// Why nothing was measured, if all entries failed. Empty logs would pass the verification.
+fn total_failure(total: &Sample) -> Option<String> {
+    let cause = if 0 < total.refused_by_machine {
+        "the nodes' state machine refuses the benchmark's entries, as that of `synod kv` does; load nodes of `synod serve`"
+    } else {
+        "all entries were rejected or have an unknown outcome; see `synod status` and the nodes' logs"
+    };
+    (total.commits == 0 && 0 < total.errors()).then(|| format!("nothing was committed: {cause}"))
 }
 
 /// Why the load generator limited the results, if it did.

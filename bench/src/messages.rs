@@ -101,6 +101,8 @@ pub struct Sample {
     pub latencies: LatencyHistogram,
     /// Bytes of the committed entries. Only the [`generator`](crate::generator) sets this and the following fields.
     pub bytes: u64,
+    /// The rejected entries that a state machine refused.
+    pub refused_by_machine: u64,
     /// The results of reads and readers.
     pub readers: ReaderResults,
     /// The CPU time of the load generator's busiest thread, in nanoseconds.
@@ -119,6 +121,7 @@ impl Sample {
         self.refused += other.refused;
         self.latencies.merge(&other.latencies);
         self.bytes += other.bytes;
+        self.refused_by_machine += other.refused_by_machine;
         self.readers.merge(&other.readers);
         self.busiest_thread_ns = self.busiest_thread_ns.max(other.busiest_thread_ns);
         self.scheduled += other.scheduled;

@@ -4,20 +4,59 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::client::{Client, Connector};
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{ClusterConfig, Config, Entries, Keep, Member, Node, Options, TlsConfig};
+use synod::{
+    Checkpoint, ClusterConfig, CommittedBatch, Config, Entries, Keep, MachineError, MachineFactory, Member, Node,
+    Options, StateMachine, TlsConfig,
+};
 use synod_bench::report::{EventKind, Report};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serialises the tests: each has three nodes, and the host may be small.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+
+/// A state machine without state, which takes checkpoints.
+#[derive(Clone, Copy)]
+struct Machine {
+    refuses: bool,
+}
+
+impl StateMachine for Machine {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn prepares_proposals(&self) -> bool {
+        self.refuses
+    }
+
+    fn before_propose(&mut self, _: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
+        Err("not a command".into())
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        true
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        Ok(Box::new(Vec::new()))
+    }
+
+    fn restore(&mut self, _: u64, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
 
 struct Cluster {
     nodes: Vec<Node>,
@@ -28,6 +67,10 @@ struct Cluster {
 
 impl Cluster {
     fn start(tls: bool, configure: impl Fn(&mut Config)) -> Self {
+        Self::start_with(None, tls, configure)
+    }
+
+    fn start_with(machine: Option<Machine>, tls: bool, configure: impl Fn(&mut Config)) -> Self {
         let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let (root, id) = (tempfile::tempdir().unwrap(), synod::new_cluster_id());
         // Below the ephemeral range, so that no connection takes a port before its node does.
@@ -43,7 +86,9 @@ impl Cluster {
             config
         };
         let configs = [1, 2, 3].map(config);
-        let nodes = configs.iter().map(|config| Node::start(config.clone(), Options::default()).unwrap()).collect();
+        let factory = |machine: Machine| -> MachineFactory { Arc::new(move |_| Ok(Some(Box::new(machine)))) };
+        let options = || Options { machines: machine.map(factory), ..Options::default() };
+        let nodes = configs.iter().map(|config| Node::start(config.clone(), options()).unwrap()).collect();
         let cluster = Self { nodes, config: configs[0].clone(), root, _turn };
         cluster.write_file(tls.then_some(("certs", Access::Admin)));
         cluster.client().leader(1).unwrap();
@@ -230,4 +275,21 @@ fn generators_wait_for_their_start_time() {
         }
     }
     panic!("the generators never ran");
+}
+
+#[test]
+fn a_run_whose_entries_are_all_refused_fails() {
+    let cluster = Cluster::start_with(Some(Machine { refuses: true }), false, |_| ());
+    let text = ends_with(1, cluster.spawn("run --groups 2 --rate 200 --seconds 2 --warmup 0 --dir out"));
+    assert!(text.contains("nothing was committed: the nodes' state machine refuses"), "{text}");
+    assert_eq!(cluster.report("out").verification.clean, None);
+    cluster.expect_groups(&[]);
+}
+
+#[test]
+fn checkpoints_are_marked_in_the_report() {
+    let cluster = Cluster::start_with(Some(Machine { refuses: false }), false, |config| config.checkpoint_entries = 20);
+    let text = ends_with(0, cluster.spawn("run --groups 2 --rate 400 --seconds 4 --warmup 0 --dir out"));
+    assert!(cluster.report("out").events.iter().any(|event| event.kind == EventKind::Checkpoint), "{text}");
+    assert!(std::fs::read_to_string(cluster.path("out/report.html")).unwrap().contains(" took "));
 }

@@ -306,6 +306,10 @@ impl Writer {
                         Completion::Committed
                     }
                     Some(ReplyV1::Rejected { rejection: RejectionV1::Overloaded { .. }, .. }) => Completion::Overloaded,
+                    Some(ReplyV1::Rejected { rejection: RejectionV1::Refused, .. }) => {
+                        sample.refused_by_machine += count as u64;
+                        Completion::Refused
+                    }
                     Some(ReplyV1::Rejected { .. } | ReplyV1::Superseded) => Completion::Refused,
                     _ => Completion::Unknown,
                 };
