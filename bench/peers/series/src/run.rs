@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -157,6 +158,11 @@ impl Runner {
         std::fs::create_dir(&data).with_context(|| format!("cannot create {}", data.display()))?;
         // Otherwise the deletion of the previous run's files can stall this run's syncs.
         rustix::fs::syncfs(File::open(&data)?)?;
+        // Two seconds after the previous run has freed its memory, a virtual machine may return the memory to its host,
+        // which stalls the disk. The harnesses wait by themselves, after they have prepared their files.
+        if matches!(run.program, Program::Synod | Program::Floor) {
+            std::thread::sleep(Duration::from_millis(2500));
+        }
         let figures = self.execute(run, &data);
         let _ = std::fs::remove_dir_all(&data);
         figures
