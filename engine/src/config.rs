@@ -157,6 +157,10 @@ pub struct Config {
     /// so the node always catches up.
     #[serde(default = "defaults::learn_mib_per_second")]
     pub learn_mib_per_second: u64,
+    /// Rate limit per shard for the scrub, which reads the WAL and the checkpoints in the background to find damage
+    /// while other nodes still have good copies, in MiB per second; 0 disables the scrub.
+    #[serde(default = "defaults::scrub_mib_per_second", skip_serializing_if = "defaults::is_scrub_mib_per_second")]
+    pub scrub_mib_per_second: u64,
     /// This node's failure domain, such as a rack. [Placement](crate::placement) spreads replicas across zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
@@ -245,6 +249,7 @@ impl Config {
             hold_entries: 0,
             catch_up_mib_per_second: defaults::catch_up_mib_per_second(),
             learn_mib_per_second: defaults::learn_mib_per_second(),
+            scrub_mib_per_second: defaults::scrub_mib_per_second(),
             quorum_reads: false,
             pin: None,
             listen: None,

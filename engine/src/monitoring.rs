@@ -5,6 +5,7 @@
 
 #[cfg(feature = "metrics")]
 mod chart;
+pub(crate) mod damage;
 #[cfg(feature = "metrics")]
 mod exposition;
 mod families;
@@ -126,6 +127,7 @@ pub struct ShardMetrics {
     pub checkpoint_age: Duration,
     /// The latest heartbeat round-trip time to each connected peer.
     pub round_trips: BTreeMap<NodeId, Duration>,
+    pub(crate) damage: damage::Damage,
 }
 
 /// This node's state in a group.
@@ -302,7 +304,8 @@ impl Metrics {
 
     /// All problems that need an operator's attention.
     pub fn problems(&self) -> Vec<String> {
-        let mut all = [self.read_obstacles(), self.write_obstacles(), self.slow_disks()].concat();
+        let mut all =
+            [self.read_obstacles(), self.write_obstacles(), self.slow_disks(), self.unrepaired_damage()].concat();
         all.extend(
             self.shards
                 .iter()

@@ -55,6 +55,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has a far slower disk than its peers, which lead its groups now. Check its disk."
+      - alert: SynodDamageFound
+        # The second term covers damage found at startup, before the first scrape.
+        expr: increase(synod_damage_found_total[1h]) > 0 or (synod_damage_found_total > 0 unless synod_damage_found_total offset 1h)
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} found damaged {{ $labels.kind }} data. Check its disk; its log names the files."
+      - alert: SynodDamageUnrepaired
+        expr: synod_damage_unrepaired > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged {{ $labels.kind }} data, and finds no good copy. Start all other nodes, and see its log."
       - alert: SynodKvClock
         expr: synod_kv_clock_ok == 0
         for: 1m

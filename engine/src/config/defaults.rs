@@ -70,3 +70,9 @@ pub(super) fn catch_up_mib_per_second() -> u64 {
 pub(super) fn learn_mib_per_second() -> u64 {
     64
 }
+pub(super) fn scrub_mib_per_second() -> u64 {
+    1
+}
+pub(super) fn is_scrub_mib_per_second(mib: &u64) -> bool {
+    *mib == scrub_mib_per_second()
+}

@@ -106,6 +106,7 @@ impl Config {
             "`catch_up_mib_per_second` must be between 1 and 1048576",
         )?;
         check(self.learn_mib_per_second <= 1 << 20, "`learn_mib_per_second` must be at most 1048576; 0: no limit")?;
+        check(self.scrub_mib_per_second <= 1024, "`scrub_mib_per_second` must be at most 1024; 0: no scrub")?;
         check(self.capacity > 0, "`capacity` must be at least 1: to empty a node, drain it")?;
         self.zone.as_deref().map_or(Ok(()), check_zone).map_err(ConfigError::Invalid)?;
         check(self.balance_seconds <= 86_400, "`balance_seconds` must be at most 86400, a day; 0: never")?;

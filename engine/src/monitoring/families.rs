@@ -221,7 +221,7 @@ impl Metrics {
     }
 
     /// Labeled by shard, so that no counter decreases while a shard is unresponsive.
-    fn shard_families(&self) -> [Family; 11] {
+    fn shard_families(&self) -> [Family; 14] {
         let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
             let samples = self.shards.iter().flat_map(|of| {
                 samples(of)
@@ -242,6 +242,15 @@ impl Metrics {
             }),
             several("synod_groups", "Groups by this node's state in them.", |of| {
                 of.states.iter().map(|(state, count)| by("state", state.name(), gauge(*count))).collect()
+            }),
+            several("synod_damage_found_total", "Damaged WAL records and checkpoints that were found.", |of| {
+                of.damage.by_kind().map(|(kind, counts)| by("kind", kind, counter(counts.found))).into()
+            }),
+            several("synod_damage_unrepaired", "Damage that no good copy has replaced yet.", |of| {
+                of.damage.by_kind().map(|(kind, counts)| by("kind", kind, gauge(counts.unrepaired()))).into()
+            }),
+            several("synod_scrubbed_bytes_total", "Bytes that the scrub has read.", |of| {
+                of.damage.by_kind().map(|(kind, counts)| by("kind", kind, counter(counts.scrubbed_bytes))).into()
             }),
             one("synod_log_sync_seconds", "Time until a WAL frame is durable.", |of| {
                 Value::Histogram(Buckets::of([&of.log_sync]))

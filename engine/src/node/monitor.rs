@@ -136,6 +136,7 @@ impl Shared {
                 .stuck()
                 .into_iter()
                 .chain(metrics.slow_disks())
+                .chain(metrics.unrepaired_damage())
                 .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
                 .collect(),
         }

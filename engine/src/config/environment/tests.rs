@@ -25,6 +25,7 @@ fn every_key_comes_from_its_variable() {
         preferred_leader: Some(2),
         leader_timeout_ms: 700,
         request_id_seconds: 5,
+        scrub_mib_per_second: 5,
         zone: Some("1".into()),
         pin: Some(false),
         listen: Some(([0; 4], 7000).into()),

@@ -6,6 +6,7 @@ use hdrhistogram::Histogram;
 
 use crate::api::outcome::{ProposeError, Rejection};
 use crate::metrics::histogram;
+use crate::monitoring::damage::Damage;
 
 /// Metric labels for failed proposals. All are exported from the start: a rate needs a 0 before the first failure.
 const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "superseded", "unknown"];
@@ -19,12 +20,20 @@ pub(crate) struct ShardCounters {
     /// Entries with an outcome, and the failed ones by reason.
     pub(crate) proposals: u64,
     pub(crate) failed: BTreeMap<&'static str, u64>,
+    pub(crate) damage: Damage,
 }
 
 impl Default for ShardCounters {
     fn default() -> Self {
         let failed = REASONS.map(|reason| (reason, 0)).into();
-        Self { started_ns: 0, log_sync: histogram(), leader_changes: 0, proposals: 0, failed }
+        Self {
+            started_ns: 0,
+            log_sync: histogram(),
+            leader_changes: 0,
+            proposals: 0,
+            failed,
+            damage: Damage::default(),
+        }
     }
 }
 

@@ -171,6 +171,7 @@ impl Shard {
             failed: self.cx.counters.failed.clone(),
             leader_changes: self.cx.counters.leader_changes,
             slow_applies: self.applier.scheduler().slow_applies(),
+            damage: self.cx.counters.damage,
             states: GroupState::ALL.iter().map(|state| (*state, 0)).collect(),
             leaders: BTreeMap::new(),
             groups: Vec::new(),
