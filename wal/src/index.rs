@@ -106,6 +106,25 @@ impl Index {
         self.chunks -= self.groups.entry(uid).or_default().trim(up_to);
     }
 
+    /// Removes the location of a damaged record. Its slot still counts in [`highest_in`](Self::highest_in).
+    pub fn vacate(&mut self, uid: u128, slot: u64) {
+        let Some(slots) = self.groups.get_mut(&uid) else { return };
+        slots.close();
+        let Some(chunk) = slots.chunks.get_mut(&(slot / CHUNK_SLOTS)) else { return };
+        chunk.set((slot % CHUNK_SLOTS) as usize, PackedLoc::VACANT);
+        if chunk.occupied == 0 {
+            slots.chunks.remove(&(slot / CHUNK_SLOTS));
+            self.chunks -= 1;
+        }
+    }
+
+    /// Makes a slot count in [`highest_in`](Self::highest_in), because damage in the segment may hide its record.
+    pub fn count_in(&mut self, uid: u128, slot: u64, generation: u64) {
+        if self.groups.entry(uid).or_default().record_segment(generation, slot) {
+            self.segments.entry(generation).or_default().push(uid);
+        }
+    }
+
     /// The memory used by the locations, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.chunks * size_of::<(u64, ChunkLocations)>()

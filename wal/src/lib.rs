@@ -9,6 +9,7 @@
 //! - [`ops`]: disk operations and their completions;
 //! - [`writer`]: adaptive group commit, segment rollover and recycling, poisoning;
 //! - [`recover`](mod@recover): replays all segments, and distinguishes a torn tail from corruption;
+//!   [`salvage`] reads on past the corruption;
 //! - [`index`]: the location of each group's slots.
 //!
 //! Thin drivers behind the trait [`Disk`]: `UringDisk` (feature `uring`), [`disk::portable`], [`disk::blocking`].
@@ -64,7 +65,9 @@ pub use record::{
     RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, body_crc,
     record_bytes,
 };
-pub use recover::{Expect, RecoverError, Recovery, SegmentInfo, SegmentSource, Verdict, Visit, recover};
+pub use recover::{
+    Expect, RecoverError, Recovery, Salvaged, SegmentInfo, SegmentSource, Verdict, Visit, recover, salvage,
+};
 pub use segment::{End, SEGMENT_BYTES, SegmentError, SegmentHeader, segment_generation, segment_name, wal_tag};
 pub use writer::{Appended, WalError, WalEvent, Writer, WriterConfig};
 

@@ -20,10 +20,12 @@ use crate::{
 };
 
 mod files;
+mod salvage;
 mod scan;
 
 pub use files::is_lost;
 use files::{Files, PAGE};
+pub use salvage::{Salvaged, salvage};
 use scan::{Chain, Scan};
 
 /// Called for each record with its location, its frame's sequence, its header and its body.
@@ -131,6 +133,17 @@ impl Recovery {
         }
     }
 
+    fn add_unused(&mut self, generation: u64, has_right_size: bool) {
+        if has_right_size { self.free.push(generation) } else { self.useless.push(generation) }
+    }
+
+    fn end_at(&mut self, end: End) {
+        self.last = Some(end);
+        self.next_generation = end.generation + 1;
+        self.next_sequence = end.sequence + 1;
+        self.durable_through = end.sequence;
+    }
+
     /// The segment whose file must be synced before anything is written, if any.
     pub fn tail_generation(&self) -> Option<u64> {
         self.last.map(|end| end.generation)
@@ -213,11 +226,7 @@ pub fn recover(
     let mut recovery = Recovery::empty();
     for generation in unused {
         files.check_unused(generation, live.last())?;
-        if files.len(generation)? == expect.segment_bytes {
-            recovery.free.push(generation);
-        } else {
-            recovery.useless.push(generation);
-        }
+        recovery.add_unused(generation, files.len(generation)? == expect.segment_bytes);
     }
     let Some(first) = live.first() else {
         return Ok(recovery);
@@ -255,10 +264,7 @@ pub fn recover(
     let newest = recovery.segments.last().expect("there is a live segment");
     let end =
         End { generation: newest.generation, sequence: chain.sequence, offset: newest.bytes_used, crc: chain.crc };
-    recovery.last = Some(end);
-    recovery.next_generation = end.generation + 1;
-    recovery.next_sequence = end.sequence + 1;
-    recovery.durable_through = end.sequence;
+    recovery.end_at(end);
     Ok(recovery)
 }
 
@@ -290,13 +296,7 @@ fn find_live(
                 continue;
             }
         };
-        if (header.incarnation, header.shard) != (expect.incarnation, expect.shard) {
-            return Err(RecoverError::Foreign {
-                file,
-                found: directory_of(header.incarnation, header.shard),
-                expected: directory_of(expect.incarnation, expect.shard),
-            });
-        }
+        check_owner(&file, &header, expect)?;
         if header.generation < generation {
             mark(Mark::HeaderOfOlder);
             unused.push((generation, "its header page belongs to an older segment"));
@@ -320,6 +320,17 @@ fn find_live(
         live.push(header);
     }
     Ok((live, unused.into_iter().map(|(generation, _)| generation).collect()))
+}
+
+fn check_owner(file: &str, header: &SegmentHeader, expect: Expect) -> Result<(), RecoverError> {
+    if (header.incarnation, header.shard) == (expect.incarnation, expect.shard) {
+        return Ok(());
+    }
+    Err(RecoverError::Foreign {
+        file: file.into(),
+        found: directory_of(header.incarnation, header.shard),
+        expected: directory_of(expect.incarnation, expect.shard),
+    })
 }
 
 fn directory_of(incarnation: u128, shard: u32) -> String {

@@ -439,6 +439,14 @@ impl Writer {
         }
     }
 
+    /// Ends the open segment early, so that it can be released.
+    pub fn seal_segment(&mut self, ops: &mut Vec<DiskOp>) {
+        if self.state == State::Open && self.poison.is_none() {
+            self.state = State::Rolling;
+            self.roll(ops);
+        }
+    }
+
     /// Preallocates until `segments` spares are ready or in progress, even beyond `spare_segments`.
     pub fn prepare_ahead(&mut self, segments: usize, ops: &mut Vec<DiskOp>) {
         if self.poison.is_none() && self.state != State::New {

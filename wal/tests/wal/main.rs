@@ -8,5 +8,6 @@ mod disks;
 mod evidence;
 mod index;
 mod log;
+mod salvage;
 mod verdicts;
 mod writer;
