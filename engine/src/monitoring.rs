@@ -140,9 +140,9 @@ pub enum GroupState {
     Follower,
     /// The node receives entries but does not vote.
     Learner,
-    /// The node is fetching entries that it missed.
+    /// The node is fetching entries that it missed, or has yet to regain its vote.
     CatchingUp,
-    /// The node knows no leader.
+    /// The node knows no leader, or cannot reach it.
     NoLeader,
 }
 
@@ -266,6 +266,9 @@ impl Metrics {
         }
         if self.shards.iter().any(|shard| shard.directory_catching_up) {
             why.push("the list of groups is catching up".into());
+        }
+        if self.certificate.as_ref().is_some_and(|certificate| certificate.seconds_left < 0) {
+            why.push("no client can connect: the node's certificate has expired".into());
         }
         why
     }

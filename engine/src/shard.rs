@@ -314,6 +314,7 @@ impl Shard {
     fn maintenance_tick(&mut self) {
         self.check_quorums();
         self.announce_commits();
+        self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
         self.storage.evict_out_of_order(&mut self.groups);
         self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
         self.scan_retention();
@@ -414,6 +415,7 @@ impl Shard {
             Action::SteppedDown { ballot } => {
                 tracing::debug!(group = groups[idx].ids.id, %ballot, "stepped down as leader");
                 writes.fail_in_flight(idx, groups);
+                leadership.on_stepped_down(idx, ballot, cx, groups);
             }
             Action::Follows { ballot } => {
                 let peer = peers.peer_of(&groups[idx], ballot.member);
@@ -520,6 +522,9 @@ impl Shard {
     ) {
         let Self { cx, groups, peers, storage, catch_up, leadership, .. } = self;
         let member = peers.member_id_of(&groups[idx], peer);
+        if let Message::PreVote { .. } = message {
+            peers.relay_commit_index(&groups[idx], peer, cx);
+        }
         if leadership.withholds_message(&mut groups[idx], peer, &message, cx, peers, storage)
             || !storage.has_disk_for(&groups[idx], &message, cx)
         {

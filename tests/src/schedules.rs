@@ -13,6 +13,7 @@ mod frames;
 mod growth;
 mod idle;
 mod lane;
+mod links;
 mod load;
 mod on_demand;
 mod request_ids;
@@ -52,6 +53,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
             embedding::SCHEDULES,
+            links::SCHEDULES,
             on_demand::SCHEDULES,
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,

@@ -217,6 +217,12 @@ bugs! {
     VotersLeaveUnasked,
     /// A node that stops waits for a successor without a limit.
     StopsWaitForEver,
+    /// A leader that has stepped down leaves it to its successor to tell the other replicas.
+    DeposedLeadersStaySilent,
+    /// Leadership is transferred to a node that reaches fewer voters than the leader.
+    LeadershipIgnoresMissingLinks,
+    /// A voter without a link to the leader hears nothing of the group's progress.
+    CommitIndexesAreNotRelayed,
     /// Elections time out before slow disks have made the promises durable.
     ElectionsOutrunDisks,
     /// Each WAL segment begins with the state summaries of all groups, however large they are.

@@ -12,6 +12,7 @@ pub(crate) mod heartbeats;
 pub(crate) mod leases;
 pub(crate) mod membership;
 pub(crate) mod refusals;
+pub(crate) mod resignations;
 pub(crate) mod steps;
 pub(crate) mod transfer;
 
@@ -28,6 +29,7 @@ use announcements::ACTIVE_GROUPS_MAX;
 use elections::Elections;
 use leases::ClockDrift;
 use refusals::Refusals;
+use resignations::Resignations;
 use transfer::LeaderTransfers;
 
 /// A shard's state for elections, leases, transfers and membership changes.
@@ -46,6 +48,7 @@ pub(crate) struct Leadership {
     /// No promise is sent before this time: a lease granted before the restart may still be valid.
     promises_from_ns: u64,
     refusals: Refusals,
+    resignations: Resignations,
 }
 
 impl Leadership {
@@ -60,6 +63,7 @@ impl Leadership {
             promises_from_ns: 0,
             drift: ClockDrift::from_percent(clock_drift_percent),
             refusals: Refusals::default(),
+            resignations: Resignations::default(),
         }
     }
 

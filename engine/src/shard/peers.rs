@@ -9,6 +9,7 @@ pub(crate) mod counterparts;
 pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod identity;
+mod links;
 pub(crate) mod peer;
 pub(crate) mod registry;
 pub(crate) mod steps;

@@ -1,11 +1,18 @@
-//! Admin commands for a simulated shard.
+//! Admin commands and metrics for a simulated shard.
 
 use super::SimShard;
 use crate::api::outcome::GroupId;
 use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use crate::monitoring::{Metrics, Stage};
 use crate::shard::request::ShardRequest;
 
 impl SimShard {
+    /// The metrics of a running node that has only this shard. [`Metrics::unready`] decides its readiness.
+    pub fn metrics(&self) -> Metrics {
+        let (witness, shards) = (self.shard.cx.is_witness(), vec![self.shard.metrics(true)]);
+        Metrics { stage: Stage::Running, witness, shards, ..Metrics::default() }
+    }
+
     /// Sends an admin request for a group, a catalog or this shard. `reply` gets the response, or an error message.
     pub fn admin(
         &mut self,

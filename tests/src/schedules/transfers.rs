@@ -6,16 +6,16 @@ use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
 
 /// Longer than leadership takes to return to the preferred node.
-const HOME_MS: u64 = 8000;
+pub(super) const HOME_MS: u64 = 8000;
 
 /// A cluster that has long been healthy, with node 1 as the preferred leader.
-fn well(nodes: usize) -> Shards {
+pub(super) fn well(nodes: usize) -> Shards {
     let mut world = Shards::new(Setup { nodes, ..Setup::default() }).led();
     world.run(HOME_MS);
     world
 }
 
-fn hand_over(world: &mut Shards, from: usize, to: usize) {
+pub(super) fn hand_over(world: &mut Shards, from: usize, to: usize) {
     let transfer = world.transfer(from, to as u64 + 1, 1000);
     world.run(100);
     assert_eq!(*transfer.lock().unwrap(), Some(Ok(())));

@@ -277,3 +277,23 @@ fn a_handshake_without_end_is_cut_off_for_its_length() {
     );
     server.join().unwrap();
 }
+
+#[test]
+fn a_node_whose_certificate_has_expired_is_not_ready() {
+    let cluster = start(1);
+    let (config, node) = (&cluster.configs[0], cluster.nodes[0].as_ref().unwrap());
+    let (id, authority) = (config.cluster().id().unwrap(), DevAuthority::open(&cluster.dir().join("certs")).unwrap());
+    let mut expiry = SystemTime::UNIX_EPOCH;
+    wait_until("a short-lived certificate is in use", || {
+        // The node rejects a certificate that has expired before it is loaded.
+        if expiry < SystemTime::now() {
+            expiry = SystemTime::now() + Duration::from_secs(3);
+            authority.issue_for(id, Principal::Node(1), expiry - Duration::from_secs(60)..expiry).unwrap();
+        }
+        node.metrics().certificate.unwrap().seconds_left < 60
+    });
+    wait_until("the node is not ready", || node.metrics().unready_for_reads().concat().contains("has expired"));
+    assert!(connector(&cluster, Access::Read).client().info(1, PATIENCE).is_err());
+    certify(config, Principal::Node(1));
+    wait_until("the node is ready again", || node.metrics().unready().is_empty());
+}

@@ -181,11 +181,14 @@ impl<P: Payload> Replica<P> {
         self.learn(from, chosen, out);
     }
 
-    /// Handles a message when the sender or this replica is not a voter: it can only trigger catch-up.
+    /// Handles a message when the sender or this replica is not a voter: it affects no vote.
     pub(crate) fn receive_as_non_voter(&mut self, from: MemberId, message: &Message<P>, out: Out<'_, P>) {
         match message {
             Message::PreVote { version, .. } => drop(self.same_configuration(from, *version, out)),
             Message::Accept { chosen, .. } | Message::Commit { chosen, .. } => self.learn(from, *chosen, out),
+            Message::Resign { ballot } if self.known_leader.is_some_and(|known| known <= *ballot) => {
+                self.known_leader = None
+            }
             _ => {}
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! Earlier releases send a WAL sequence number in this field, and never read it. A sequence never has the top bit set.
 
+use crate::api::outcome::NodeId;
+
 const PRESENT: u64 = 1 << 63;
 const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
@@ -9,10 +11,27 @@ const LEAVING: u64 = 1 << 34;
 const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
 const REFUSALS_SHIFT: u32 = 40;
+const UNREACHABLE_SHIFT: u32 = 44;
 
 /// Flags of [`Condition::refusals`]: groups with `until_trimmed` retention, and all other groups.
 pub(crate) const REFUSES_UNTIL_TRIMMED: u8 = 1;
 pub(crate) const REFUSES_OTHERS: u8 = 2;
+
+/// An approximate set of nodes: ids that are equal modulo 16 share a bit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct NodeFilter(u16);
+
+impl NodeFilter {
+    pub(crate) fn may_contain(self, node: NodeId) -> bool {
+        self.0 & Self::from_iter([node]).0 != 0
+    }
+}
+
+impl FromIterator<NodeId> for NodeFilter {
+    fn from_iter<I: IntoIterator<Item = NodeId>>(nodes: I) -> Self {
+        Self(nodes.into_iter().fold(0, |bits, node| bits | 1 << (node % u64::from(u16::BITS))))
+    }
+}
 
 /// How a shard's disk compares with the disks of its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,6 +55,8 @@ pub(crate) struct Condition {
     pub(crate) releases: bool,
     /// The kinds of groups that the sender leads and is out of space for.
     pub(crate) refusals: u8,
+    /// The nodes that the sender needs and cannot reach.
+    pub(crate) unreachable: NodeFilter,
     /// The sender accepts [forwarding](super::forwarding) frames.
     pub(crate) forwarding: bool,
 }
@@ -52,6 +73,7 @@ impl Condition {
         PRESENT
             | u64::from(self.sync_us)
             | refusals
+            | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
             | disk
             | flag(self.leaving, LEAVING)
             | flag(self.releases, RELEASES)
@@ -73,6 +95,7 @@ impl Condition {
             leaving: has(LEAVING),
             releases: has(RELEASES),
             refusals,
+            unreachable: NodeFilter((number >> UNREACHABLE_SHIFT) as u16),
             forwarding: has(FORWARDING),
         })
     }
@@ -86,6 +109,7 @@ mod tests {
     fn a_condition_keeps_its_bits_and_a_log_sequence_is_none() {
         let golden = [
             (Condition::default(), 0x8000_0000_0000_0000),
+            (Condition { unreachable: NodeFilter::from_iter([1, 31]), ..Condition::default() }, 0x8800_2000_0000_0000),
             (
                 Condition {
                     sync_us: 7,
@@ -93,6 +117,7 @@ mod tests {
                     leaving: true,
                     releases: false,
                     refusals: 1,
+                    unreachable: NodeFilter::default(),
                     forwarding: false,
                 },
                 0x8000_0105_0000_0007,
@@ -104,6 +129,7 @@ mod tests {
                     leaving: false,
                     releases: true,
                     refusals: 2,
+                    unreachable: NodeFilter::default(),
                     forwarding: true,
                 },
                 0x8000_021a_ffff_ffff,
@@ -112,7 +138,7 @@ mod tests {
         for (condition, number) in golden {
             assert_eq!(condition.pack(), number);
             assert_eq!(Condition::unpack(number), Some(condition));
-            assert_eq!(Condition::unpack(number | 1 << 50), Some(condition));
+            assert_eq!(Condition::unpack(number | 1 << 62), Some(condition));
         }
         assert_eq!(Condition::unpack(0x000f_0000_1234), None);
     }

@@ -129,6 +129,8 @@ pub(crate) struct GroupElection {
     won: u64,
     /// The peer that this replica follows as leader.
     follows: Option<usize>,
+    /// The ballot at which this replica last led, unless it leads again.
+    pub(super) resigned: Option<Ballot>,
 }
 
 impl GroupElection {
@@ -153,7 +155,7 @@ impl GroupElection {
     }
 
     pub(crate) fn on_elected(&mut self) {
-        (self.won, self.follows) = (self.won + 1, None);
+        (self.won, self.follows, self.resigned) = (self.won + 1, None, None);
     }
 }
 
@@ -167,6 +169,7 @@ impl Default for GroupElection {
             early_tries: 0,
             won: 0,
             follows: None,
+            resigned: None,
         }
     }
 }

@@ -202,7 +202,15 @@ impl Leadership {
     ) -> Condition {
         let (disk, releases) = (&self.transfers.disk, peers[peer].fitness.is_released());
         let (leaving, refusals) = (self.is_leaving(), self.refusal_flags(cx, groups, storage, writes));
-        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving, releases, refusals, forwarding: true }
+        Condition {
+            sync_us: disk.typical_us(),
+            disk: disk.speed(),
+            leaving,
+            releases,
+            refusals,
+            unreachable: peers.unreachable(cx),
+            forwarding: true,
+        }
     }
 
     pub(super) fn end_transfer(
@@ -342,12 +350,14 @@ fn pin_leadership(group: &mut Group, peers: &Peers) {
     group.preference.transferred_here = Some(peers.boot_of(group.preference.preferred));
 }
 
-/// Whether a node is healthy and caught up enough to take over the group at once.
+/// Whether a node is healthy, connected and caught up enough to take over the group at once.
 fn can_take_over(group: &Group, node: NodeId, cx: &Context, peers: &Peers) -> bool {
     let Some(peer) = peers.peer_on(group, node) else { return false };
     let member = peers.member_id_of(group, peer);
     let lag = group.replica.lag_of(member);
-    lag.is_some_and(|lag| lag <= FAILBACK_LAG_MAX) && is_peer_healthy(peer, cx, peers)
+    lag.is_some_and(|lag| lag <= FAILBACK_LAG_MAX)
+        && is_peer_healthy(peer, cx, peers)
+        && !peers.reaches_fewer_voters(group, peer, cx)
 }
 
 /// Whether a peer has been fit to lead for [`HEALTHY_NS`].

@@ -1,6 +1,6 @@
 //! A peer's fitness to lead, as reported in its heartbeats.
 
-use crate::codec::wire::condition::{Condition, DiskSpeed};
+use crate::codec::wire::condition::{Condition, DiskSpeed, NodeFilter};
 
 /// Each relapse of a peer's slow disk delays the return of its groups by this much more, so that a flapping disk does
 /// not move leadership back and forth.
@@ -51,6 +51,10 @@ impl Fitness {
 
     pub(crate) fn refusals(&self) -> u8 {
         self.condition.map_or(0, |condition| condition.refusals)
+    }
+
+    pub(super) fn unreachable(&self) -> NodeFilter {
+        self.condition.unwrap_or_default().unreachable
     }
 
     pub(crate) fn supports_forwarding(&self) -> bool {

@@ -19,6 +19,8 @@ use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
+use crate::shard::context::Context;
+use crate::shard::context::timeouts::QUORUM_LOST_NS;
 
 /// An outbox's zero-copy reference to a sealed WAL frame.
 #[derive(Clone, Debug)]
@@ -181,6 +183,11 @@ impl Peer {
 
     pub(crate) fn is_up(&self) -> bool {
         self.connection.is_some() && !self.lost
+    }
+
+    /// Whether heartbeats pass in both directions. A peer with a stalled WAL does not acknowledge them.
+    pub(crate) fn responds(&self, cx: &Context) -> bool {
+        self.is_up() && cx.now_ns < self.acked_ns + cx.timeouts.scaled(QUORUM_LOST_NS)
     }
 
     pub(super) fn incarnation_of(&self, uid: u128) -> u64 {

@@ -17,6 +17,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::leadership::elections::early_tries;
+use crate::shard::leadership::resignations::send_resignation;
 use crate::shard::request::{Notice, retry};
 use crate::state::group_idx::GroupIdx;
 
@@ -204,6 +205,7 @@ impl Shard {
         if self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.step_replica(idx, &[], |r, out| r.connected(member, out));
+            send_resignation(&self.groups[idx], peer, &mut self.peers);
         }
     }
 

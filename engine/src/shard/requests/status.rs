@@ -15,7 +15,6 @@ use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::shard::Shard;
 use crate::shard::apply::Applier;
-use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
@@ -119,13 +118,10 @@ impl Shard {
             if voter.node == self.cx.node {
                 return group.replica.votes() && self.storage.writer().out_of_space().is_none();
             }
-            // A peer with a stalled WAL does not acknowledge heartbeats.
-            let responds =
-                |peer: &Peer| peer.is_up() && self.cx.now_ns < peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
             let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
-            self.peers
-                .peers_on(voter.node)
-                .any(|peer| responds(peer) && is_fit(peer) && self.peers.replica_on(group, peer) == voter.replica)
+            self.peers.peers_on(voter.node).any(|peer| {
+                peer.responds(&self.cx) && is_fit(peer) && self.peers.replica_on(group, peer) == voter.replica
+            })
         };
         let voters = &group.replica.configuration().voters;
         ReplicaHealth {
@@ -156,6 +152,32 @@ impl Shard {
         match FaultTolerance::of(configuration.version, health.voters, quorum, learners) {
             FaultTolerance::Survives | FaultTolerance::FewCopies => None,
             FaultTolerance::UnusedReplica(_) | FaultTolerance::QuorumOfAll => Some(Risk::Configuration(health.voters)),
+        }
+    }
+
+    /// Whether a replica is catching up, or replaces a lost voter and has no vote yet. An orchestrator takes a ready
+    /// node as permission to stop the next one.
+    fn is_recovering(&self, idx: GroupIdx) -> bool {
+        let replica = &self.groups[idx].replica;
+        let awaits_vote = !replica.votes() && replica.configuration().voter_on(self.cx.node).is_some();
+        awaits_vote || is_catching_up(idx, &self.groups, &self.applier)
+    }
+
+    /// The state that decides readiness. A leader counts only if this node's requests can reach it.
+    fn group_state(&self, idx: GroupIdx) -> GroupState {
+        let group = &self.groups[idx];
+        let leader = group.leader_node().and_then(|node| self.peers.peer_on(group, node));
+        let leads = group.replica.epoch().is_some();
+        if !leads && !leader.is_some_and(|peer| self.peers[peer].responds(&self.cx)) {
+            GroupState::NoLeader
+        } else if self.is_recovering(idx) {
+            GroupState::CatchingUp
+        } else if leads {
+            GroupState::Leader
+        } else if group.replica.votes() {
+            GroupState::Follower
+        } else {
+            GroupState::Learner
         }
     }
 
@@ -197,17 +219,11 @@ impl Shard {
                 metrics.first_risk.get_or_insert_with(|| risk.describe(group.ids.id));
             }
             if !group.kind.is_user_group() {
-                metrics.directory_catching_up |= is_catching_up(idx, &self.groups, &self.applier);
+                metrics.directory_catching_up |= self.is_recovering(idx);
                 continue;
             }
             let (leader, lag, checkpoints) = (group.leader_node(), group.replica.lag(), &group.checkpoints);
-            let state = match leader {
-                None => GroupState::NoLeader,
-                _ if is_catching_up(idx, &self.groups, &self.applier) => GroupState::CatchingUp,
-                Some(leader) if leader == self.cx.node => GroupState::Leader,
-                _ if group.replica.votes() => GroupState::Follower,
-                _ => GroupState::Learner,
-            };
+            let state = self.group_state(idx);
             *metrics.states.entry(state).or_default() += 1;
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;

@@ -115,6 +115,7 @@ impl Leadership {
             (
                 peer.disk_full,
                 is_quiet,
+                peers.reaches_fewer_voters(group, *peer_idx, cx),
                 penalty_ns,
                 lags(*peer_idx),
                 is_slow,

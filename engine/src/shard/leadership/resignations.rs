@@ -1,0 +1,56 @@
+//! Tells every replica of a group that this node has stopped leading it.
+//!
+//! Heartbeats are per node, so a replica follows its leader for as long as the leader's node is up. Usually the next
+//! leader ends that. A replica that the next leader cannot reach would follow the deposed one forever, and look
+//! healthy.
+//!
+//! Invariant: a resignation names a ballot that has ended, so it is safe to send at any time, and repeatedly.
+
+use std::collections::VecDeque;
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Message};
+
+use super::Leadership;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
+
+/// The successor's head start: a voter that received the resignation first might campaign against the successor.
+const DELAY_NS: u64 = 200_000_000;
+
+/// The groups with a resignation to send, in the order of their due times.
+#[derive(Default)]
+pub(super) struct Resignations(VecDeque<(u64, GroupIdx)>);
+
+impl Leadership {
+    /// Records that this node no longer leads at `ballot`, for whatever reason.
+    pub(crate) fn on_stepped_down(&mut self, idx: GroupIdx, ballot: Ballot, cx: &Context, groups: &mut Groups) {
+        groups[idx].election.resigned = Some(ballot);
+        self.resignations.0.push_back((cx.now_ns + cx.timeouts.scaled(DELAY_NS), idx));
+    }
+
+    /// Sends the resignations that are due. Called on each maintenance tick.
+    pub(crate) fn send_resignations(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        while let Some(&(due_ns, idx)) = self.resignations.0.front()
+            && due_ns <= cx.now_ns
+        {
+            self.resignations.0.pop_front();
+            (0..peers.len()).for_each(|peer| send_resignation(&groups[idx], peer, peers));
+        }
+    }
+}
+
+/// Sends a peer the group's last resignation, if any. A new connection needs it too: the old one may have lost it.
+pub(crate) fn send_resignation(group: &Group, peer: usize, peers: &mut Peers) {
+    if let Some(ballot) = group.election.resigned
+        && !group.is_vacant()
+        && !group.frozen
+        && peers.peer_has_replica(group, peer)
+        && !is(Bug::DeposedLeadersStaySilent)
+    {
+        peers.send_message(group, peers.member_id_of(group, peer), &Message::Resign { ballot });
+    }
+}

@@ -1,0 +1,40 @@
+//! Missing links: nodes that are up, but cannot reach each other.
+//!
+//! Heartbeats name the nodes that their sender cannot reach. Safety never depends on these reports.
+
+use synod_core::planted::{Bug, is};
+
+use super::Peers;
+use crate::codec::wire::condition::NodeFilter;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+
+impl Peers {
+    /// The nodes that this shard needs and cannot reach.
+    pub(crate) fn unreachable(&self, cx: &Context) -> NodeFilter {
+        self.iter().filter(|peer| peer.needed && !peer.responds(cx)).map(|peer| peer.node).collect()
+    }
+
+    /// Whether a peer reaches fewer of a group's voters than this shard does.
+    pub(crate) fn reaches_fewer_voters(&self, group: &Group, peer: usize, cx: &Context) -> bool {
+        let peer = &self[peer];
+        let missed = |unreachable: NodeFilter| {
+            let voters = group.replica.configuration().voters.iter().map(|voter| voter.node);
+            voters.filter(|node| ![cx.node, peer.node].contains(node) && unreachable.may_contain(*node)).count()
+        };
+        let theirs = missed(peer.fitness.unreachable());
+        theirs > 0 && theirs > missed(self.unreachable(cx)) && !is(Bug::LeadershipIgnoresMissingLinks)
+    }
+
+    /// Sends a follower's commit index to a candidate that cannot reach the leader. The candidate then knows its lag,
+    /// and catches up from this node.
+    pub(crate) fn relay_commit_index(&mut self, group: &Group, candidate: usize, cx: &Context) {
+        let is_cut_off = |leader| leader != cx.node && self[candidate].fitness.unreachable().may_contain(leader);
+        if group.leader_node().is_some_and(is_cut_off)
+            && !group.replica.is_witness()
+            && !is(Bug::CommitIndexesAreNotRelayed)
+        {
+            self.send_message(group, self.member_id_of(group, candidate), &group.replica.behind_message());
+        }
+    }
+}
