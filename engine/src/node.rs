@@ -441,11 +441,13 @@ impl Node {
             let setup = Setup {
                 build: Box::new(move || {
                     let (mut built, disk, spares, store) = build_shard(&shared, shard, options.machines.as_ref())?;
-                    built.cx.listener = Some(events);
-                    built.writes.share_large_budget(large);
-                    built.catalog.set_meta_writer(Arc::new(move |noted| {
-                        shared.directory.persist_migration(noted).map_err(|error| error.to_string())
-                    }));
+                    built.join_node(
+                        Some(events),
+                        large,
+                        Arc::new(move |noted| {
+                            shared.directory.persist_migration(noted).map_err(|error| error.to_string())
+                        }),
+                    );
                     Ok((built, disk, spares, store))
                 }),
                 opened: {
@@ -493,11 +495,7 @@ impl Node {
                 std::thread::park_timeout(WATCHDOG_INTERVAL);
                 if let Some(time) = standstill.check() {
                     senders.iter().for_each(|sender| {
-                        drop(
-                            sender.send(Mail::Run(Box::new(|local| {
-                                local.shard.peers.discard_lease_grants(&local.shard.cx)
-                            }))),
-                        )
+                        drop(sender.send(Mail::Run(Box::new(|local| local.shard.on_host_paused()))))
                     });
                     tracing::warn!(
                         "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
@@ -838,7 +836,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
     let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
     assembled.set_registrations(introduced.now().list().to_vec());
-    assembled.cx.now_ns = now_ns();
+    assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");
     let missing = peers.missing(shard);

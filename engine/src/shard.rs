@@ -12,6 +12,7 @@
 //!
 //! The state is divided into parts, each of which imports only earlier ones: [`context`], [`groups`], [`peers`],
 //! [`clients`], [`storage`], [`apply`], [`catch_up`], [`writes`], [`leadership`], [`reads`], [`catalog`], [`requests`].
+//! The parts are private: drivers use [`driver`].
 //! [`group`] and [`request`] are shared data. Steps that span parts are methods of [`Shard`], in `steps.rs` files.
 //!
 //! Invariants:
@@ -24,6 +25,7 @@ pub(crate) mod catalog;
 pub(crate) mod catch_up;
 pub(crate) mod clients;
 pub(crate) mod context;
+pub(crate) mod driver;
 pub(crate) mod group;
 pub(crate) mod groups;
 pub(crate) mod leadership;
@@ -71,7 +73,7 @@ use leadership::heartbeats::MAINTENANCE_TICK_NS;
 use leadership::membership::on_reconfigured;
 use leadership::transfer::pin_if_manual_transfer;
 use leadership::{Leadership, report_leader};
-use peers::peer::PeerOutbox;
+
 use peers::udp_heartbeats::HeartbeatPath;
 use peers::{PEER_LOST_NS, Peers};
 use reads::Reads;
@@ -132,21 +134,22 @@ struct Shutdown {
 
 /// One core's share of a node: its groups, WAL and connections. See the [module](self) for how they work together.
 pub(crate) struct Shard {
-    pub(crate) cx: Context,
-    pub(crate) groups: Groups,
-    pub(crate) clients: Clients,
-    pub(crate) peers: Peers,
-    pub(crate) storage: Storage,
-    pub(crate) applier: Applier,
-    pub(crate) catch_up: CatchUp,
-    pub(crate) writes: Writes,
-    pub(crate) leadership: Leadership,
-    pub(crate) reads: Reads,
-    pub(crate) catalog: Catalog,
-    pub(crate) producers: Producers,
+    cx: Context,
+    groups: Groups,
+    clients: Clients,
+    peers: Peers,
+    storage: Storage,
+    applier: Applier,
+    catch_up: CatchUp,
+    writes: Writes,
+    leadership: Leadership,
+    reads: Reads,
+    catalog: Catalog,
+    producers: Producers,
     /// A buffer for [`Self::step_replica`]; empty between events.
     actions: Vec<Action<Payload>>,
     sleepers: Sleepers,
+    ticked_ns: u64,
     maintenance_due_ns: u64,
     shutdown: Shutdown,
 }
@@ -171,6 +174,7 @@ impl Shard {
             producers: Producers::default(),
             sleepers: Sleepers::default(),
             actions: Vec::new(),
+            ticked_ns: 0,
             maintenance_due_ns: 0,
             shutdown: Shutdown::default(),
         }
@@ -179,6 +183,7 @@ impl Shard {
     /// Opens the WAL. Elections begin once it is open.
     pub(crate) fn start(&mut self, spares: usize) {
         self.cx.counters.started_ns = self.cx.now_ns;
+        self.ticked_ns = self.cx.now_ns;
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
         self.storage.open_wal(spares);
@@ -256,21 +261,10 @@ impl Shard {
         }
     }
 
-    /// Whether work was deferred for fairness, so that the event loop must run again even without an event.
-    pub(crate) fn wants_turn(&self) -> bool {
-        self.applier.reassembly().has_more_work() || self.writes.wants_turn(self.cx.now_ns)
-    }
-
-    /// The outbox of a connection to a peer or a client.
-    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
-        if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
-            return Some(&mut peer.outbox);
-        }
-        self.clients.outbox(connection)
-    }
-
     /// Runs timers and periodic work. Most of it waits until the WAL is open.
     pub(crate) fn tick(&mut self) {
+        self.ticked_ns = self.cx.now_ns;
+        self.producers.due = true;
         self.writes.forwarding().tick();
         self.sleepers.wake(self.cx.now_ns);
         self.retry_preallocation();
@@ -504,7 +498,7 @@ impl Shard {
                 Incoming::Applied { slot, chain } => {
                     on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
                 }
-                Incoming::ReplicaId(_) => unreachable!("Named is handled above"),
+                Incoming::ReplicaId(_) => unreachable!("a replica id is handled above"),
             }
         }
         Ok(())

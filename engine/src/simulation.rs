@@ -10,10 +10,12 @@ pub mod disk;
 mod embedding;
 mod files;
 pub mod memory_logs;
+mod node;
 pub mod pipes;
 
 pub use self::embedding::SimJob;
 pub use self::files::SimFiles;
+pub use self::node::{SimStoreDone, SimStoreOp};
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::requests::census::Bound;
 use std::convert::Infallible;
@@ -22,46 +24,35 @@ use std::sync::{Arc, Mutex};
 
 use synod_core::{Body, Slot};
 use synod_transport::frame::Frame;
-use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::record::{RecordHeader, Records, body_crc};
-use synod_wal::recover::{Recovery, SegmentSource};
+use synod_wal::recover::SegmentSource;
 
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
-use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::machine::{MachineFactory, StateMachine};
+use crate::api::machine::StateMachine;
 use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
-use crate::checkpoint::store::Store;
-use crate::checkpoint::{StoreDone, StoreOp};
 use crate::client::protocol::GroupInfoV1;
 use crate::codec::wire::kind;
-use crate::config::introductions::Introduction;
 pub use crate::config::introductions::Introductions;
 use crate::config::{Config, Member};
-use crate::data_dir::meta::{
-    MigratedGroup, MigrationUpdate, apply_migration_update, groups_on, named_on, places, renew_migrated_groups,
-};
+use crate::data_dir::meta::{MigratedGroup, MigrationUpdate, apply_migration_update, places, renew_migrated_groups};
 use crate::data_dir::seen::PeerWatermarks;
 pub use crate::log_store::failing::FailingStore;
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::group::ProposalReply;
-use crate::shard::peers::peer::{PeerHello, PeerOutbox};
+use crate::shard::peers::peer::PeerHello;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::Notice;
 use crate::shard::request::{ReplyTo, ShardRequest};
-use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::writes::sessions::SessionRequest;
-use crate::start::assemble::{AssembleError, ShardSpec, assemble};
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::SplitLimits;
 use crate::state::payload::CONFIGURATION;
 
 mod admin;
@@ -174,8 +165,7 @@ pub struct SimPeer {
 pub struct SimShard {
     shard: Shard,
     seen: Arc<PeerWatermarks>,
-    /// Node registrations that peers have reported, until `take_heard`.
-    registrations: Vec<Introduction>,
+    io: node::Io,
 }
 
 /// The identity and settings of a [`SimShard`].
@@ -276,145 +266,20 @@ impl SimMoves {
 #[derive(Debug)]
 pub struct SimPass(MigrationMessage);
 
-/// The simulator's checkpoints have a few kilobytes at most, so with this limit only some are packed.
-const PACKED_BYTES_MAX: usize = 2500;
-
-/// A shard's checkpoint store.
-pub struct SimStore(Store);
-
-/// A shard's request to its checkpoint store.
-pub struct SimStoreOp(StoreOp);
-
-/// The result of a [`SimStoreOp`].
-pub struct SimStoreDone(StoreDone);
-
-impl SimStoreOp {
-    /// The operation's name, for traces.
-    pub fn name(&self) -> &'static str {
-        self.0.name()
-    }
-
-    /// Whether it restores a state machine.
-    pub fn is_restore(&self) -> bool {
-        matches!(self.0, StoreOp::Restore { .. })
-    }
-}
-
-impl SimStore {
-    /// Opens a shard's store on `files`.
-    ///
-    /// # Errors
-    /// If the files cannot be read or written.
-    pub fn open(config: &Config, files: Box<dyn Files>) -> std::io::Result<Self> {
-        let store = Store::open(files, config.cluster_id().expect("a checked configuration"))?;
-        Ok(Self(store.pack_up_to(PACKED_BYTES_MAX)))
-    }
-
-    /// Executes operations in order.
-    pub fn carry_out(&mut self, ops: impl IntoIterator<Item = SimStoreOp>) -> Vec<SimStoreDone> {
-        let mut dones = Vec::new();
-        self.0.execute(ops.into_iter().map(|op| op.0), |done| dones.push(SimStoreDone(done)));
-        dones
-    }
-}
-
 impl SimShard {
-    /// Recovers a shard from its segments. The simulator must make the WAL's tail durable before it starts the shard.
-    ///
-    /// # Errors
-    /// If the node cannot vote with this WAL.
-    pub fn recover(
-        config: &Config,
-        place: SimPlace,
-        source: &mut dyn SegmentSource,
-        store: &mut SimStore,
-        machines: Option<&MachineFactory>,
-    ) -> Result<(Self, Recovery), NoShard> {
-        let SimPlace { shard, replica, founders, segment_bytes, tight_memory, part_bytes, seed, pull_bytes, moves } =
-            place;
-        let memory = MemoryLimits::new(config.cache_mib << 20);
-        let memory = if tight_memory { memory.tight() } else { memory };
-        let split_limits = if part_bytes > 0 { SplitLimits::into(part_bytes) } else { SplitLimits::default() };
-        let seen: Arc<PeerWatermarks> = Arc::default();
-        let seen_here = Arc::clone(&seen);
-        let moved = moves.moved();
-        let (log, names) = (replica, ReplicaIds::all(replica).with(named_on(&moved, config, shard)));
-        let place = ShardSpec {
-            placement: Arc::clone(&moves.placement),
-            groups: groups_on(&moved, config.groups, (shard, config.shards)),
-            moved,
-            shard,
-            log,
-            names,
-            segment_bytes,
-            memory,
-            split_limits,
-            seed,
-            initial_members: founders,
-            seen: seen_here,
-            pull_bytes,
-        };
-        let assembled = assemble(config, &place, source, &mut store.0, machines);
-        let (mut shard, recovery) = assembled.map_err(|error| match error {
-            AssembleError::Damaged(reason) => NoShard::Damaged(reason),
-            AssembleError::Refused(reason) => NoShard::Refused(reason),
-        })?;
-        shard.catalog.set_meta_writer(Arc::new(move |update| moves.persist(update)));
-        if tight_memory {
-            shard.leadership.limit_elections(1);
-            shard.peers.iter_mut().for_each(|peer| peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2));
-        }
-        let mut shard = Self { shard, seen, registrations: Vec::new() };
-        if tight_memory {
-            shard.crowd();
-        }
-        Ok((shard, recovery))
-    }
-
     /// Enables the code paths for shards with thousands of groups, however few this shard has.
     pub fn crowd(&mut self) {
-        self.shard.leadership.force_many_groups();
-        self.shard.groups.prefetch_min = 0;
-    }
-
-    /// Sets the shard's clock, in nanoseconds, never 0. Call it before every event.
-    pub fn set_now(&mut self, now_ns: u64) {
-        assert!(now_ns > 0, "a shard's clock is never 0");
-        self.shard.cx.now_ns = now_ns;
-    }
-
-    /// Opens the WAL.
-    pub fn start(&mut self, spare_segments: usize) {
-        self.shard.start(spare_segments);
-    }
-
-    /// Runs the shard's timers.
-    pub fn tick(&mut self) {
-        self.shard.producers.due = true;
-        self.shard.tick();
-    }
-
-    /// When the shard next needs a tick; 0 means every tick.
-    pub fn next_tick_ns(&self) -> u64 {
-        self.shard.next_tick_ns()
-    }
-
-    /// Delivers a disk completion.
-    ///
-    /// # Errors
-    /// If the shard must stop.
-    pub fn on_disk(&mut self, done: DiskDone) -> Result<(), String> {
-        self.shard.on_disk(done).map_err(|error| error.to_string())
+        self.shard.crowd();
     }
 
     /// Reports the disk's free space, in bytes.
     pub fn on_free_space(&mut self, bytes: u64) {
-        self.shard.storage.on_free_space(bytes, &self.shard.cx);
+        self.shard.on_free_space(bytes);
     }
 
     /// Reports a new connection to the same shard on a node with the same shard count.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
-        let ShardOf { shard, shards } = self.shard.peers.own_shard();
+        let ShardOf { shard, shards } = self.shard.probe().peers.own_shard();
         self.shard_connected((node, shard, shards), connection, peer);
     }
 
@@ -431,32 +296,32 @@ impl SimShard {
 
     /// The highest frame of a peer's WAL on which a vote received from `replica` depended.
     pub fn seen(&self, node: NodeId, replica: u128) -> u64 {
-        let ShardOf { shard, shards } = self.shard.peers.own_shard();
+        let ShardOf { shard, shards } = self.shard.probe().peers.own_shard();
         self.seen_of((node, shard, shards), replica)
     }
 
     /// Like [`seen`](Self::seen), for `shard` on a node with `shards` shards.
     pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
-            .of(self.shard.cx.shard, (node, ShardOf { shard, shards }))
+            .of(self.shard.probe().cx.shard, (node, ShardOf { shard, shards }))
             .filter(|(of, _)| *of == replica)
             .map_or(0, |(_, sequence)| sequence)
     }
 
     /// Whether the shard has detected that its WAL has lost votes.
     pub fn is_suspect(&self) -> bool {
-        self.shard.storage.has_lost_votes()
+        self.shard.has_lost_votes()
     }
 
     /// The version of the configuration in force in a group, and whether this replica votes under it.
     pub fn configuration(&self, group: GroupId) -> Option<(u64, bool)> {
-        let replica = &self.shard.groups[self.shard.groups.find(group)?].replica;
+        let replica = &self.shard.probe().groups[self.shard.probe().groups.find(group)?].replica;
         Some((replica.configuration().version, replica.votes()))
     }
 
     /// Reports a closed connection.
     pub fn disconnected(&mut self, connection: u64) {
-        self.shard.disconnected(connection);
+        self.shard.on_closed(connection);
     }
 
     /// Delivers a wire frame from a peer.
@@ -473,7 +338,7 @@ impl SimShard {
         handle: Option<(u64, Epoch)>,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) {
-        let submitted_ns = self.shard.cx.now_ns;
+        let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard
             .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
@@ -486,7 +351,7 @@ impl SimShard {
         entries: Entries,
         reply: impl FnOnce(Result<Executed, ProposeError>) + Send + 'static,
     ) {
-        let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Executed(Box::new(reply)));
+        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Executed(Box::new(reply)));
         self.shard.on_request(
             group,
             ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
@@ -506,21 +371,21 @@ impl SimShard {
 
     /// Opens a session. On success, the committed slot is the session id.
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
-        let submitted_ns = self.shard.cx.now_ns;
+        let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply });
     }
 
     /// Sets a group's retention policy.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
-        let (submitted_ns, reply) = (self.shard.cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
+        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
         self.shard
             .on_request(group, ShardRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply });
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
-        let submitted_ns = self.shard.cx.now_ns;
+        let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply });
     }
@@ -580,7 +445,7 @@ impl SimShard {
 
     /// Whether the shard finds its disk much slower than those of its peers.
     pub fn has_slow_disk(&self) -> bool {
-        self.shard.leadership.slow_disk().is_some()
+        self.shard.probe().leadership.slow_disk().is_some()
     }
 
     /// Tells the shard that the node is stopping.
@@ -593,39 +458,9 @@ impl SimShard {
         self.shard.is_drained()
     }
 
-    /// Runs one turn at the current time. Call it after delivering events.
-    ///
-    /// # Errors
-    /// If the shard must stop.
-    pub fn turn(&mut self) -> Result<(), String> {
-        self.shard.complete()?;
-        self.shard.flush(self.shard.cx.now_ns);
-        Ok(())
-    }
-
-    /// Whether the shard needs another turn even without new events.
-    pub fn wants_turn(&self) -> bool {
-        self.shard.wants_turn()
-    }
-
-    /// Takes the new disk operations.
-    pub fn take_disk_ops(&mut self) -> Vec<DiskOp> {
-        std::mem::take(self.shard.storage.disk_ops())
-    }
-
-    /// Takes the new checkpoint store operations.
-    pub fn take_store_ops(&mut self) -> Vec<SimStoreOp> {
-        self.shard.catch_up.store_ops().drain(..).map(SimStoreOp).collect()
-    }
-
-    /// Delivers a result from the checkpoint store.
-    pub fn on_store(&mut self, done: SimStoreDone) {
-        self.shard.on_store(done.0);
-    }
-
     /// Requests that a group's log be trimmed below index `before`, within `wait_ns`.
     pub fn trim(&mut self, group: GroupId, before: u64, wait_ns: u64) {
-        let until_ns = self.shard.cx.now_ns.saturating_add(wait_ns);
+        let until_ns = self.shard.probe().cx.now_ns.saturating_add(wait_ns);
         self.shard.trim(group, before, until_ns, ReplyTo::Callback(Box::new(drop)));
     }
 
@@ -639,63 +474,12 @@ impl SimShard {
 
     /// The size of the WAL's live segments.
     pub fn log_bytes(&self) -> u64 {
-        self.shard.storage.writer().bytes_live()
-    }
-
-    /// Takes the connections that the shard wants closed.
-    pub fn take_closed(&mut self) -> Vec<u64> {
-        let mut closed = Vec::new();
-        for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Migration(..))) {
-            match notice {
-                Notice::Close(connection) => closed.push(connection),
-                Notice::Registrations(list) => self.registrations.extend(list),
-                Notice::Forward(connection, ..) => panic!("connection {connection} is no client's"),
-                Notice::Migration(..) => unreachable!("these stay"),
-            }
-        }
-        closed
-    }
-
-    /// Takes the messages for the node's other shards, with their destinations. All must be delivered, in order.
-    pub fn take_passes(&mut self) -> Vec<(usize, SimPass)> {
-        let passes = self.shard.cx.notices.extract_if(.., |notice| matches!(notice, Notice::Migration(..)));
-        let pass = |notice| match notice {
-            Notice::Migration(to, pass) => (to, SimPass(pass)),
-            Notice::Close(_) | Notice::Forward(..) | Notice::Registrations(_) => unreachable!("these stay"),
-        };
-        passes.map(pass).collect()
-    }
-
-    /// Delivers a migration message from another shard of the node.
-    pub fn on_pass(&mut self, pass: SimPass) {
-        self.shard.on_migration_message(pass.0);
-    }
-
-    /// Takes the node registrations that peers had reported as of the last [`take_closed`](Self::take_closed).
-    pub fn take_heard(&mut self) -> Vec<Introduction> {
-        std::mem::take(&mut self.registrations)
+        self.shard.probe().storage.writer().bytes_live()
     }
 
     /// Tells the shard which registrations the node has persisted.
     pub fn introduce(&mut self, known: &Introductions) {
         self.shard.set_registrations(known.list().to_vec());
-    }
-
-    /// Takes up to `bytes_max` bytes from a connection's send queue.
-    pub fn take_output(&mut self, connection: u64, bytes_max: usize) -> Vec<u8> {
-        let mut taken = Vec::new();
-        if let Some(outbox) = self.shard.outbox(connection) {
-            let sent: Result<bool, ()> = outbox.flush_with(|slices| {
-                let before = taken.len();
-                for slice in slices {
-                    let room = bytes_max - taken.len();
-                    taken.extend_from_slice(&slice[..slice.len().min(room)]);
-                }
-                Ok(taken.len() - before)
-            });
-            debug_assert!(sent.is_ok());
-        }
-        taken
     }
 
     /// This shard's view of a group.
@@ -705,22 +489,22 @@ impl SimShard {
 
     /// Discards lease grants, as when the process detects that its host was paused.
     pub fn doubt_leases(&mut self) {
-        self.shard.peers.discard_lease_grants(&self.shard.cx);
+        self.shard.on_host_paused();
     }
 
     /// A group's uid, which identifies it in records.
     pub fn uid(&self, group: GroupId) -> Option<u128> {
-        self.group_idx(group).map(|idx| self.shard.groups[idx].ids.uid)
+        self.group_idx(group).map(|idx| self.shard.probe().groups[idx].ids.uid)
     }
 
     /// The epoch in which this shard accepts proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|idx| self.shard.groups[idx].epoch())
+        self.shard.probe().groups.find(group).and_then(|idx| self.shard.probe().groups[idx].epoch())
     }
 
     /// The votes that a group's replica holds in memory, which may not be durable yet.
     pub fn held(&self, group: GroupId) -> Option<HeldVotes> {
-        let replica = &self.shard.groups[self.group_idx(group)?].replica;
+        let replica = &self.shard.probe().groups[self.group_idx(group)?].replica;
         let log = replica.log();
         let value = |slot: u64| {
             let entry = log.get(Slot(slot))?;
@@ -738,12 +522,12 @@ impl SimShard {
     /// Simulates a memory fault by corrupting a group's chained checksum.
     pub fn spoil_chain(&mut self, group: GroupId) {
         let idx = self.group_idx(group).expect("the group is here");
-        self.shard.groups[idx].apply.chain ^= 1;
+        self.shard.spoil_chain(idx);
     }
 
     /// The slot up to which this shard knows that every voter has persisted the group's chosen values.
     pub fn low(&self, group: GroupId) -> Option<u64> {
-        Some(self.shard.groups[self.group_idx(group)?].replica.low().0)
+        Some(self.shard.probe().groups[self.group_idx(group)?].replica.low().0)
     }
 
     /// Requests a change of a group's voters, provided that the configuration still has this `version`.
@@ -755,16 +539,16 @@ impl SimShard {
         timeout_ns: u64,
         reply: Box<dyn FnOnce(MembershipOutcome) + Send>,
     ) {
-        let until_ns = self.shard.cx.now_ns + timeout_ns;
+        let until_ns = self.shard.probe().cx.now_ns + timeout_ns;
         self.shard.change_membership(group, version, change, until_ns, ReplyTo::Callback(reply));
     }
 
     /// The index of a group, or of the shard's catalog.
     fn group_idx(&self, group: GroupId) -> Option<GroupIdx> {
         if group >= DIRECTORIES {
-            self.shard.groups.catalog(self.shard.cx.shard as u64)
+            self.shard.probe().groups.catalog(self.shard.probe().cx.shard as u64)
         } else {
-            self.shard.groups.find_group_or_catalog(group)
+            self.shard.probe().groups.find_group_or_catalog(group)
         }
     }
 
@@ -777,7 +561,7 @@ impl SimShard {
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
         let change = create.map_or(GroupChange::Drop(group, None), |phase_2| GroupChange::Create(group, phase_2));
-        let until_ns = self.shard.cx.now_ns + timeout_ns;
+        let until_ns = self.shard.probe().cx.now_ns + timeout_ns;
         self.shard.change_groups(change, until_ns, ReplyTo::Callback(reply));
     }
 
@@ -789,13 +573,13 @@ impl SimShard {
         timeout_ns: u64,
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
-        let until_ns = self.shard.cx.now_ns + timeout_ns;
+        let until_ns = self.shard.probe().cx.now_ns + timeout_ns;
         self.shard.change_groups(GroupChange::Migrate(group, shard), until_ns, ReplyTo::Callback(reply));
     }
 
     /// Executes a placement command.
     pub fn order(&mut self, order: &Order, timeout_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
-        self.shard.execute_placement(order, self.shard.cx.now_ns + timeout_ns, Box::new(reply));
+        self.shard.execute_placement(order, self.shard.probe().cx.now_ns + timeout_ns, Box::new(reply));
     }
 
     /// The placement of all groups. Only for a node with one shard.
@@ -806,17 +590,17 @@ impl SimShard {
 
     /// Whether the shard would dial a node.
     pub fn needs(&self, node: NodeId) -> bool {
-        self.shard.peers.peers_on(node).any(|peer| peer.needed)
+        self.shard.probe().peers.peers_on(node).any(|peer| peer.needed)
     }
 
     /// Whether any record that a group's replica has written since startup is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
-        self.group_idx(group).is_some_and(|idx| self.shard.groups[idx].records.durable().0 > 0)
+        self.group_idx(group).is_some_and(|idx| self.shard.probe().groups[idx].records.durable().0 > 0)
     }
 
     /// A group's voters as (node, replica id), and this node's replica incarnation.
     pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
-        let group = &self.shard.groups[self.group_idx(group)?];
+        let group = &self.shard.probe().groups[self.group_idx(group)?];
         Some((
             group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(),
             group.incarnation,
@@ -830,12 +614,12 @@ impl SimShard {
 
     /// Why a full WAL cannot reclaim its oldest segment.
     pub fn why_kept(&self) -> Option<String> {
-        self.shard.storage.explain_full_wal(&self.shard.cx, &self.shard.groups)
+        self.shard.probe().storage.explain_full_wal(self.shard.probe().cx, self.shard.probe().groups)
     }
 
     /// The progress of a group's state machine, for failure reports.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
-        let group = &self.shard.groups[self.shard.groups.find(group)?];
+        let group = &self.shard.probe().groups[self.shard.probe().groups.find(group)?];
         let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.is_replaying(), &group.checkpoints);
         let (first, last) = (group.first_index(), group.replica.log().last());
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
@@ -848,6 +632,6 @@ impl SimShard {
 
     /// Every WAL frame up to this sequence is durable.
     pub fn durable_through(&self) -> u64 {
-        self.shard.storage.writer().durable_through()
+        self.shard.probe().storage.writer().durable_through()
     }
 }

@@ -156,7 +156,8 @@ fn imports_go_one_way() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// Only steps that span parts see the whole shard: `steps.rs` in each part's folder, and the request handlers.
+/// Only steps that span parts see the whole shard: `steps.rs` in each part's folder, the request handlers, and the
+/// drivers' interface.
 #[test]
 fn the_parts_of_the_shard_import_one_way() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/shard");
@@ -165,7 +166,7 @@ fn the_parts_of_the_shard_import_one_way() {
     sources(&src, &mut files);
     for file in files {
         let name = module_of(&file, &src);
-        if file.ends_with("steps.rs") || name == "requests" {
+        if file.ends_with("steps.rs") || name == "requests" || name == "driver" {
             continue;
         }
         let code = code_of(&file);

@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex};
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::machine::{Kind, Machine, MachineState};
 use synod::client::protocol::GroupInfoV1;
-use synod::simulation::{
-    Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPeer, SimPlace, SimShard, SimStore,
-};
+use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPeer, SimPlace, SimShard};
 use synod::{
     Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
@@ -88,7 +86,6 @@ pub struct Node {
     pub holds_inbox: bool,
     /// The shard, while its process runs.
     pub shard: Option<SimShard>,
-    store: Option<SimStore>,
     /// The WAL's disk.
     pub disk: SimDisk,
     /// The disk accepts operations, but completes none.
@@ -146,7 +143,6 @@ impl Node {
             inbox: VecDeque::new(),
             holds_inbox: false,
             shard: None,
-            store: None,
             disk: SimDisk::new(setup.segment_bytes),
             stalled: false,
             sync_ms: 0,
@@ -344,12 +340,7 @@ impl Shards {
             Ok(Some(Box::new(Machine { kind, group, held, delivered: Arc::default(), asked: 0 })))
         });
         let machines = self.machines.as_ref().or(setup.machines.map(|_| &machines));
-        let mut store = SimStore::open(&node.config, Box::new(node.files.clone())).unwrap();
-        let (mut shard, recovery) = SimShard::recover(&node.config, place, &mut node.disk, &mut store, machines)?;
-        if let Some(tail) = recovery.tail_generation() {
-            node.disk.flush_tail(tail).unwrap();
-        }
-        node.disk.open();
+        let (mut shard, _) = SimShard::recover(&node.config, place, &mut node.disk, &node.files, machines)?;
         if setup.crowded {
             shard.crowd();
         }
@@ -360,7 +351,7 @@ impl Shards {
         shard.set_now(now_ns);
         shard.introduce(&node.known);
         shard.start(2);
-        (node.shard, node.store) = (Some(shard), Some(store));
+        node.shard = Some(shard);
         self.open_lanes(at);
         for other in 0..self.nodes.len() {
             if other != at && self.nodes[other].shard.is_some() {
@@ -490,7 +481,7 @@ impl Shards {
 
     fn ended(&mut self, at: usize) {
         let node = &mut self.nodes[at];
-        (node.shard, node.store, node.stalled, node.paused) = (None, None, false, false);
+        (node.shard, node.stalled, node.paused) = (None, false, false);
         node.disk_due_ns.clear();
         node.inbox.clear();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
@@ -527,7 +518,7 @@ impl Shards {
     pub fn step(&mut self, at: usize) -> bool {
         let now_ns = self.local_ns(at);
         let node = &mut self.nodes[at];
-        let (Some(shard), Some(store), false) = (&mut node.shard, &mut node.store, node.paused) else { return false };
+        let (Some(shard), false) = (&mut node.shard, node.paused) else { return false };
         shard.set_now(now_ns);
         if !node.holds_inbox
             && let Some(pass) = node.inbox.pop_front()
@@ -567,7 +558,7 @@ impl Shards {
             shard.on_free_space(node.disk.free_bytes());
         }
         dones.into_iter().for_each(|done| shard.on_disk(done).unwrap());
-        for done in store.carry_out(store_ops) {
+        for done in shard.run_store(store_ops) {
             shard.on_store(done);
         }
         node.jobs.extend(shard.take_jobs());

@@ -8,7 +8,7 @@
 
 use std::cell::Cell;
 use std::net::TcpStream;
-use std::num::NonZeroU32;
+
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
@@ -31,6 +31,7 @@ use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::shard::apply::job::ApplyDone;
 use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::driver::ProposalsWake;
 use crate::shard::group::ProposalReply;
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::request::ShardRequest;
@@ -147,16 +148,6 @@ impl Mail {
             _ => ASLEEP_COUNTING,
         }
     }
-}
-
-/// When proposals wake a sleeping shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ProposalsWake {
-    AtOnce,
-    /// Once this many have arrived.
-    After(NonZeroU32),
-    /// Proposals would only wait for the replication round in flight.
-    Never,
 }
 
 /// The state shared by both ends of a mailbox.

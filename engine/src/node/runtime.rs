@@ -29,7 +29,7 @@ use crate::data_dir::pins::Pins;
 use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::CheckpointThread;
 use crate::node::dialers::DialerEvent;
-use crate::node::mailbox::{MailSender, Mailbox, ProposalsWake};
+use crate::node::mailbox::{MailSender, Mailbox};
 use crate::node::registration::Registrar;
 use crate::node::thread_start::Startup;
 use crate::platform::pin_thread;
@@ -39,19 +39,20 @@ use crate::shard::Shard;
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::apply::stalls::SlowApplies;
 use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::driver::{ProposalsWake, Wake};
 
 mod connections;
 mod disk;
 mod mail;
 mod requests;
 mod tasks;
-mod ticks;
+
 mod turn;
 mod udp;
 
 use connections::Link;
 use tasks::{EmbedderTasks, Signal, Spawner, Tasks};
-use ticks::Ticks;
+use turn::Outputs;
 use udp::HeartbeatSocket;
 
 /// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
@@ -141,14 +142,14 @@ async fn serve(
         }
     };
     if let Some(udp) = &udp {
-        shard.peers.udp().open(udp.port(), Box::new(random_u128));
+        shard.open_udp(udp.port(), Box::new(random_u128));
     }
-    shard.applier.configure(if jobs.is_some() {
+    shard.set_apply_scheduler(if jobs.is_some() {
         ApplyScheduler::on_threads()
     } else {
         ApplyScheduler::on_shard(SlowApplies::with_clock(coarse_ns))
     });
-    let number = shard.cx.shard;
+    let number = shard.number();
     senders[number].shard().claim_this_thread();
     let checkpoint_thread = CheckpointThread::start(number, store, senders[number].clone());
     let driver = Rc::new(Driver {
@@ -160,8 +161,8 @@ async fn serve(
         suspect,
         turn: Signal::default(),
         spawner: Spawner::default(),
-        ticks: RefCell::new(Ticks::new()),
-        proposals_wake: Cell::new(ProposalsWake::AtOnce),
+        wake: Cell::new(Wake { at_ns: 0, proposals: ProposalsWake::AtOnce }),
+        outputs: RefCell::default(),
         may_have_embedder_tasks: Cell::new(false),
         streams: Cell::new(0),
         end: RefCell::new(None),
@@ -196,10 +197,10 @@ async fn serve(
         if let Some(embedder_tasks) = &mut embedder_tasks {
             embedder_tasks.run(&mailbox, driver.may_have_embedder_tasks.take()).await;
         }
-        let until_ns = driver.tick().min(embedder_tasks.as_ref().map_or(u64::MAX, EmbedderTasks::due_ns));
+        let until_ns = driver.wake_if_due().min(embedder_tasks.as_ref().map_or(u64::MAX, EmbedderTasks::due_ns));
         let time = Duration::from_nanos(until_ns.saturating_sub(now_ns()));
         if driver.end.borrow().is_none()
-            && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.proposals_wake.get())
+            && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.wake.get().proposals)
         {
             driver.finish(Err(format!("the shard's reactor: {error}")));
         }
@@ -229,9 +230,9 @@ struct Driver {
     suspect: PersistSuspect,
     turn: Signal,
     spawner: Spawner,
-    ticks: RefCell<Ticks>,
-    /// Whether new proposals wake the shard. They need not if they would only wait in a batch.
-    proposals_wake: Cell<ProposalsWake>,
+    /// The shard's request after its last turn.
+    wake: Cell<Wake>,
+    outputs: RefCell<Outputs>,
     /// Embedder code has run on this thread, and may have spawned glommio tasks.
     may_have_embedder_tasks: Cell<bool>,
     /// The number of embedder connections served on this thread.
@@ -256,7 +257,7 @@ impl Driver {
     /// Feeds an event to the shard and requests a turn of its event loop.
     fn event<R>(&self, event: impl FnOnce(&mut Shard) -> R) -> R {
         let mut shard = self.shard.borrow_mut();
-        shard.cx.now_ns = now_ns();
+        shard.set_now(now_ns());
         let result = event(&mut shard);
         self.turn.set();
         result

@@ -21,7 +21,7 @@ impl SimShard {
             drawn = drawn.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
             drawn.max(1)
         };
-        self.shard.peers.udp().open(port, Box::new(draw_token));
+        self.shard.open_udp(port, Box::new(draw_token));
     }
 
     /// Delivers a datagram to the shard. Returns whether it was accepted.
@@ -29,16 +29,8 @@ impl SimShard {
         self.shard.on_datagram(bytes)
     }
 
-    /// Takes the outgoing datagrams.
-    pub fn take_datagrams(&mut self) -> Vec<SimDatagram> {
-        let outgoing = self.shard.peers.udp().outgoing.drain(..);
-        outgoing
-            .map(|parcel| SimDatagram { connection: parcel.connection, port: parcel.port, bytes: parcel.bytes })
-            .collect()
-    }
-
     /// The number of peers that UDP heartbeats currently reach.
     pub fn lanes(&self) -> usize {
-        self.shard.peers.datagrams().peers
+        self.shard.probe().peers.datagrams().peers
     }
 }

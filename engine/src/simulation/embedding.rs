@@ -14,7 +14,7 @@ use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// A job for an apply thread.
-pub struct SimJob(ApplyJob);
+pub struct SimJob(pub(super) ApplyJob);
 
 impl SimJob {
     /// The group whose state machine the job holds.
@@ -27,12 +27,7 @@ impl SimShard {
     /// Runs state machines in jobs; call it before `start`. Each may queue `queue_bytes`, and all together four times
     /// that.
     pub fn use_apply_threads(&mut self, queue_bytes: usize) {
-        self.shard.applier.configure(ApplyScheduler::on_threads_with_limits(queue_bytes, 4 * queue_bytes));
-    }
-
-    /// Takes the new jobs. They may run in any order.
-    pub fn take_jobs(&mut self) -> Vec<SimJob> {
-        self.shard.applier.take_jobs().map(SimJob).collect()
+        self.shard.set_apply_scheduler(ApplyScheduler::on_threads_with_limits(queue_bytes, 4 * queue_bytes));
     }
 
     /// Runs one of this shard's jobs, and returns the state machine to the shard.
@@ -49,7 +44,8 @@ impl SimShard {
         timeout_ns: u64,
         reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
     ) {
-        let submission = Submission::new(entries, self.shard.cx.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
+        let submission =
+            Submission::new(entries, self.shard.probe().cx.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
         self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id)));
     }
 

@@ -238,8 +238,7 @@ impl Files for SimFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
-    use crate::simulation::{SimStore, member};
+    use crate::checkpoint::store::Store;
 
     #[test]
     fn a_checkpoint_that_a_start_has_found_survives_a_power_cut() {
@@ -249,7 +248,7 @@ mod tests {
             // The process is killed before it syncs the name.
             files.create(&name).and_then(|()| files.sync(&name)).unwrap();
             files.end(false, &mut dice);
-            SimStore::open(&Config::new(7, 1, "", vec![member(1)]), files.again()).unwrap();
+            Store::open(files.again(), 7).unwrap();
             files.end(true, &mut dice);
             assert_eq!(files.list().unwrap(), [name.as_str()], "seed {seed}");
         }

@@ -197,12 +197,7 @@ impl Opening<'_> {
             assemble(self.config, &place, &mut *segments, &mut store, machines.as_ref())?;
         let marker = self.directory.marker();
         shard_machine
-            .storage
-            .set_format_recorder(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
-        // The node may have crashed between storing a peer's checkpoint and restoring it.
-        shard_machine.groups.indexes().for_each(|group| {
-            shard_machine.storage.require_formats_of_state(&shard_machine.groups[group], &mut shard_machine.cx)
-        });
+            .record_formats_with(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
                 "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use synod::GroupId;
-use synod::simulation::{NoShard, SimShard, SimStore, SimStoreOp, configuration_of, configurations, votes};
+use synod::simulation::{NoShard, SimShard, SimStoreOp, configuration_of, configurations, votes};
 use synod_core::planted::{Bug, is};
 use synod_wal::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use synod_wal::{DiskDone, DiskOp, Expect, Verdict, WriteData, recover};
@@ -150,10 +150,9 @@ impl World {
         for shard in 0..self.plan.shards_of(node) {
             let seed = self.dice.roll();
             let place = self.place(node, shard, seed);
-            let mut store = self.open_store(node, shard)?;
             let state = &mut self.nodes[node];
             let mut recovered =
-                SimShard::recover(&state.config, place, &mut state.disks[shard], &mut store, Some(&machines));
+                SimShard::recover(&state.config, place, &mut state.disks[shard], &state.files[shard], Some(&machines));
             if let Err(NoShard::Damaged(_)) = &recovered
                 && state.logs[shard].corruption.is_some()
             {
@@ -163,18 +162,17 @@ impl World {
                 self.observer.machines_recreated(node, &here);
                 self.renew(node, shard);
                 let place = self.place(node, shard, seed);
-                store = self.open_store(node, shard)?;
                 let state = &mut self.nodes[node];
-                recovered =
-                    SimShard::recover(&state.config, place, &mut state.disks[shard], &mut store, Some(&machines));
+                recovered = SimShard::recover(
+                    &state.config,
+                    place,
+                    &mut state.disks[shard],
+                    &state.files[shard],
+                    Some(&machines),
+                );
             }
             let (mut sim, recovery) =
                 recovered.map_err(|error| format!("node {} does not start: {error}", node + 1))?;
-            let disk = &mut self.nodes[node].disks[shard];
-            if let Some(tail) = recovery.tail_generation().filter(|_| !is(Bug::TailIsNotFlushed)) {
-                disk.flush_tail(tail).map_err(|error| format!("the tail cannot be flushed: {error}"))?;
-            }
-            disk.open();
             if !matches!(recovery.verdict, Verdict::Clean) {
                 self.mark("torn tail");
             }
@@ -191,7 +189,7 @@ impl World {
             }
             sim.introduce(&self.nodes[node].known);
             shards.push(sim);
-            stores.push((store, VecDeque::new()));
+            stores.push(VecDeque::new());
         }
         let state = &mut self.nodes[node];
         state.life += 1;
@@ -284,12 +282,8 @@ impl World {
         state.slow_ns = 0;
         state.fail_next = false;
         let mut dice = Dice::new(self.dice.roll());
-        for (shard, (mut store, ops)) in process.stores.into_iter().enumerate() {
-            // The first operations were in progress, so some of their steps take effect.
-            let first = ops.into_iter().take_while(|op| op.name() != "restore");
-            state.files[shard].end_after(dice.below(20));
-            drop(store.carry_out(first.take(1 + dice.below(STORE_OPS_AT_ONCE))));
-            state.files[shard].end(power, &mut dice);
+        for (shard, ops) in process.shards.into_iter().zip(process.stores) {
+            shard.crash(ops, power, &mut dice);
         }
         for disk in &mut state.disks {
             if power { disk.crash(&mut dice) } else { disk.kill(&mut dice) }
@@ -379,15 +373,10 @@ impl World {
 
     // ---- checkpoints ----
 
-    fn open_store(&self, node: usize, shard: usize) -> Result<SimStore, String> {
-        let state = &self.nodes[node];
-        SimStore::open(&state.config, Box::new(state.files[shard].clone())).map_err(|error| error.to_string())
-    }
-
     fn submit_to_store(&mut self, node: usize, shard: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         let ops = process.shards[shard].take_store_ops();
-        let waiting = &mut process.stores[shard].1;
+        let waiting = &mut process.stores[shard];
         let idle = waiting.is_empty();
         waiting.extend(ops);
         if idle {
@@ -399,7 +388,7 @@ impl World {
     pub(super) fn schedule_store(&mut self, node: usize, shard: usize) {
         let state = &self.nodes[node];
         let Some(process) = state.process.as_ref().filter(|_| !state.hung) else { return };
-        if !process.stores[shard].1.is_empty() {
+        if !process.stores[shard].is_empty() {
             let (life, mean) = (state.life, 4 * self.plan.disk_ns + state.slow_ns);
             let after = around(&mut self.dice, mean);
             self.after(after, Event::Store { node, shard, life });
@@ -409,7 +398,7 @@ impl World {
     pub(super) fn store_done(&mut self, node: usize, shard: usize) -> Result<(), String> {
         let state = &mut self.nodes[node];
         let Some(process) = state.process.as_mut().filter(|_| !state.hung) else { return Ok(()) };
-        let (store, ops) = &mut process.stores[shard];
+        let ops = &mut process.stores[shard];
         let at_once = ops.len().min(1 + self.dice.below(STORE_OPS_AT_ONCE));
         let ops: Vec<SimStoreOp> = ops.drain(..at_once).collect();
         let names: Vec<&str> = ops.iter().map(SimStoreOp::name).collect();
@@ -417,7 +406,7 @@ impl World {
         if names.iter().any(writes) && std::mem::take(&mut state.fail_next) {
             state.files[shard].fail_next();
         }
-        let dones = store.carry_out(ops);
+        let dones = process.shards[shard].run_store(ops);
         let moves = names.iter().any(|name| ["append", "read"].contains(name));
         for name in names {
             match name {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use synod::simulation::{Introductions, SimFiles, SimMoves, SimPass, SimShard, SimStore, SimStoreOp, Voted};
+use synod::simulation::{Introductions, SimFiles, SimMoves, SimPass, SimShard, SimStoreOp, Voted};
 use synod::{Config, GroupId};
 use synod_core::ReplicaId;
 
@@ -77,7 +77,7 @@ pub(super) type FrameVotes = (u64, Vec<(u128, Voted)>);
 pub(super) struct Process {
     pub(super) shards: Vec<SimShard>,
     /// Per shard, the checkpoint store and its pending operations.
-    pub(super) stores: Vec<(SimStore, VecDeque<SimStoreOp>)>,
+    pub(super) stores: Vec<VecDeque<SimStoreOp>>,
     /// The jobs in progress on apply threads, by group.
     pub(super) jobs: BTreeMap<GroupId, synod::simulation::SimJob>,
     pub(super) turn_due: Vec<bool>,

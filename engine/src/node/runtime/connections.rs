@@ -36,23 +36,11 @@ impl Driver {
     /// Flushes the outboxes as far as the sockets allow without blocking.
     pub(super) fn send_all(&self, shard: &mut Shard) {
         let links = self.links.borrow();
-        self.send_datagrams(shard, &links);
-        for at in 0..shard.peers.len() {
-            if let Some(id) = shard.peers[at].connection
-                && let Some(link) = links.get(&id)
-                && !link.blocked.get()
-            {
-                self.send(id, link, &mut shard.peers[at].outbox);
-            }
-        }
-        for id in std::mem::take(&mut shard.clients.ready) {
-            if let Some(link) = links.get(&id)
-                && !link.blocked.get()
-                && let Some(outbox) = shard.clients.outbox(id)
-            {
+        shard.flush_outboxes(|id, outbox| {
+            if let Some(link) = links.get(&id).filter(|link| !link.blocked.get()) {
                 self.send(id, link, outbox);
             }
-        }
+        });
     }
 
     fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::peers::peer::PeerOutbox) {
@@ -95,10 +83,10 @@ impl Driver {
         let (mut old, mut refused) = (None, false);
         self.event(|shard| match peer {
             Some((node, hello)) => {
-                old = shard.peers.peers_on(node).find(|p| p.shard == Some(hello.shard)).and_then(|p| p.connection);
+                old = shard.connection_to(node, hello.shard);
                 shard.peer_connected(node, id, hello);
             }
-            None => refused = !shard.clients.add(id, access),
+            None => refused = !shard.on_client_connected(id, access),
         });
         if refused {
             tracing::warn!("too many client connections: rejecting a new one");
@@ -200,7 +188,7 @@ impl Driver {
                 return link.connection.shutdown();
             }
             link.blocked.set(false);
-            self.event(|shard| shard.clients.ready.push(id));
+            self.event(|shard| shard.on_writable(id));
         }
     }
 
@@ -210,19 +198,14 @@ impl Driver {
         link.closed.set(true);
         link.connection.shutdown();
         link.write.set();
-        let fault = self.event(|shard| {
-            let fault =
-                shard.peers.iter_mut().find(|peer| peer.connection == Some(id)).and_then(|of| of.close_reason.take());
-            shard.disconnected(id);
-            fault
-        });
+        let fault = self.event(|shard| shard.on_closed(id));
         if let Some(peer) = link.peer {
             self.notify_dialer(peer, |pair| DialerEvent::Broken(pair, fault.unwrap_or(why).to_owned()));
         }
     }
 
     fn notify_dialer(&self, (node, peer): (NodeId, ShardOf), event: impl FnOnce(Pair) -> DialerEvent) {
-        let own = self.shard.borrow().cx.shard;
+        let own = self.shard.borrow().number();
         (self.peers)(node, event(Pair { own, peer }));
     }
 

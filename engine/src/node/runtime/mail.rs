@@ -62,14 +62,12 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Registrations(list) => shard.set_registrations(list),
         Mail::Store(done) => shard.on_store(*done),
         Mail::Applied(done) => shard.on_apply_done(*done),
-        Mail::Failed(reason) => shard.cx.fail(reason),
+        Mail::Failed(reason) => shard.on_failure(reason),
         Mail::Genesis(of, genesis) => shard.set_initial_members(of, &genesis),
         Mail::Migration(pass) => shard.on_migration_message(*pass),
-        Mail::Wake => shard.producers.due = true,
+        Mail::Wake => shard.on_producers_woken(),
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
-        Mail::Reply { connection, request, response } => {
-            shard.clients.respond(connection, request, response, &mut shard.cx)
-        }
+        Mail::Reply { connection, request, response } => shard.on_response(connection, request, response),
         Mail::Request(..)
         | Mail::Peer { .. }
         | Mail::Client { .. }

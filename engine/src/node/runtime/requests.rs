@@ -7,7 +7,7 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{LogReply, LogRequest, ShardStatistics};
-use crate::client::message::ClientRequest;
+use crate::client::message::{ClientRequest, Response};
 use crate::client::protocol::rejected;
 use crate::data_dir::pins::CursorUpdate;
 use crate::node::mailbox::Mail;
@@ -21,8 +21,8 @@ impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
     pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
         let shard = self.shard.borrow();
-        let (target, back) = (shard.target_of(&asked), self.senders[shard.cx.shard].clone());
-        let to = &self.senders[shard.cx.placement.shard_for(target)];
+        let (target, back) = (shard.target_of(&asked), self.senders[shard.number()].clone());
+        let to = &self.senders[shard.shard_for(target)];
         let back = move |response| {
             if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
@@ -33,7 +33,7 @@ impl Driver {
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
-            self.event(|shard| shard.clients.reply(connection, request, &rejected(rejection), &mut shard.cx));
+            self.event(|shard| shard.on_response(connection, request, Response::V1(rejected(rejection))));
         }
     }
 
@@ -61,7 +61,7 @@ impl Driver {
             request => {
                 let (to, here) = {
                     let shard = self.shard.borrow();
-                    (shard.cx.placement.shard_for(target), shard.cx.shard)
+                    (shard.shard_for(target), shard.number())
                 };
                 if to == here {
                     self.event(|shard| shard.on_request(target.number(), request));
@@ -74,12 +74,12 @@ impl Driver {
     }
 
     fn statistics(&self) -> ShardStatistics {
-        let cx = &self.shard.borrow().cx;
+        let shard = self.shard.borrow();
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         ShardStatistics {
-            in_memory: synod_wal::disk::is_in_memory(&cx.config.dir).ok(),
+            in_memory: synod_wal::disk::is_in_memory(&shard.config().dir).ok(),
             process_cpu_ns: Some(cpu.tv_sec as u64 * 1_000_000_000 + cpu.tv_nsec as u64),
-            ..ShardStatistics::new(&cx.phases, &cx.config)
+            ..shard.statistics()
         }
     }
 

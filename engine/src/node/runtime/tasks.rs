@@ -17,8 +17,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use synod_transport::net::reactor::{Event, Reactor};
 
 use crate::clock::now_ns;
-use crate::node::mailbox::{MailSender, Mailbox, ProposalsWake};
+use crate::node::mailbox::{MailSender, Mailbox};
 use crate::platform::uring::Executor;
+use crate::shard::driver::ProposalsWake;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 

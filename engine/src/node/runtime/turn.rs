@@ -1,4 +1,4 @@
-//! The turn: one iteration of a shard's event loop, and the ticks that trigger it.
+//! The turn: one iteration of a shard's event loop, and the I/O that results.
 
 use std::rc::Rc;
 
@@ -9,15 +9,25 @@ use super::disk::on_disk;
 use crate::clock::now_ns;
 use crate::data_dir::pins::CursorUpdate;
 use crate::node::dialers::DialerEvent;
-use crate::node::mailbox::{Mail, ProposalsWake};
+use crate::node::mailbox::Mail;
 use crate::node::registration::RegistrarMessage;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
+use crate::shard::driver::Output;
+use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
 use crate::shard::request::Notice;
 
 /// A write that completes at once is processed in the same turn. With a single voter and a producer, each such write
 /// leads to another, so without a limit the turn would starve the mailbox, the sockets and the ticks.
 const WRITES_PER_TURN_MAX: usize = 4;
+
+/// Outputs that wait for a later step of the turn. The buffers are reused.
+#[derive(Default)]
+pub(super) struct Outputs {
+    disk: Vec<DiskOp>,
+    datagrams: Vec<OutgoingDatagram>,
+    notices: Vec<Notice>,
+}
 
 impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
@@ -32,7 +42,7 @@ impl Driver {
                 Ok(is_cut_short) => is_cut_short,
                 Err(error) => return self.finish(Err(error)),
             };
-            if is_cut_short || self.shard.borrow().wants_turn() {
+            if is_cut_short || self.wake.get().at_ns == 0 {
                 self.turn.set();
                 // Let other tasks run first.
                 yield_now().await;
@@ -44,26 +54,29 @@ impl Driver {
     /// on this thread would otherwise wait for the second half, which may block on a write.
     fn complete_early(&self) -> bool {
         let mut shard = self.shard.borrow_mut();
-        shard.cx.now_ns = now_ns();
+        shard.set_now(now_ns());
         // The full event loop turn will report any failure.
-        shard.complete().is_ok() && shard.writes.has_completed()
+        shard.complete().is_ok() && shard.has_completed()
     }
 
     /// Returns whether the turn ended at [`WRITES_PER_TURN_MAX`], with work left.
     fn run_turn(&self) -> Result<bool, String> {
         let mut shard = self.shard.borrow_mut();
         let mut disk = self.disk();
+        let outputs = &mut *self.outputs.borrow_mut();
         let mut done = Vec::new();
         let mut writes = 0;
         while writes < WRITES_PER_TURN_MAX {
-            shard.cx.now_ns = now_ns();
+            shard.set_now(now_ns());
             if let Err(reason) = shard.complete() {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }
-            self.send_jobs(&mut shard);
+            // The apply threads can work while the shard flushes.
+            self.route_outputs(&mut shard, outputs);
             shard.flush(now_ns());
-            if shard.cx.started
+            self.route_outputs(&mut shard, outputs);
+            if shard.is_wal_open()
                 && let Some(opened) = self.opened.take()
             {
                 opened().map_err(|error| format!("cannot persist that the log is open: {error}"))?;
@@ -71,33 +84,26 @@ impl Driver {
                     let _ = ready.send(Ok(()));
                 }
             }
+            self.send_datagrams(&shard, &mut outputs.datagrams);
             // The network path is longer, so send first, unless a large write can overlap with encryption.
-            if self.tls.is_some() && shard.storage.disk_ops().iter().any(is_long_write) {
-                shard.storage.disk_ops().drain(..).for_each(|op| disk.submit(op));
+            if self.tls.is_some() && outputs.disk.iter().any(is_long_write) {
+                outputs.disk.drain(..).for_each(|op| disk.submit(op));
             }
             self.send_all(&mut shard);
-            shard.storage.disk_ops().drain(..).for_each(|op| disk.submit(op));
+            outputs.disk.drain(..).for_each(|op| disk.submit(op));
             disk.poll(&mut done);
             if done.is_empty() {
                 break;
             }
-            shard.cx.now_ns = now_ns();
+            shard.set_now(now_ns());
             for done in done.drain(..) {
                 on_disk(&mut shard, done)?;
             }
             writes += 1;
         }
-        shard.catch_up.store_ops().drain(..).for_each(|op| self.checkpoint_thread.submit(op));
-        self.ticks.borrow_mut().need(shard.next_tick_ns());
-        let notices = std::mem::take(&mut shard.cx.notices);
-        for (group, name, index) in shard.catalog.take_cursor_updates() {
-            self.pins.queue_update(CursorUpdate { group, name, index, reply: Box::new(drop) });
-        }
-        for (node, needed) in shard.peers.take_needed_changes() {
-            (self.peers)(node, DialerEvent::Needed(shard.cx.shard, needed));
-        }
+        self.wake.set(shard.next_wake());
         let stop_by = self.stop_by_ns.get();
-        if stop_by > 0 && (shard.is_drained() || shard.cx.now_ns >= stop_by) {
+        if stop_by > 0 && (shard.is_drained() || now_ns() >= stop_by) {
             shard.resign_all();
             shard.complete()?;
             shard.flush(now_ns());
@@ -106,7 +112,7 @@ impl Driver {
         }
         drop(disk);
         drop(shard);
-        for notice in notices {
+        for notice in outputs.notices.drain(..) {
             match notice {
                 Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
                 Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
@@ -118,13 +124,25 @@ impl Driver {
         Ok(writes == WRITES_PER_TURN_MAX)
     }
 
-    /// Sends jobs to the apply threads. Called before the part of an event loop turn that may block on a write.
-    fn send_jobs(&self, shard: &mut Shard) {
-        if let Some(jobs) = &*self.jobs.borrow() {
-            let number = shard.cx.shard;
+    /// Passes work to the other threads, and keeps the rest for `later`.
+    fn route_outputs(&self, shard: &mut Shard, later: &mut Outputs) {
+        let number = shard.number();
+        shard.drain_outputs(|output| match output {
             // The apply threads outlive the shards.
-            shard.applier.take_jobs().for_each(|job| drop(jobs.send((number, job))));
-        }
+            Output::Job(job) => {
+                if let Some(jobs) = &*self.jobs.borrow() {
+                    let _ = jobs.send((number, job));
+                }
+            }
+            Output::Store(op) => self.checkpoint_thread.submit(op),
+            Output::Cursor { group, name, index } => {
+                self.pins.queue_update(CursorUpdate { group, name, index, reply: Box::new(drop) });
+            }
+            Output::Needs(node, needed) => (self.peers)(node, DialerEvent::Needed(number, needed)),
+            Output::Disk(op) => later.disk.push(op),
+            Output::Datagram(datagram) => later.datagrams.push(datagram),
+            Output::Notice(notice) => later.notices.push(notice),
+        });
     }
 
     /// Posts migration messages to other shards, in order. If a mailbox is full, the rest stay queued.
@@ -141,48 +159,20 @@ impl Driver {
 
     /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
     fn persist_suspect(&self, shard: &Shard, reason: &str) {
-        if shard.storage.has_lost_votes()
+        if shard.has_lost_votes()
             && let Err(error) = (self.suspect)(reason)
         {
             tracing::error!(%error, "cannot persist that this WAL has lost votes: do not start this node again");
         }
     }
 
-    /// Ticks the shard and wakes its producers, if due. Returns the next deadline.
-    pub(super) fn tick(&self) -> u64 {
-        let now_ns = now_ns();
-        if self.ticks.borrow_mut().are_due(now_ns) {
-            self.event(|shard| {
-                shard.producers.due = true;
-                shard.tick();
-            });
+    /// Wakes the shard if its deadline has passed. Returns that deadline.
+    pub(super) fn wake_if_due(&self) -> u64 {
+        let at_ns = self.wake.get().at_ns;
+        if at_ns <= now_ns() {
+            self.event(Shard::on_wake);
         }
-        let (delay, awaited, is_any, due_ns) = {
-            let shard = self.shard.borrow();
-            (
-                shard.writes.delays_proposals(now_ns),
-                shard.writes.awaited_proposals(now_ns),
-                shard.writes.has_open_batches(),
-                shard.producers.due_ns(),
-            )
-        };
-        // No event fires when a batching delay expires.
-        let wake = match delay {
-            None => ProposalsWake::AtOnce,
-            Some(_) => awaited.try_into().map_or(ProposalsWake::Never, ProposalsWake::After),
-        };
-        let has_ended = matches!(
-            (self.proposals_wake.replace(wake), wake),
-            (ProposalsWake::After(_), ProposalsWake::AtOnce | ProposalsWake::Never)
-                | (ProposalsWake::Never, ProposalsWake::AtOnce)
-        );
-        if is_any && has_ended {
-            self.turn.set();
-        }
-        if delay.is_none() && due_ns <= now_ns {
-            self.event(|shard| shard.producers.due = true);
-        }
-        self.ticks.borrow().due_ns().min(delay.unwrap_or(due_ns))
+        at_ns
     }
 }
 

@@ -8,7 +8,7 @@ use synod_transport::datagram::DATAGRAM_BYTES_MAX;
 use synod_transport::net::datagrams::DatagramSocket;
 
 use super::Driver;
-use super::connections::Link;
+
 use crate::clock::now_ns;
 use crate::config::hosts;
 use crate::node::yielding::yield_now;
@@ -49,11 +49,11 @@ impl HeartbeatSocket {
 
 impl Driver {
     /// Sends the shard's queued datagrams without blocking.
-    pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
-        for parcel in std::mem::take(&mut shard.peers.udp().outgoing) {
+    pub(super) fn send_datagrams(&self, shard: &Shard, datagrams: &mut Vec<OutgoingDatagram>) {
+        for parcel in datagrams.drain(..) {
             if let Some(udp) = &*self.udp.borrow()
-                && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)
-                && let Some(address) = shard.cx.address_of(node).and_then(hosts::known)
+                && let Some((node, _)) = self.links.borrow().get(&parcel.connection).and_then(|link| link.peer)
+                && let Some(address) = shard.address_of(node).and_then(hosts::known)
             {
                 udp.send(address, &parcel);
             }
@@ -68,7 +68,7 @@ impl Driver {
             match udp.receive(&mut buffer).await {
                 Ok(len) => {
                     let mut shard = self.shard.borrow_mut();
-                    shard.cx.now_ns = now_ns();
+                    shard.set_now(now_ns());
                     if shard.on_datagram(&buffer[..len]) {
                         self.turn.set();
                     }

@@ -243,11 +243,6 @@ impl Writes {
         !self.forwarding.is_busy() && !groups.iter().any(|group| group.pending_work().proposals)
     }
 
-    /// Whether proposals are waiting for a WAL frame, or submissions are waiting to be sent.
-    pub(crate) fn has_open_batches(&self) -> bool {
-        !self.proposals.dirty.is_empty() || self.forwarding.wants_turn()
-    }
-
     /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
         let Proposals { refill, rounds, dirty_bytes, .. } = &self.proposals;

@@ -15,7 +15,7 @@ use crate::api::limits::APPLY_QUEUE_BYTES_MAX;
 use crate::api::outcome::NodeId;
 use crate::config::Config;
 use crate::simulation::disk::{Dice, OpId, Outcome, SimDisk};
-use crate::simulation::{SimFiles, SimJob, SimMoves, SimPlace, SimShard, SimStore, SimStoreOp};
+use crate::simulation::{SimFiles, SimJob, SimMoves, SimPlace, SimShard, SimStoreOp};
 use crate::testing::{Disk, lock};
 
 /// Nanoseconds per millisecond.
@@ -61,7 +61,6 @@ struct Node {
 
 struct Process {
     shard: SimShard,
-    store: SimStore,
     store_ops: VecDeque<SimStoreOp>,
     is_turn_due: bool,
     /// The planned crash.
@@ -239,7 +238,7 @@ impl World {
                 self.crash_within(STORE_NS_MAX, node, Crash::PowerCut);
             }
         }
-        for done in self.process(node).expect("it is up").store.carry_out([op]) {
+        for done in self.process(node).expect("it is up").shard.run_store([op]) {
             self.with_shard(node, |shard| shard.on_store(done));
         }
     }
@@ -263,23 +262,17 @@ impl World {
             pull_bytes: 256 << 10,
             moves: SimMoves::new(&node.config),
         };
-        let mut store =
-            SimStore::open(&node.config, Box::new(node.checkpoints.clone())).expect("these files never fail");
         let machines = watched::factory(&self.checker, id, &node.disk);
-        let (mut shard, recovery) =
-            match SimShard::recover(&node.config, place, &mut node.log, &mut store, Some(&machines)) {
+        let (mut shard, _) =
+            match SimShard::recover(&node.config, place, &mut node.log, &node.checkpoints, Some(&machines)) {
                 Ok(recovered) => recovered,
                 Err(reason) => return self.checker().fail(Check::Error, format!("node {id} does not start: {reason}")),
             };
-        if let Some(tail) = recovery.tail_generation() {
-            node.log.flush_tail(tail).expect("recovery has read this segment");
-        }
-        node.log.open();
         if self.has_apply_threads {
             shard.use_apply_threads(APPLY_QUEUE_BYTES_MAX);
         }
         node.boot += 1;
-        node.process = Some(Process { shard, store, store_ops: VecDeque::new(), is_turn_due: false, crash: None });
+        node.process = Some(Process { shard, store_ops: VecDeque::new(), is_turn_due: false, crash: None });
         self.with_shard(id, |shard| shard.start(2));
         self.schedule_within(TICK_NS, id, Event::Tick);
     }
@@ -298,7 +291,7 @@ impl World {
         let is_power_cut = process.crash == Some(Crash::PowerCut);
         // Capture the disk before the state machine is dropped, since dropping may write and sync.
         node.disk = node.disk.after_crash(is_power_cut.then_some(&mut self.dice));
-        node.checkpoints.end(is_power_cut, &mut self.dice);
+        process.shard.crash([], is_power_cut, &mut self.dice);
         let mut checker = lock(&self.checker);
         if is_power_cut {
             node.log.crash(&mut self.dice);

@@ -1,0 +1,263 @@
+//! The shard's interface to its drivers: the runtime and the simulators. They cannot reach the shard's parts.
+//!
+//! A driver repeats these steps:
+//!
+//! 1. [`Shard::set_now`], then any events: the `on_*` methods.
+//! 2. A turn: [`Shard::complete`] and [`Shard::flush`].
+//! 3. [`Shard::drain_outputs`] and [`Shard::flush_outboxes`].
+//! 4. It sleeps until the next event, or until [`Shard::next_wake`], which is the event [`Shard::on_wake`].
+//!
+//! Invariant: the shard decides every deadline, so the simulators run the same timing logic as production.
+
+#[cfg(feature = "simulation")]
+pub(crate) mod probe;
+
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+
+use synod_transport::tls::Access;
+use synod_wal::ops::DiskOp;
+
+use super::Shard;
+use super::apply::delivery::ApplyScheduler;
+use super::apply::job::ApplyJob;
+use super::catalog::migration::MetaWriter;
+use super::context::events::OnEvent;
+use super::peers::peer::PeerOutbox;
+use super::peers::udp_heartbeats::{OutgoingDatagram, TokenGenerator};
+use super::request::Notice;
+use super::storage::formats::RecordFormat;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::api::shard_map::{ShardOf, Target};
+use crate::checkpoint::StoreOp;
+use crate::client::log_requests::ShardStatistics;
+use crate::client::message::Response;
+use crate::config::Config;
+use crate::state::large::LargeBudget;
+
+/// The tick interval while work is in progress. It drives timeouts.
+const BUSY_TICK_NS: u64 = 5_000_000;
+/// The longest interval between ticks.
+const IDLE_TICK_NS: u64 = 100_000_000;
+
+/// Work for the driver, other than bytes for a connection.
+pub(crate) enum Output {
+    /// For an apply thread. The job returns through [`Shard::on_apply_done`].
+    Job(ApplyJob),
+    /// For the WAL's disk, which responds through [`Shard::on_disk`].
+    Disk(DiskOp),
+    /// For the checkpoint store, which responds through [`Shard::on_store`].
+    Store(StoreOp),
+    Datagram(OutgoingDatagram),
+    /// Persist a reader's cursor, or delete the cursor if `index` is `None`.
+    Cursor {
+        group: GroupId,
+        name: String,
+        index: Option<u64>,
+    },
+    /// Whether the shard needs connections to a node.
+    Needs(NodeId, bool),
+    Notice(Notice),
+}
+
+/// When a shard must run again if no event arrives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Wake {
+    /// 0 if work was deferred for fairness, and needs another turn at once.
+    pub(crate) at_ns: u64,
+    pub(crate) proposals: ProposalsWake,
+}
+
+/// When proposals wake a sleeping shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ProposalsWake {
+    AtOnce,
+    /// Once this many have arrived.
+    After(NonZeroU32),
+    /// Proposals would only wait for the replication round in flight.
+    Never,
+}
+
+/// Setup, before [`Shard::start`].
+impl Shard {
+    /// Connects the shard to the state that all shards of the node share.
+    pub(crate) fn join_node(&mut self, listener: Option<OnEvent>, large: LargeBudget, write_meta: MetaWriter) {
+        self.cx.listener = listener;
+        self.writes.share_large_budget(large);
+        self.catalog.set_meta_writer(write_meta);
+    }
+
+    /// Sets how the data directory records a format, and records the formats of the recovered state: the node may have
+    /// crashed between storing a peer's checkpoint and restoring it.
+    pub(crate) fn record_formats_with(&mut self, record: RecordFormat) {
+        self.storage.set_format_recorder(record);
+        self.groups.iter().for_each(|group| self.storage.require_formats_of_state(group, &mut self.cx));
+    }
+
+    pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {
+        self.applier.configure(scheduler);
+    }
+
+    pub(crate) fn open_udp(&mut self, port: u16, new_token: TokenGenerator) {
+        self.peers.udp().open(port, new_token);
+    }
+}
+
+/// Time.
+impl Shard {
+    pub(crate) fn set_now(&mut self, now_ns: u64) {
+        self.cx.now_ns = now_ns;
+    }
+
+    /// The next tick, the end of a batching delay, or a producer's deadline. Valid from a turn until the next event.
+    pub(crate) fn next_wake(&self) -> Wake {
+        let now_ns = self.cx.now_ns;
+        if self.applier.reassembly().has_more_work() || self.writes.wants_turn(now_ns) {
+            return Wake { at_ns: 0, proposals: ProposalsWake::AtOnce };
+        }
+        let (due_ns, proposals) = match self.writes.delays_proposals(now_ns) {
+            // A producer's entries would only wait.
+            Some(until_ns) => {
+                let awaited = NonZeroU32::new(self.writes.awaited_proposals(now_ns));
+                (until_ns, awaited.map_or(ProposalsWake::Never, ProposalsWake::After))
+            }
+            None => (self.producers.due_ns().max(now_ns), ProposalsWake::AtOnce),
+        };
+        Wake { at_ns: due_ns.min(self.tick_due_ns()), proposals }
+    }
+
+    /// The time of [`Shard::next_wake`] has come.
+    pub(crate) fn on_wake(&mut self) {
+        self.producers.due |= self.producers.due_ns() <= self.cx.now_ns;
+        if self.tick_due_ns() <= self.cx.now_ns {
+            self.tick();
+        }
+    }
+
+    fn tick_due_ns(&self) -> u64 {
+        self.next_tick_ns().clamp(self.ticked_ns + BUSY_TICK_NS, self.ticked_ns + IDLE_TICK_NS)
+    }
+}
+
+/// Outputs.
+impl Shard {
+    /// Passes all new work to the driver. Outputs of one kind keep their order.
+    pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
+        self.applier.take_jobs().for_each(|job| take(Output::Job(job)));
+        self.storage.disk_ops().drain(..).for_each(|op| take(Output::Disk(op)));
+        self.catch_up.store_ops().drain(..).for_each(|op| take(Output::Store(op)));
+        self.peers.udp().outgoing.drain(..).for_each(|datagram| take(Output::Datagram(datagram)));
+        self.catalog.take_cursor_updates().for_each(|(group, name, index)| take(Output::Cursor { group, name, index }));
+        self.peers.take_needed_changes().into_iter().for_each(|(node, needs)| take(Output::Needs(node, needs)));
+        self.cx.notices.drain(..).for_each(|notice| take(Output::Notice(notice)));
+    }
+
+    /// Calls `send` for each connection that may have new bytes to send.
+    pub(crate) fn flush_outboxes(&mut self, mut send: impl FnMut(u64, &mut PeerOutbox)) {
+        for peer in self.peers.iter_mut() {
+            if let Some(connection) = peer.connection {
+                send(connection, &mut peer.outbox);
+            }
+        }
+        for connection in std::mem::take(&mut self.clients.ready) {
+            if let Some(outbox) = self.clients.outbox(connection) {
+                send(connection, outbox);
+            }
+        }
+    }
+
+    /// The outbox of a connection to a peer or a client.
+    pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut PeerOutbox> {
+        if let Some(peer) = self.peers.iter_mut().find(|p| p.connection == Some(connection)) {
+            return Some(&mut peer.outbox);
+        }
+        self.clients.outbox(connection)
+    }
+}
+
+/// Events that concern a single part.
+impl Shard {
+    /// Returns false if the shard has too many clients.
+    pub(crate) fn on_client_connected(&mut self, connection: u64, access: Option<Access>) -> bool {
+        self.clients.add(connection, access)
+    }
+
+    /// A connection's send buffer has room again.
+    pub(crate) fn on_writable(&mut self, connection: u64) {
+        self.clients.ready.push(connection);
+    }
+
+    /// A connection has closed. Returns the reason, if the shard had asked to close it.
+    pub(crate) fn on_closed(&mut self, connection: u64) -> Option<&'static str> {
+        let reason = self.peers.peer_by_connection(connection).and_then(|peer| self.peers[peer].close_reason.take());
+        self.disconnected(connection);
+        reason
+    }
+
+    /// The response to a client's request that [`Notice::Forward`] has routed.
+    pub(crate) fn on_response(&mut self, connection: u64, request: u64, response: Response) {
+        self.clients.respond(connection, request, response, &mut self.cx);
+    }
+
+    pub(crate) fn on_free_space(&mut self, bytes: u64) {
+        self.storage.on_free_space(bytes, &self.cx);
+    }
+
+    /// Another thread has work for the producers.
+    pub(crate) fn on_producers_woken(&mut self) {
+        self.producers.due = true;
+    }
+
+    /// The host may have been paused, so the leases are void.
+    pub(crate) fn on_host_paused(&mut self) {
+        self.peers.discard_lease_grants(&self.cx);
+    }
+
+    /// A helper thread has failed, which stops the shard.
+    pub(crate) fn on_failure(&mut self, reason: String) {
+        self.cx.fail(reason);
+    }
+}
+
+/// Queries.
+impl Shard {
+    pub(crate) fn number(&self) -> usize {
+        self.cx.shard
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.cx.config
+    }
+
+    /// The shard of this node that serves a target.
+    pub(crate) fn shard_for(&self, target: Target) -> usize {
+        self.cx.placement.shard_for(target)
+    }
+
+    /// Another node's listen address.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.cx.address_of(node)
+    }
+
+    pub(crate) fn connection_to(&self, node: NodeId, shard: ShardOf) -> Option<u64> {
+        self.peers.peers_on(node).find(|peer| peer.shard == Some(shard))?.connection
+    }
+
+    pub(crate) fn is_wal_open(&self) -> bool {
+        self.cx.started
+    }
+
+    /// Whether a peer has shown that the WAL has lost votes.
+    pub(crate) fn has_lost_votes(&self) -> bool {
+        self.storage.has_lost_votes()
+    }
+
+    /// Whether this turn has committed a proposal of this shard.
+    pub(crate) fn has_completed(&self) -> bool {
+        self.writes.has_completed()
+    }
+
+    pub(crate) fn statistics(&self) -> ShardStatistics {
+        ShardStatistics::new(&self.cx.phases, &self.cx.config)
+    }
+}

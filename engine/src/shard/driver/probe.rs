@@ -1,0 +1,44 @@
+//! The simulators' access to a shard: checkers read its state, and a few switches reach rare code paths.
+
+use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
+use crate::shard::Shard;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::leadership::Leadership;
+use crate::shard::peers::Peers;
+use crate::shard::peers::peer::PeerOutbox;
+use crate::shard::storage::Storage;
+use crate::state::group_idx::GroupIdx;
+
+/// A read-only view of a shard.
+pub(crate) struct Probe<'a> {
+    pub(crate) cx: &'a Context,
+    pub(crate) groups: &'a Groups,
+    pub(crate) peers: &'a Peers,
+    pub(crate) storage: &'a Storage,
+    pub(crate) leadership: &'a Leadership,
+}
+
+impl Shard {
+    pub(crate) fn probe(&self) -> Probe<'_> {
+        let Self { cx, groups, peers, storage, leadership, .. } = self;
+        Probe { cx, groups, peers, storage, leadership }
+    }
+
+    /// Enables the code paths for thousands of groups.
+    pub(crate) fn crowd(&mut self) {
+        self.leadership.force_many_groups();
+        self.groups.prefetch_min = 0;
+    }
+
+    /// Lowers the limits on elections and outboxes.
+    pub(crate) fn tighten(&mut self) {
+        self.leadership.limit_elections(1);
+        self.peers.iter_mut().for_each(|peer| peer.outbox = PeerOutbox::new(PEER_OUTBOX_BYTES_MAX / 2));
+    }
+
+    /// Corrupts a group's chained checksum, as a memory fault would.
+    pub(crate) fn spoil_chain(&mut self, idx: GroupIdx) {
+        self.groups[idx].apply.chain ^= 1;
+    }
+}
