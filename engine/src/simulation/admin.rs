@@ -9,7 +9,7 @@ use crate::shard::request::ShardRequest;
 impl SimShard {
     /// The metrics of a running node that has only this shard. [`Metrics::unready`] decides its readiness.
     pub fn metrics(&self) -> Metrics {
-        let (witness, shards) = (self.shard.cx.is_witness(), vec![self.shard.metrics(true)]);
+        let (witness, shards) = (self.shard.probe().cx.is_witness(), vec![self.shard.metrics(true)]);
         Metrics { stage: Stage::Running, witness, shards, ..Metrics::default() }
     }
 
