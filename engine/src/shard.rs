@@ -310,6 +310,7 @@ impl Shard {
         self.announce_commits();
         self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
         self.storage.evict_out_of_order(&mut self.groups);
+        self.leadership.watch_machines(&self.cx, &mut self.groups, &mut self.peers);
         self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
         self.scan_retention();
         self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
@@ -440,6 +441,9 @@ impl Shard {
             UDP_OFFER => self.peers.on_udp_offer(peer, body),
             wire::read_index::ROUND..=wire::read_index::READ_INDEX_RESPONSE => {
                 self.on_read_index_message(peer, kind, body)
+            }
+            wire::read_index::APPLY_DELAYS => {
+                self.leadership.on_apply_delays(self.peers[peer].node, body, &self.cx, &self.groups)
             }
             wire::registrations::REGISTRATIONS => self.peers.on_registrations(body, &mut self.cx),
             wire::placement::PLACEMENT => self.on_placement(peer, body),

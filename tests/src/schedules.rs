@@ -19,6 +19,7 @@ mod on_demand;
 mod request_ids;
 mod slow_disks;
 mod space;
+mod stalled_machines;
 mod stops;
 mod transfers;
 mod voters;
@@ -58,6 +59,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,
             space::SCHEDULES,
+            stalled_machines::SCHEDULES,
             stops::SCHEDULES,
         ])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])

@@ -211,6 +211,12 @@ bugs! {
     DisksAreJudgedAlone,
     /// Leadership returns to the preferred node while its disk is slow.
     GroupsReturnToSlowDisks,
+    /// A leader keeps its leadership although only its own state machine has stalled.
+    StalledMachinesKeepTheLead,
+    /// A leader with a slow state machine transfers its leadership although the other state machines are no faster.
+    MachinesAreJudgedAlone,
+    /// Leadership returns to a node whose state machine has stalled.
+    GroupsReturnToStalledMachines,
     /// A node stops without transferring its leaderships.
     StopsKeepTheLead,
     /// A voter stops while proposals in flight need its vote.

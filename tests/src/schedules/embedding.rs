@@ -48,7 +48,7 @@ fn a_blocked_machine_holds_up_only_its_own_outcomes() {
     let (blocked, neighbour) = (world.propose_in(1, 0, b"a"), world.propose_in(2, 0, b"b"));
     world.run(1);
     assert!(matches!(*neighbour.lock().unwrap(), Some(Ok(_))));
-    world.run(3000);
+    world.run(1500);
     assert!(is_open(&blocked), "an entry is reported before it is applied");
     assert_eq!((world.info(0).epoch, world.machine_index(1)), (epoch, 1));
     world.nodes[0].blocked.clear();
@@ -112,7 +112,7 @@ fn the_log_stays_for_a_blocked_machine() {
 
 fn proposals_wait_for_a_machine_that_prepares_them_but_not_for_ever() {
     let mut world = cluster(Kind::InMemory, true);
-    world.nodes[0].blocked = vec![1];
+    world.nodes.iter_mut().for_each(|node| node.blocked = vec![1]);
     world.propose(0);
     world.run(1);
     let late = world.propose(0);

@@ -10,6 +10,7 @@ const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
 const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
+const APPLY_DELAYS: u64 = 1 << 39;
 const REFUSALS_SHIFT: u32 = 40;
 const UNREACHABLE_SHIFT: u32 = 44;
 
@@ -59,6 +60,8 @@ pub(crate) struct Condition {
     pub(crate) unreachable: NodeFilter,
     /// The sender accepts [forwarding](super::forwarding) frames.
     pub(crate) forwarding: bool,
+    /// The sender sends and accepts [reports of apply delays](super::read_index::APPLY_DELAYS).
+    pub(crate) apply_delays: bool,
 }
 
 impl Condition {
@@ -78,6 +81,7 @@ impl Condition {
             | flag(self.leaving, LEAVING)
             | flag(self.releases, RELEASES)
             | flag(self.forwarding, FORWARDING)
+            | flag(self.apply_delays, APPLY_DELAYS)
     }
 
     /// Returns `None` for an earlier release's value. Unknown bits are ignored, so that later releases can use them.
@@ -97,6 +101,7 @@ impl Condition {
             refusals,
             unreachable: NodeFilter((number >> UNREACHABLE_SHIFT) as u16),
             forwarding: has(FORWARDING),
+            apply_delays: has(APPLY_DELAYS),
         })
     }
 }
@@ -110,6 +115,7 @@ mod tests {
         let golden = [
             (Condition::default(), 0x8000_0000_0000_0000),
             (Condition { unreachable: NodeFilter::from_iter([1, 31]), ..Condition::default() }, 0x8800_2000_0000_0000),
+            (Condition { apply_delays: true, ..Condition::default() }, 0x8000_0080_0000_0000),
             (
                 Condition {
                     sync_us: 7,
@@ -119,6 +125,7 @@ mod tests {
                     refusals: 1,
                     unreachable: NodeFilter::default(),
                     forwarding: false,
+                    apply_delays: false,
                 },
                 0x8000_0105_0000_0007,
             ),
@@ -131,6 +138,7 @@ mod tests {
                     refusals: 2,
                     unreachable: NodeFilter::default(),
                     forwarding: true,
+                    apply_delays: false,
                 },
                 0x8000_021a_ffff_ffff,
             ),

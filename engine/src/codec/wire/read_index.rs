@@ -1,5 +1,5 @@
 //! ReadIndex messages, batched over many groups: a leader's confirmation round, a follower's ReadIndex request, and the
-//! response to each. All four share one layout; see `docs/internals/wire_format.md`.
+//! response to each. They share one layout with reports of apply delays; see `docs/internals/wire_format.md`.
 
 use synod_core::Ballot;
 
@@ -13,6 +13,9 @@ pub(crate) const ROUND_RESPONSE: u8 = 41;
 pub(crate) const READ_INDEX: u8 = 42;
 /// Wire frame kind: the leader's read indexes.
 pub(crate) const READ_INDEX_RESPONSE: u8 = 43;
+/// Wire frame kind: a replica's long apply delays, in nanoseconds. Sent only to peers whose
+/// [condition](super::condition) advertises support.
+pub(crate) const APPLY_DELAYS: u8 = 44;
 
 /// The maximum entries per frame. The rest wait for the next turn.
 pub(crate) const LIST_ENTRIES_MAX: usize = 16 << 10;

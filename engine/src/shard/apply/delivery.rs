@@ -188,6 +188,11 @@ impl Group {
         self.delivery.queue.as_deref().is_some_and(ApplyQueue::has_job)
     }
 
+    /// A number that tells the group's apply job in flight from its other jobs.
+    pub(crate) fn job_in_flight(&self) -> Option<u64> {
+        self.delivery.queue.as_deref().filter(|queue| queue.has_job()).map(ApplyQueue::last_job)
+    }
+
     /// Whether the state machine is in an apply job or has queued work.
     pub(crate) fn is_machine_busy(&self) -> bool {
         self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_busy)

@@ -1,5 +1,5 @@
-//! Leadership transfer: on request, back to a recovered preferred leader, or because this shard [should not
-//! lead](evacuation).
+//! Leadership transfer: on request, back to a recovered preferred leader, because this shard [should not
+//! lead](evacuation), or because the group's [state machine has stalled](stalled_machines).
 //!
 //! Once the target keeps up, the leader pauses proposals, which queue in the group's open batches. When the target has
 //! acknowledged every slot and all are chosen, the leader gives up its lease and tells the target to campaign at once
@@ -15,6 +15,7 @@
 pub(crate) mod evacuation;
 pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
+pub(crate) mod stalled_machines;
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message, Slot};
@@ -39,6 +40,7 @@ use crate::state::payload::Payload;
 use evacuation::Evacuation;
 use shutdown::Leaving;
 use slow_disk::SlowDiskDetector;
+use stalled_machines::ApplyDelays;
 
 /// A transfer's target keeps up if it acknowledges all outstanding slots within this time. Proposals pause as long.
 const KEEPS_UP_NS: u64 = 500_000_000;
@@ -94,6 +96,7 @@ pub(crate) struct LeaderTransfers {
     /// Whether the last round of transfers reached `failback_limit`.
     failback_full: bool,
     disk: SlowDiskDetector,
+    apply_delays: ApplyDelays,
     evacuation: Evacuation,
     leaving: Option<Leaving>,
     /// When the latest shutdown announcement of a peer expires.
@@ -109,6 +112,7 @@ impl Default for LeaderTransfers {
             failback_limit: FAILBACK_GROUPS_MIN,
             failback_full: false,
             disk: SlowDiskDetector::default(),
+            apply_delays: ApplyDelays::default(),
             evacuation: Evacuation::default(),
             leaving: None,
             peers_leave_until_ns: 0,
@@ -210,6 +214,7 @@ impl Leadership {
             refusals,
             unreachable: peers.unreachable(cx),
             forwarding: true,
+            apply_delays: true,
         }
     }
 
@@ -293,6 +298,7 @@ impl Leadership {
             let is_pinned = transferred_here == Some(peers.boot_of(preferred));
             if !is_pinned
                 && can_take_over(group, preferred, cx, peers)
+                && !self.transfers.apply_delays.is_slower(group, preferred, cx)
                 && self.begin_transfer(*idx, preferred, FAILBACK_TIMEOUT_NS, cx, groups, peers) == Ok(true)
             {
                 mark(Mark::GroupGoesHome);

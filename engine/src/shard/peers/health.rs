@@ -61,6 +61,10 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.forwarding)
     }
 
+    pub(crate) fn reports_apply_delays(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.apply_delays)
+    }
+
     pub(crate) fn is_leaving(&self) -> bool {
         self.condition.is_some_and(|condition| condition.leaving)
     }

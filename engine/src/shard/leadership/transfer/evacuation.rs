@@ -8,7 +8,6 @@ use synod_core::planted::{Bug, is};
 use super::FAILBACK_LAG_MAX;
 use crate::codec::wire::condition::DiskSpeed;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
 use crate::shard::leadership::heartbeats::HEARTBEAT_NS;
@@ -59,7 +58,7 @@ impl Leadership {
         let mut is_done = false;
         if self.transfers.evacuation.queue.is_empty() && cx.now_ns >= self.transfers.evacuation.sweep_ns {
             let leads = |idx: &GroupIdx| groups[*idx].replica.leads() && !groups[*idx].is_vacant();
-            let has_successor = |idx: &GroupIdx| self.successor(&groups[*idx], cx, peers).is_some();
+            let has_successor = |idx: &GroupIdx| self.successor(*idx, groups, cx, peers).is_some();
             let queue: Vec<GroupIdx> = groups.indexes().filter(leads).filter(has_successor).collect();
             is_done = queue.is_empty() && !self.transfers.is_busy();
             let sweep_ns =
@@ -69,21 +68,27 @@ impl Leadership {
         while self.transfers.groups.len() < TRANSFERS_MAX
             && let Some(idx) = self.transfers.evacuation.queue.pop()
         {
-            if !groups[idx].is_vacant()
-                && !groups[idx].frozen
-                && let Some(peer) = self.successor(&groups[idx], cx, peers)
-            {
-                let timeout_ns = TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers);
-                // The next scan retries a group that is already in a transfer or does not accept proposals yet.
-                let _ = self.begin_transfer(idx, peers[peer].node, timeout_ns, cx, groups, peers);
-            }
+            self.transfer_to_successor(idx, cx, groups, peers);
         }
         is_done
     }
 
+    /// Starts a group's transfer, if it has a successor and not too many transfers are in progress.
+    pub(super) fn transfer_to_successor(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups, peers: &Peers) {
+        if self.transfers.groups.len() < TRANSFERS_MAX
+            && !groups[idx].is_vacant()
+            && !groups[idx].frozen
+            && let Some(peer) = self.successor(idx, groups, cx, peers)
+        {
+            let timeout_ns = TRANSFER_TIMEOUT_NS + self.election_sync_ns(&groups[idx], peers);
+            // The next scan retries a group that is already in a transfer or does not accept proposals yet.
+            let _ = self.begin_transfer(idx, peers[peer].node, timeout_ns, cx, groups, peers);
+        }
+    }
+
     /// The best transfer target for a group, if any peer would be a better leader than this shard.
-    fn successor(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<usize> {
-        let now_ns = cx.now_ns;
+    fn successor(&self, idx: GroupIdx, groups: &Groups, cx: &Context, peers: &Peers) -> Option<usize> {
+        let (group, delays, now_ns) = (&groups[idx], &self.transfers.apply_delays, cx.now_ns);
         let configuration = group.replica.configuration();
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
         let needed = group.replica.quorums().phase_2;
@@ -97,8 +102,13 @@ impl Leadership {
         };
         let is_eligible = |peer_idx: &usize| {
             let peer = &peers[*peer_idx];
-            let is_faster = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
+            let has_faster_disk = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
                 && (peer.fitness.disk() == DiskSpeed::Normal || is(Bug::DisksAreJudgedAlone));
+            // A slow disk is better than a stalled state machine.
+            let is_faster = match delays.stalled_ns(idx, group, cx) {
+                Some(stalled_ns) => delays.outpaces(group, peer, stalled_ns),
+                None => has_faster_disk && !delays.is_slower(group, peer.node, cx),
+            };
             !peers.replica_of(group, *peer_idx).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
         };
         let rank = |peer_idx: &usize| {
@@ -116,6 +126,7 @@ impl Leadership {
                 peer.disk_full,
                 is_quiet,
                 peers.reaches_fewer_voters(group, *peer_idx, cx),
+                delays.is_slower(group, peer.node, cx),
                 penalty_ns,
                 lags(*peer_idx),
                 is_slow,
