@@ -82,6 +82,10 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node keeps redirecting clients after transferring leadership. A request that hits a closing connection
 /// has an unknown outcome.
 const REDIRECT_TIME: Duration = Duration::from_millis(50);
+/// How long a stopping node waits for its state machines.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer a stopping node waits for its other threads.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The DNS timeout for this node's own address, or that of a node being registered.
 const DNS_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -166,7 +170,7 @@ pub struct Node {
     event_logger: EventLogger,
     server: Option<Server>,
     /// Released last, since another process may then use the data directory.
-    _lock: DataDirLock,
+    lock: Option<DataDirLock>,
 }
 
 /// The state shared by the node's threads.
@@ -192,6 +196,8 @@ struct Shared {
     pins: Arc<Pins>,
     /// The disconnected peers: since when, and why.
     away: Mutex<BTreeMap<NodeId, (u64, String)>>,
+    /// The addresses that peers advertise, where they differ from those in `members`.
+    advertised: Mutex<BTreeMap<NodeId, dialing::Advertised>>,
     /// The recently logged reasons for rejecting connections.
     refusals: LogDedup,
     /// The number of rejected connections.
@@ -350,6 +356,7 @@ impl Node {
             placement: Arc::new(placement),
             pins: Arc::new(Pins::open(&config.dir)),
             away: Mutex::default(),
+            advertised: Mutex::default(),
             refusals: LogDedup::default(),
             refused: AtomicU64::new(0),
             overdue: Mutex::default(),
@@ -388,7 +395,7 @@ impl Node {
             watch: None,
             event_logger: EventLogger::start(),
             server: None,
-            _lock: lock,
+            lock: Some(lock),
             shared: Arc::clone(&shared),
         };
         // A shard may need the watchdog before its WAL is open: see `MailSender::rescue`.
@@ -544,15 +551,15 @@ impl Node {
         if self.shared.leaving.swap(true, Ordering::Relaxed) || !self.shared.started.load(Ordering::Relaxed) {
             return;
         }
+        // A shard whose thread is stuck does not notice its own timeout.
+        let deadline = Instant::now() + LEAVE_TIME_MAX;
         let (done, results) = mpsc::channel();
         for sender in &self.senders {
             let done = done.clone();
             let on_left = Box::new(move |groups| done.send(groups).unwrap_or_default());
-            sender.send_wait(Mail::Run(Box::new(move |local| local.shard.begin_leaving(on_left))));
+            sender.send_until(Mail::Run(Box::new(move |local| local.shard.begin_leaving(on_left))), Some(deadline));
         }
         drop(done);
-        // A shard whose thread is stuck does not notice its own timeout.
-        let deadline = Instant::now() + LEAVE_TIME_MAX;
         let next = || results.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
         if std::iter::from_fn(next).take(self.senders.len()).sum::<usize>() > 0 {
             std::thread::sleep(REDIRECT_TIME);
@@ -560,8 +567,10 @@ impl Node {
     }
 
     /// Stops the node gracefully. It [transfers leadership](Node::prepare_shutdown), rejects new proposals, waits up to
-    /// a second for in-flight proposals and WAL writes, resigns any remaining leadership, and closes everything. State
-    /// machines running on apply threads get 10 s to return.
+    /// a second for in-flight proposals and WAL writes, resigns any remaining leadership, and closes everything.
+    ///
+    /// State machines get 10 s to return. If one still blocks a shard, a restore or the writing of a checkpoint then,
+    /// this call returns, but the data directory stays locked until the state machine has returned.
     pub fn shutdown(mut self) {
         self.stop();
     }
@@ -584,6 +593,7 @@ impl Node {
     }
 
     fn stop(&mut self) {
+        let Some(lock) = self.lock.take() else { return };
         self.prepare_shutdown();
         self.shared.stopping.store(true, Ordering::Relaxed);
         self.watch = None;
@@ -593,17 +603,38 @@ impl Node {
         self.dialers.stop();
         self.handle.calls.stop();
         self.shared.pins.stop();
-        self.senders.iter().for_each(|sender| sender.send_wait(Mail::Stop));
-        self.shards.drain(..).for_each(|thread| drop(thread.join()));
-        self.apply_threads.take().into_iter().for_each(ApplyThreads::stop);
-        // The watchdog runs until the shards have exited.
-        self.shared.ended.store(true, Ordering::Relaxed);
-        self.registrar.stop();
+        self.stop_threads(lock);
         self.event_logger.stop();
-        self.threads.iter().for_each(|thread| thread.thread().unpark());
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
-        self.dialers.join();
         self.server = None;
+    }
+
+    /// Stops the threads that use the data directory. A state machine can block any of them, so a helper thread joins
+    /// them, and keeps the directory locked for as long as that takes.
+    fn stop_threads(&mut self, lock: DataDirLock) {
+        let (shared, dialers, senders) = (Arc::clone(&self.shared), Arc::clone(&self.dialers), self.senders.clone());
+        let (shards, threads) = (std::mem::take(&mut self.shards), std::mem::take(&mut self.threads));
+        let (apply_threads, registrar) = (self.apply_threads.take(), self.registrar.clone());
+        let (deadline, (running, ended)) = (Instant::now() + STOP_TIMEOUT, mpsc::channel::<()>());
+        let helper = spawn("synod-stop", move || {
+            let full = Vec::from_iter(senders.iter().filter(|sender| sender.send(Mail::Stop).is_err()));
+            full.into_iter().for_each(|sender| sender.send_wait(Mail::Stop));
+            shards.into_iter().for_each(|thread| drop(thread.join()));
+            apply_threads.into_iter().for_each(|threads| threads.stop(deadline));
+            // The watchdog runs until the shards have exited.
+            shared.ended.store(true, Ordering::Relaxed);
+            registrar.stop();
+            threads.iter().for_each(|thread| thread.thread().unpark());
+            threads.into_iter().for_each(|thread| drop(thread.join()));
+            dialers.join();
+            drop((lock, running));
+        });
+        match ended.recv_timeout(STOP_TIMEOUT + JOIN_TIMEOUT) {
+            Err(mpsc::RecvTimeoutError::Timeout) => tracing::error!(
+                "a state machine or a disk is blocked: the node stops without waiting, and its data directory stays \
+                 locked until the blocked call returns or the process exits"
+            ),
+            _ => drop(helper.join()),
+        }
     }
 }
 

@@ -13,8 +13,6 @@ use super::panic_text;
 use crate::shard::apply::job::ApplyJob;
 
 pub(super) const APPLY_THREADS_MAX: usize = 1024;
-/// How long a stopping node waits for running state machines.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The job queue; each job carries its shard's number. Unbounded, since a group has at most one job at a time.
 pub(crate) type JobSender = Sender<(usize, ApplyJob)>;
@@ -41,9 +39,8 @@ impl ApplyThreads {
     }
 
     /// Waits for running jobs, so that their state machines are dropped. The shards must have stopped.
-    pub(super) fn stop(self) {
+    pub(super) fn stop(self, deadline: Instant) {
         drop(self.jobs);
-        let deadline = Instant::now() + STOP_TIMEOUT;
         for (thread, group) in self.threads {
             while !thread.is_finished() && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(1));

@@ -41,6 +41,14 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node waits for a peer with a higher id to dial before it dials itself.
 const PEER_DIAL_WAIT_NS: u64 = 3_000_000_000;
 
+/// The address that a peer has given for itself when it dialed this node.
+#[derive(Clone, Copy)]
+pub(super) struct Advertised {
+    address: SocketAddr,
+    /// The peer did not respond at the address that this node has for it.
+    has_moved: bool,
+}
+
 /// The connections of all shards to one peer.
 struct Links {
     /// The peer's shard count, as last known.
@@ -198,12 +206,15 @@ impl Shared {
     /// Checks the address that a peer advertises. If this node has a different, unreachable address for the peer, its
     /// config is stale: the cluster still works, but only as long as the peer does the dialing.
     fn check_address(&self, node: NodeId, address: SocketAddr, advertised: &str) {
+        let known = || self.advertised.lock().expect("no holder panics");
+        known().remove(&node);
         let Ok(now) = hosts::parse(advertised) else { return };
         // The peer's loopback address is useless from another host.
         let is_elsewhere = hosts::is_loopback(now) && !hosts::is_loopback(address);
         if canonical(now) == canonical(address) || is_elsewhere {
             return;
         }
+        known().insert(node, Advertised { address: now, has_moved: false });
         // A node may have several addresses, and each peer may use a different one.
         let hello = client_hello(self.cluster, node, 0, self.config.shards);
         let reason = match self.dial(address, &hello, None, DIAL_TIMEOUT) {
@@ -212,6 +223,7 @@ impl Shared {
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
+        known().insert(node, Advertised { address: now, has_moved: true });
         let (address, now) = (hosts::show(address), hosts::show(now));
         if self.config.members.iter().any(|member| member.node == node) {
             tracing::warn!(
@@ -345,6 +357,23 @@ impl Shared {
         Err(DialFailure::Transient(format!("node {node} keeps restarting the handshake")))
     }
 
+    fn dial_as_caller(&self, node: NodeId, address: SocketAddr) -> Result<Socket, CallError> {
+        let unreachable = |why: &dyn std::fmt::Display| CallError::Unreachable(why.to_string());
+        let as_client = client_hello(self.cluster, node, 0, 1);
+        let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
+        match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
+            Ok((_, socket)) => Ok(socket),
+            // An earlier release hangs up on an unknown role. So does a stopping node, but that rejects clients too.
+            Err(DialError::Handshake { source: HandshakeError::Io(error), .. })
+                if error.kind() == io::ErrorKind::UnexpectedEof
+                    && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
+            {
+                Err(CallError::NeedsUpgrade)
+            }
+            Err(error) => Err(unreachable(&error)),
+        }
+    }
+
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
         let me = self.me(shard);
         let (seen_replica, wal_sequence_seen) = self.seen.of(shard, (node, peer)).unwrap_or_default();
@@ -377,21 +406,17 @@ impl Shared {
 
 impl Network for Shared {
     fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError> {
-        let unreachable = |why: &dyn std::fmt::Display| CallError::Unreachable(why.to_string());
         let address = self.address_of(node).filter(|_| node != self.config.node);
-        let address = address.ok_or_else(|| unreachable(&"it is this node, or not a member of the cluster"))?;
-        let as_client = client_hello(self.cluster, node, 0, 1);
-        let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
-        match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
-            Ok((_, socket)) => Ok(socket),
-            // An earlier release hangs up on an unknown role. So does a stopping node, but that rejects clients too.
-            Err(DialError::Handshake { source: HandshakeError::Io(error), .. })
-                if error.kind() == io::ErrorKind::UnexpectedEof
-                    && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
-            {
-                Err(CallError::NeedsUpgrade)
-            }
-            Err(error) => Err(unreachable(&error)),
+        let address =
+            address.ok_or_else(|| CallError::Unreachable("it is this node, or not a member of the cluster".into()))?;
+        let advertised = self.advertised.lock().expect("no holder panics").get(&node).copied();
+        let (first, second) = match advertised {
+            Some(advertised) if advertised.has_moved => (advertised.address, Some(address)),
+            _ => (address, advertised.map(|advertised| advertised.address)),
+        };
+        match (self.dial_as_caller(node, first), second) {
+            (Err(error @ CallError::Unreachable(_)), Some(second)) => self.dial_as_caller(node, second).or(Err(error)),
+            (dialled, _) => dialled,
         }
     }
 

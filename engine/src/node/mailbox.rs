@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use synod_transport::Socket;
@@ -322,9 +322,14 @@ impl MailSender {
     }
 
     /// Posts a message that must arrive, blocking until there is room. Gives up if the shard has stopped.
-    pub(crate) fn send_wait(&self, mut mail: Mail) {
+    pub(crate) fn send_wait(&self, mail: Mail) {
+        self.send_until(mail, None);
+    }
+
+    /// Like [`MailSender::send_wait`], but also gives up at a deadline.
+    pub(crate) fn send_until(&self, mut mail: Mail, deadline: Option<Instant>) {
         while let Err(refused) = self.send(mail) {
-            if self.is_closed() {
+            if self.is_closed() || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return;
             }
             mail = *refused;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use synod::tls::{DevAuthority, Principal};
 use synod::{Call, CallError, TlsConfig};
-use synod_sim::{Cluster, PATIENCE, wait_until};
+use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
 fn echo(call: Call) {
     let response = [&[call.from() as u8], call.request()].concat();
@@ -43,6 +43,19 @@ fn a_call_gets_its_response_or_the_reason() {
     cluster.start_node(2);
     cluster.node(2).on_call(echo);
     wait_until("the new connection", || call(2, b"x") == Ok(b"\x01x".into()));
+}
+
+#[test]
+fn a_call_reaches_a_node_at_an_address_that_only_that_node_knows() {
+    let mut cluster = Cluster::start(2, |_| ());
+    cluster.leader(1);
+    for _ in 0..2 {
+        cluster.stop_node(2);
+        cluster.configs[1].members[1].address = free_addresses(1)[0];
+        cluster.start_node(2);
+        cluster.node(2).on_call(echo);
+        wait_until("the response", || cluster.node(1).call(2, b"x".into(), PATIENCE).wait() == Ok(b"\x01x".into()));
+    }
 }
 
 #[test]
