@@ -27,7 +27,8 @@ pub(crate) mod submissions;
 pub(crate) mod texts;
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use synod_transport::hello::{Hello, Role};
 
@@ -37,8 +38,8 @@ pub use appender::{Appended, Appender};
 pub use async_client::{AsyncClient, CallError};
 pub use connector::Connector;
 use connector::refusal_in;
-use error::unexpected;
 pub use error::{ClientError, ErrorKind};
+use error::{lost, unexpected};
 use log_requests::{LogReply, LogRequest};
 use message::Response;
 pub use node_client::NodeClient;
@@ -46,6 +47,7 @@ pub use nodes::NodeInfo;
 pub use polled_client::PolledClient;
 use protocol::{ReplyV1, Request};
 use read_ahead::ReadStart;
+use retry::Deadline;
 
 /// The default timeout of a call, including retries.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,6 +60,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Client {
     cluster: Connector,
     timeout: Duration,
+    /// The deadline of the call in progress, if any: see [`Client::begin_call`].
+    call_deadline: Weak<Deadline>,
+    /// Each node's last connection failure, unless it has responded since.
+    failures: HashMap<NodeId, Instant>,
     connections: HashMap<(NodeId, u64), NodeClient>,
     leaders: HashMap<GroupId, NodeId>,
     /// The node that last accepted a placement command or located a group; it is tried first.
@@ -77,6 +83,8 @@ impl Client {
         Self {
             cluster,
             timeout: DEFAULT_TIMEOUT,
+            call_deadline: Weak::new(),
+            failures: HashMap::new(),
             connections: HashMap::new(),
             leaders: HashMap::new(),
             last_contact: None,
@@ -85,7 +93,8 @@ impl Client {
         }
     }
 
-    /// Sets the timeout of each call, including retries; 30 s by default.
+    /// Sets the timeout of each call, including retries; 30 s by default. A call may take another half second to learn
+    /// its outcome. The upload of an entry above 1 MiB may take longer, as long as it makes progress.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -105,7 +114,33 @@ impl Client {
     /// # Errors
     /// If the node is unreachable or does not respond.
     pub fn call(&mut self, node: NodeId, request: &Request, timeout: Duration) -> Result<ReplyV1, ClientError> {
-        self.with_connection(node, request.group(), timeout, |connection| connection.call(request, timeout))
+        let deadline = Deadline::after(timeout);
+        self.with_connection(node, request.group(), timeout, |connection| connection.call(request, deadline.left()))
+    }
+
+    /// Begins a call of several steps. While the returned deadline lives, it bounds all of this client's I/O, and nested
+    /// calls share it.
+    #[must_use]
+    fn begin_call(&mut self, timeout: Duration) -> Arc<Deadline> {
+        let deadline = self.call_deadline.upgrade().unwrap_or_else(|| Arc::new(Deadline::after(timeout)));
+        self.call_deadline = Arc::downgrade(&deadline);
+        deadline
+    }
+
+    fn deadline(&self) -> Deadline {
+        self.call_deadline.upgrade().map_or_else(Deadline::never, |deadline| *deadline)
+    }
+
+    /// The timeout for a node that is one of several candidates.
+    fn probe_timeout(&self) -> Duration {
+        self.deadline().share(CONNECT_TIMEOUT)
+    }
+
+    /// The cluster's nodes in the order in which to try them: those that have failed come last.
+    fn candidates(&self) -> Vec<NodeId> {
+        let mut nodes = Vec::from_iter(self.cluster.members.iter().map(|member| member.node));
+        nodes.sort_by_key(|node| self.failures.get(node));
+        nodes
     }
 
     /// Runs a closure on the connection to a group's shard on a node, connecting first if necessary.
@@ -117,24 +152,31 @@ impl Client {
         run: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
         self.sent_ahead = None;
-        let member = self.cluster.find(node)?;
-        let shard = group % self.cluster.shards.max(1) as u64;
-        let key = (node, shard);
-        if !self.connections.contains_key(&key) {
-            let limit = timeout.min(CONNECT_TIMEOUT);
-            self.connections.insert(key, self.cluster.connect(member, group, limit)?);
+        let deadline = self.deadline();
+        let member =
+            self.cluster.find_by(node, self.call_deadline.upgrade().map_or(Deadline::after(timeout), |of| *of))?;
+        if deadline.left_for_io().is_zero() {
+            return Err(lost(member, "the call has timed out"));
         }
-        let connection = self.connections.get_mut(&key).expect("it is there now");
-        let reply = run(connection);
-        if reply.is_err() {
-            self.connections.remove(&key);
-        }
+        let key = (node, group % self.cluster.shards.max(1) as u64);
+        let connect = || self.cluster.connect(member, group, timeout.min(CONNECT_TIMEOUT).min(deadline.left_for_io()));
+        let reply = self.connections.remove(&key).map_or_else(connect, Ok).and_then(|mut connection| {
+            connection.set_deadline(deadline);
+            let reply = run(&mut connection)?;
+            self.connections.insert(key, connection);
+            Ok(reply)
+        });
+        match reply {
+            Err(ClientError::Connection { .. }) => self.failures.insert(node, Instant::now()),
+            _ => self.failures.remove(&node),
+        };
         reply
     }
 
     /// Sends a [`LogRequest`] to a node and waits for the response.
     fn exchange(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
-        self.with_connection(node, request.group(), timeout, |connection| connection.call_log(request, timeout))
+        let deadline = Deadline::after(timeout);
+        self.with_connection(node, request.group(), timeout, |connection| connection.call_log(request, deadline.left()))
     }
 
     /// Like [`Client::exchange`], but any response other than a [`LogReply`] is an error.

@@ -13,7 +13,7 @@ use super::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use super::message::Response;
 use super::nodes::membership;
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
-use super::retry::{Deadline, Failure, PAUSE};
+use super::retry::{Failure, PAUSE};
 use super::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
@@ -29,14 +29,12 @@ impl Client {
         version: u64,
         change: MembershipChange,
     ) -> Result<Membership, ClientError> {
-        let mut first_leader = Some(self.leader(group)?);
+        let deadline = self.begin_call(self.timeout);
         // Whether an earlier attempt may have taken effect. The version check stops a retry from applying it twice.
         let mut lost = false;
         let unknown = || ClientError::Failed(MembershipError::Unknown.to_string());
-        let deadline = Deadline::after(self.timeout);
         deadline.retry(|_| {
-            let leader = first_leader.take().map_or_else(|| self.leader(group), Ok);
-            let (leader, _) = leader.map_err(|error| if lost { unknown() } else { error })?;
+            let (leader, _) = self.leader(group).map_err(|error| if lost { unknown() } else { error })?;
             let left = deadline.left();
             let request = Request::ChangeMembership { group, version, change, wait_ms: milliseconds(left) };
             match self.call(leader, &request, left.saturating_add(RESPONSE_TIMEOUT)) {
@@ -67,10 +65,9 @@ impl Client {
     /// If there is no leader, or the target does not take over in time.
     #[doc(alias = "transfer_leadership")]
     pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
-        let mut first_leader = Some(self.leader(group)?);
-        let deadline = Deadline::after(timeout);
+        let deadline = self.begin_call(timeout);
         deadline.retry(|_| {
-            let (leader, _) = first_leader.take().map_or_else(|| self.leader(group), Ok)?;
+            let (leader, _) = self.leader(group)?;
             let left = deadline.left();
             let request = Request::Transfer { group, to, timeout_ms: milliseconds(left) };
             match self.call(leader, &request, left.saturating_add(RESPONSE_TIMEOUT))? {
@@ -93,9 +90,9 @@ impl Client {
     /// If no leader responds in time, or the group is not dropped yet: the text says why.
     pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
         let mut dropping = Dropping { group, uid: 0, may_be_done: false };
-        let deadline = Deadline::after(self.timeout);
+        let deadline = self.begin_call(self.timeout);
         deadline.retry(|_| {
-            match self.catalog_command_with(group, deadline, |client, node, left| dropping.send(client, node, left)) {
+            match self.catalog_command_with(group, |client, node, left| dropping.send(client, node, left)) {
                 Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
                 outcome => Ok(outcome?),
             }
@@ -108,6 +105,7 @@ impl Client {
     /// If no leader responds in time, or the command is rejected: the text says why.
     #[doc(alias("migrate_group", "move_to_shard"))]
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
+        let _call = self.begin_call(self.timeout);
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
@@ -150,7 +148,7 @@ impl Client {
         group: GroupId,
         request: impl Fn(u32) -> Request,
     ) -> Result<MadeGroupV1, ClientError> {
-        self.catalog_command_with(group, Deadline::after(self.timeout), |client, node, left| {
+        self.catalog_command_with(group, |client, node, left| {
             client.call(node, &request(milliseconds(left)), left.saturating_add(RESPONSE_TIMEOUT))
         })
     }
@@ -159,21 +157,26 @@ impl Client {
     fn catalog_command_with(
         &mut self,
         group: GroupId,
-        deadline: Deadline,
         mut send: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
     ) -> Result<MadeGroupV1, ClientError> {
+        let deadline = self.begin_call(self.timeout);
         let mut last = String::from("the catalog has no leader");
         let mut lost = false;
         deadline.retry(|_| {
-            for member in self.cluster.members.clone() {
-                match send(self, member.node, deadline.left()) {
+            for node in self.candidates() {
+                // The command would wait at a frozen node for all of the remaining time.
+                if let Err(error) = self.group_info(node, group, self.probe_timeout()) {
+                    last = error.to_string();
+                    continue;
+                }
+                match send(self, node, deadline.left()) {
                     Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
                     Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Superseded => last = text,
                     Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_response(text).into()),
                     Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
-                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
-                    Ok(reply) => return Err(unexpected(member.node, &reply).into()),
+                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find_by(leader, *deadline)),
+                    Ok(reply) => return Err(unexpected(node, &reply).into()),
                     Err(error) => (lost, last) = (true, error.to_string()),
                 }
             }

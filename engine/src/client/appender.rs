@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::leaders::Search;
 use super::protocol::{RejectionV1, ReplyV1, Request};
+use super::retry::{Deadline, GRACE};
 use super::sessions::{out_of_sequence, refused};
 use super::texts::TOO_LARGE;
 use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind, NodeClient};
@@ -161,7 +162,7 @@ impl Client {
             sent: 0,
             head: sequence,
             ended: None,
-            search: Search::new(self.leaders.get(&group).copied()),
+            search: Search::new(self.leaders.get(&group).copied(), self.candidates()),
             link: None,
             window: WINDOW_BYTES,
             rtt: Duration::ZERO,
@@ -389,13 +390,18 @@ impl Appender {
         }
     }
 
+    /// When the appender times out, unless a batch is acknowledged first.
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.timeout.saturating_sub(self.clock.now() - self.progress))
+    }
+
     fn connect(&mut self) -> Result<(), ClientError> {
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
-            let member = self.cluster.find(node)?;
-            let client = self.cluster.connect(member, self.group, CONNECT_TIMEOUT)?;
+            let member = self.cluster.find_by(node, self.deadline())?;
+            let mut client = self.cluster.connect(member, self.group, self.deadline().share(CONNECT_TIMEOUT))?;
             // A node that accepts no data for this long is considered hung.
-            client.set_write_timeout(RESPONSE_TIMEOUT_BASE)?;
+            client.set_write_timeout(RESPONSE_TIMEOUT_BASE);
             self.search.leader = Some(node);
             self.link = Some((node, client));
         }
@@ -403,7 +409,9 @@ impl Appender {
     }
 
     fn send_next(&mut self) -> Result<(), ClientError> {
+        let deadline = self.deadline();
         let (_, client) = self.link.as_mut().expect("the caller has connected");
+        client.set_deadline(deadline);
         let batch = &mut self.batches[self.sent];
         if self.sent == 0 {
             self.head = batch.sequence;
@@ -437,8 +445,10 @@ impl Appender {
     /// Receives one response, if one arrives in time.
     fn receive(&mut self, limit: Duration) -> bool {
         let timeout = response_timeout(self.in_flight().map(|batch| batch.entries.bytes.len()).sum());
-        let left = (self.last_response + timeout).saturating_sub(self.clock.now());
+        let due = (self.last_response + timeout).min(self.progress.saturating_add(self.timeout.saturating_add(GRACE)));
+        let (left, deadline) = (due.saturating_sub(self.clock.now()), self.deadline());
         let Some((_, client)) = &mut self.link else { return false };
+        client.set_deadline(deadline);
         let received = if limit.is_zero() { client.receive_at_once() } else { client.receive(limit.min(left)) };
         match received {
             Ok(Some((id, reply))) => {
@@ -451,7 +461,7 @@ impl Appender {
                 self.in_flight().next().is_some()
             }
             Ok(None) => {
-                if self.last_response + timeout <= self.clock.now() {
+                if due <= self.clock.now() {
                     let error = client.failed("does not answer");
                     self.on_failure(&error);
                 }

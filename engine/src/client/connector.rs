@@ -14,9 +14,13 @@ use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
 
 use super::error::lost;
+use super::retry::Deadline;
 use super::{CONNECT_TIMEOUT, Client, ClientError, NodeClient, client_hello, member};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
+
+/// The deadline is checked after encrypting and writing this many bytes.
+const TLS_WRITE_BYTES_MAX: usize = 256 << 10;
 
 /// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
@@ -76,11 +80,18 @@ impl Connector {
     /// # Errors
     /// If no responding node knows the member.
     pub fn find(&mut self, node: NodeId) -> Result<Member, ClientError> {
+        self.find_by(node, Deadline::never())
+    }
+
+    pub(super) fn find_by(&mut self, node: NodeId, deadline: Deadline) -> Result<Member, ClientError> {
         member(self, node).or_else(|unknown| {
             let mut client = self.client();
             let found = self.members.iter().find_map(|other| {
-                let peer =
-                    client.peers(other.node, CONNECT_TIMEOUT).ok()?.into_iter().find(|peer| peer.node == node)?;
+                let peer = client
+                    .peers(other.node, deadline.share(CONNECT_TIMEOUT))
+                    .ok()?
+                    .into_iter()
+                    .find(|peer| peer.node == node)?;
                 Some(Member { node, address: hosts::parse(&peer.address).ok()? })
             });
             self.cluster.members.extend(found);
@@ -158,10 +169,16 @@ impl Stream {
         }
     }
 
-    pub(super) fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
+    /// Writes some of the bytes, and returns their number. Blocks for at most about `timeout`.
+    pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
+        let limit = |timeout: Duration| self.socket().set_write_timeout(Some(timeout.max(Duration::from_millis(1))));
         match self {
-            Self::Plain(stream) => (&**stream).write_all(bytes),
-            Self::Tls(stream) => stream.write_all(bytes),
+            Self::Plain(stream) => limit(timeout).and_then(|()| (&**stream).write(bytes)),
+            Self::Tls(stream) => {
+                // A stall takes two timeouts: the first ends in a partial write.
+                let piece = &bytes[..bytes.len().min(TLS_WRITE_BYTES_MAX)];
+                limit(timeout / 2).and_then(|()| stream.write_all(piece)).map(|()| piece.len())
+            }
         }
     }
 }

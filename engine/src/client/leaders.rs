@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::protocol::{GroupInfoV1, RejectionV1, ReplyV1};
-use super::retry::{Deadline, Failure, PAUSE};
+use super::retry::{Failure, PAUSE};
 use super::sessions::refused;
 use super::texts::TOO_LARGE;
 use super::{Client, ClientError, ErrorKind};
@@ -23,14 +23,14 @@ impl Client {
     pub fn leader(&mut self, group: GroupId) -> Result<(NodeId, GroupInfoV1), ClientError> {
         let mut last = String::from("no node leads");
         let mut missed = 0;
-        Deadline::after(self.timeout).retry(|_| {
-            let mut nodes: VecDeque<NodeId> = self.cluster.members.iter().map(|member| member.node).collect();
+        self.begin_call(self.timeout).retry(|_| {
+            let mut nodes: VecDeque<NodeId> = self.candidates().into();
             let mut queried = BTreeSet::new();
             while let Some(node) = nodes.pop_front() {
                 if !queried.insert(node) {
                     continue;
                 }
-                match self.group_info(node, group, Duration::from_secs(2)) {
+                match self.group_info(node, group, self.deadline().share(Duration::from_secs(2))) {
                     Ok(Some(found)) if found.leader == node && found.epoch > 0 => return Ok((node, found)),
                     // The leader may be missing from the cluster file.
                     Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
@@ -59,11 +59,15 @@ impl Client {
         group: GroupId,
         send: impl Fn(&mut Self, NodeId) -> Result<ReplyV1, ClientError>,
     ) -> Result<(ReplyV1, bool), ClientError> {
-        let mut search = Search::new(self.leaders.remove(&group));
+        let mut search = Search::new(self.leaders.remove(&group), self.candidates());
         let mut unknown = false;
-        Deadline::after(self.timeout).retry(|_| {
+        self.begin_call(self.timeout).retry(|_| {
             let node = search.node(&self.cluster);
             let mut pause = SEARCH_PAUSE;
+            if let Err(error) = self.with_connection(node, group, self.probe_timeout(), |_| Ok(())) {
+                search.on_failure(&error);
+                return Err(Failure::no_leader(group, &search.last, pause));
+            }
             match send(self, node) {
                 Ok(
                     reply @ (ReplyV1::Committed { .. }
@@ -109,22 +113,27 @@ impl Client {
 /// The state of a leader search: picks the next node to try, and remembers the last error.
 pub(super) struct Search {
     pub(super) leader: Option<NodeId>,
-    turn: usize,
+    /// The nodes to try while the leader is unknown, the next one first.
+    candidates: VecDeque<NodeId>,
     /// Nodes that do not know the group.
     without: BTreeSet<NodeId>,
     pub(super) last: String,
 }
 
 impl Search {
-    pub(super) fn new(leader: Option<NodeId>) -> Self {
-        Self { leader, turn: 0, without: BTreeSet::new(), last: "no node was contacted".into() }
+    pub(super) fn new(leader: Option<NodeId>, candidates: Vec<NodeId>) -> Self {
+        Self { leader, candidates: candidates.into(), without: BTreeSet::new(), last: "no node was contacted".into() }
     }
 
     pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {
-        self.leader.unwrap_or_else(|| {
-            self.turn += 1;
-            cluster.members[self.turn % cluster.members.len()].node
-        })
+        // The cluster gains members as they are discovered.
+        self.candidates.extend(cluster.members.iter().skip(self.candidates.len()).map(|member| member.node));
+        let node = self.leader.unwrap_or(self.candidates[0]);
+        if let Some(position) = self.candidates.iter().position(|other| *other == node) {
+            self.candidates.remove(position);
+            self.candidates.push_back(node);
+        }
+        node
     }
 
     /// Records that a node was unreachable or did not respond.

@@ -7,6 +7,7 @@ use super::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
 use super::read_ahead::ReadStart;
+use super::retry::GRACE;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
@@ -26,7 +27,7 @@ impl Client {
         from_index: u64,
         wait: Duration,
     ) -> Result<CommittedEntries, ClientError> {
-        self.read_within(node, group, from_index, wait, RESPONSE_TIMEOUT)
+        self.read_within(node, group, from_index, wait, self.response_timeout())
     }
 
     /// Like [`Client::read`], with a custom response timeout: fails if the node is silent for `wait` plus `answer`.
@@ -75,6 +76,7 @@ impl Client {
             let name = name_of(group);
             return Err(ClientError::Failed(format!("{name} has no entries: only a group has a retention policy")));
         }
+        let _call = self.begin_call(self.timeout);
         // Find the leader first: a follower of an older release would not redirect this request.
         let (leader, _) = self.leader(group)?;
         self.leaders.insert(group, leader);
@@ -197,7 +199,7 @@ impl Client {
     /// If the node does not respond, or trimming is blocked.
     pub fn trim(&mut self, node: NodeId, group: GroupId, before: u64, wait: Duration) -> Result<u64, ClientError> {
         let request = Request::Trim { group, before, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(RESPONSE_TIMEOUT))? {
+        match self.call(node, &request, wait.saturating_add(self.response_timeout()))? {
             ReplyV1::Trimmed { first_index } => Ok(first_index),
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
             reply => Err(unexpected(node, &reply)),
@@ -216,11 +218,16 @@ impl Client {
         wait: Duration,
     ) -> Result<u64, ClientError> {
         let request = Request::ReadPoint { group, consistency, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(RESPONSE_TIMEOUT))? {
+        match self.call(node, &request, wait.saturating_add(self.response_timeout()))? {
             ReplyV1::Point { index, .. } => Ok(index),
             ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),
             reply => Err(unexpected(node, &reply)),
         }
+    }
+
+    /// How long a node may be silent after the wait that a request allows it.
+    fn response_timeout(&self) -> Duration {
+        self.timeout.clamp(GRACE, RESPONSE_TIMEOUT)
     }
 
     /// Collects a paginated listing from all shards of a node. `take` returns a page's last group and its items.

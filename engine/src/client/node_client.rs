@@ -1,7 +1,8 @@
 //! One blocking connection to one node.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
+use std::time::Duration;
 
 use synod_transport::frame::{Decoder, append_frame};
 
@@ -10,6 +11,7 @@ use super::error::{lost, older_release};
 use super::log_requests::LogRequest;
 use super::message::Response;
 use super::protocol::{ReplyV1, Request};
+use super::retry::Deadline;
 use super::texts::TOO_LARGE;
 use super::{ClientError, Connector};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
@@ -26,11 +28,20 @@ pub struct NodeClient {
     stream: Stream,
     decoder: Decoder,
     next_request: u64,
+    write_timeout: Duration,
+    deadline: Deadline,
 }
 
 impl NodeClient {
     pub(super) fn new(member: Member, stream: Stream) -> Self {
-        Self { member, stream, decoder: Decoder::new(), next_request: 1 }
+        Self {
+            member,
+            stream,
+            decoder: Decoder::new(),
+            next_request: 1,
+            write_timeout: Duration::MAX,
+            deadline: Deadline::never(),
+        }
     }
 
     /// Connects to the shard of `group` on a node.
@@ -42,8 +53,19 @@ impl NodeClient {
     }
 
     /// Makes a write fail once the node has accepted no data for this long.
-    pub(super) fn set_write_timeout(&self, timeout: Duration) -> Result<(), ClientError> {
-        self.stream.socket().set_write_timeout(Some(timeout)).map_err(|error| self.failed(error))
+    pub(super) fn set_write_timeout(&mut self, timeout: Duration) {
+        self.write_timeout = timeout;
+    }
+
+    /// Makes all reads and writes fail after this deadline and its grace period.
+    pub(super) fn set_deadline(&mut self, deadline: Deadline) {
+        self.deadline = deadline;
+    }
+
+    /// Shortens the timeout of a system call to the deadline.
+    fn bounded(&self, timeout: Duration) -> Result<Duration, ClientError> {
+        let left = self.deadline.left_for_io();
+        if left.is_zero() { Err(self.failed("does not answer")) } else { Ok(left.min(timeout)) }
     }
 
     pub(super) fn failed(&self, reason: impl ToString) -> ClientError {
@@ -56,7 +78,7 @@ impl NodeClient {
     /// If the socket cannot be duplicated.
     pub fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.clone();
-        Ok(Self { member: self.member, stream, decoder: Decoder::new(), next_request: self.next_request })
+        Ok(Self { next_request: self.next_request, ..Self::new(self.member, stream) })
     }
 
     /// Sends requests in one write. They get consecutive ids; returns the first.
@@ -64,17 +86,29 @@ impl NodeClient {
     /// # Errors
     /// If the connection is broken.
     pub fn send(&mut self, requests: &[Request]) -> Result<u64, ClientError> {
-        self.send_bodies(requests.iter().map(Request::encode))
+        self.send_bodies(requests.iter().map(Request::encode), Deadline::never())
     }
 
-    fn send_bodies(&mut self, bodies: impl Iterator<Item = Vec<u8>>) -> Result<u64, ClientError> {
+    fn send_bodies(&mut self, bodies: impl Iterator<Item = Vec<u8>>, deadline: Deadline) -> Result<u64, ClientError> {
         let first = self.next_request;
         let mut bytes = Vec::new();
         for body in bodies {
             append_frame(&mut bytes, CLIENT_REQUEST, self.next_request, &body);
             self.next_request += 1;
         }
-        self.stream.write_all(&bytes).map_err(|error| self.failed(error))?;
+        let mut unsent = &bytes[..];
+        while !unsent.is_empty() {
+            match self.stream.write(unsent, self.bounded(self.write_timeout.min(deadline.left()))?) {
+                Ok(written) => unsent = &unsent[written..],
+                Err(error) if error.kind() == Interrupted => {}
+                Err(error) => {
+                    // Nothing can follow a partly written frame.
+                    let _ = self.stream.socket().shutdown(std::net::Shutdown::Write);
+                    let is_stalled = matches!(error.kind(), WouldBlock | TimedOut);
+                    return Err(if is_stalled { self.failed("does not answer") } else { self.failed(error) });
+                }
+            }
+        }
         Ok(first)
     }
 
@@ -100,10 +134,6 @@ impl NodeClient {
         timeout: Duration,
         decode: impl Fn(&[u8]) -> Option<R>,
     ) -> Result<Option<(u64, R)>, ClientError> {
-        self.stream
-            .socket()
-            .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
-            .map_err(|e| self.failed(e))?;
         loop {
             let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
             match frame {
@@ -112,12 +142,14 @@ impl NodeClient {
                 Err(error) => return Err(self.failed(error)),
                 Ok(None) => {}
             }
+            let timeout = self.bounded(timeout)?.max(Duration::from_millis(1));
+            self.stream.socket().set_read_timeout(Some(timeout)).map_err(|error| self.failed(error))?;
             match self.stream.read(self.decoder.space()) {
                 Ok(0) => return Err(self.failed("closed the connection")),
                 Ok(n) => self.decoder.filled(n),
                 Err(error) => match error.kind() {
-                    std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => return Ok(None),
-                    std::io::ErrorKind::Interrupted => {}
+                    WouldBlock | TimedOut => return Ok(None),
+                    Interrupted => {}
                     _ => return Err(self.failed(error)),
                 },
             }
@@ -135,33 +167,32 @@ impl NodeClient {
         {
             return self.append_in_parts(*group, *session, &entries.bytes, timeout);
         }
-        let id = self.send(std::slice::from_ref(request))?;
-        self.await_reply(id, timeout, |body| ReplyV1::decode(body).ok())
+        self.round_trip(request.encode(), timeout, |body| ReplyV1::decode(body).ok())
     }
 
     /// Sends a [`LogRequest`] and waits for the response, which may be a `LogReply` or a [`ReplyV1`].
     pub(super) fn call_log(&mut self, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
-        let id = self.send_bodies(std::iter::once(request.encode()))?;
-        let response = self.await_reply(id, timeout, Response::decode)?;
+        let response = self.round_trip(request.encode(), timeout, Response::decode)?;
         if response.is_from_older_release() {
             return Err(older_release(self.member.node));
         }
         Ok(response)
     }
 
-    fn await_reply<R>(
+    fn round_trip<R>(
         &mut self,
-        id: u64,
+        body: Vec<u8>,
         timeout: Duration,
         decode: impl Fn(&[u8]) -> Option<R>,
     ) -> Result<R, ClientError> {
-        let begin = Instant::now();
+        let deadline = Deadline::after(timeout);
+        let id = self.send_bodies(std::iter::once(body), deadline)?;
         loop {
-            match self.receive_as(timeout.saturating_sub(begin.elapsed()), &decode)? {
+            match self.receive_as(deadline.left(), &decode)? {
                 Some((of, reply)) if of == id => return Ok(reply),
                 // A late response to an earlier call that timed out.
                 Some(_) => {}
-                None if begin.elapsed() >= timeout => return Err(self.failed("does not answer")),
+                None if deadline.has_passed() => return Err(self.failed("does not answer")),
                 None => {}
             }
         }
@@ -183,14 +214,16 @@ impl NodeClient {
                 && let Some((offset, bytes)) = parts.next()
             {
                 let ends = offset as usize + bytes.len() == entry.len();
-                let id = self.send(&[Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() }])?;
+                let part = Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() };
+                let id = self.send_bodies(std::iter::once(part.encode()), Deadline::after(timeout))?;
                 in_flight.push_back(id);
                 last = ends.then_some(id);
             }
             let Some(reply) = self.reply_to(&mut in_flight, timeout)? else { continue };
             match reply {
                 (id, reply) if Some(id) == last => return Ok(reply),
-                (_, ReplyV1::Done) => {}
+                // On a slow link, a large entry would otherwise never fit into the timeout.
+                (_, ReplyV1::Done) => self.deadline = self.deadline.restarted(),
                 (_, refused) => return Ok(refused),
             }
         }

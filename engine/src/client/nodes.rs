@@ -71,6 +71,7 @@ impl Client {
     /// # Errors
     /// If no leader responds in time.
     pub fn membership(&mut self, group: GroupId) -> Result<Membership, ClientError> {
+        let _call = self.begin_call(self.timeout);
         let (leader, _) = self.leader(group)?;
         match self.call(leader, &Request::Membership { group }, Duration::from_secs(5))? {
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
@@ -157,8 +158,8 @@ impl Client {
         witness: bool,
         timeout: Duration,
     ) -> Result<Introduction, ClientError> {
-        let member =
-            hosts::resolve_member(member, CONNECT_TIMEOUT).map_err(|error| ClientError::Failed(error.to_string()))?;
+        let member = hosts::resolve_member(member, timeout.min(CONNECT_TIMEOUT))
+            .map_err(|error| ClientError::Failed(error.to_string()))?;
         let introduced = self.introduced(node, &Request::Introduce { group: 0, member, witness }, timeout)?;
         introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} sent an empty response")))
     }

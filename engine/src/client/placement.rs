@@ -7,9 +7,9 @@ use super::leaders::{SEARCH_PAUSE, Search};
 use super::log_requests::{LogReply, LogRequest};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, rejected};
-use super::retry::{Deadline, Failure};
+use super::retry::Failure;
 use super::texts::NO_LEADER;
-use super::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
+use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::groups::{directory_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
@@ -36,16 +36,17 @@ impl Client {
         if let Order::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
         }
-        let (deadline, key) = (Deadline::after(self.timeout), order.key());
+        let (deadline, key) = (self.begin_call(self.timeout), order.key());
         self.check_quorum(order).map_err(ClientError::Failed)?;
-        let mut search = Search::new(self.last_contact);
-        deadline.retry(|left| {
+        let mut search = Search::new(self.last_contact, self.candidates());
+        deadline.retry(|_| {
             let node = search.node(&self.cluster);
             // The command is not retried, so first probe that the node and the connection are alive.
-            let pause = if let Err(error) = self.group_info(node, key, CONNECT_TIMEOUT) {
+            let pause = if let Err(error) = self.group_info(node, key, self.probe_timeout()) {
                 search.on_failure(&error);
                 SEARCH_PAUSE
             } else {
+                let left = deadline.left();
                 let request = LogRequest::Place { order: order.clone(), wait_ms: milliseconds(left) };
                 match self.exchange(node, &request, left.saturating_add(RESPONSE_TIMEOUT))? {
                     Response::V1(ReplyV1::Committed { slot, .. }) => {
@@ -74,7 +75,7 @@ impl Client {
         let shrinks = self.locate(group).ok().flatten().filter(|now| copies < now.nodes.len());
         for node in shrinks.into_iter().flat_map(|now| now.nodes) {
             if let Ok(ReplyV1::Membership { phase_2, majority, .. }) =
-                self.call(node, &Request::Membership { group }, CONNECT_TIMEOUT)
+                self.call(node, &Request::Membership { group }, self.probe_timeout())
             {
                 return check_quorum(copies, if majority { 0 } else { phase_2 as usize });
             }
@@ -98,7 +99,7 @@ impl Client {
     /// # Errors
     /// If a catalog's leader does not respond in time, or runs an older release.
     pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
-        let deadline = Deadline::after(self.timeout);
+        let deadline = self.begin_call(self.timeout);
         Layout::gather(|group, from| {
             deadline.retry(|_| {
                 let (leader, _) = self.leader(directory_group(group))?;
@@ -113,14 +114,13 @@ impl Client {
 
     /// A layout that lists nodes but no groups, from `node`'s replica of the catalog numbered `directory`.
     pub(super) fn nodes_known_to(&mut self, node: NodeId, directory: u64) -> Result<Layout, ClientError> {
-        self.fetch_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIMEOUT)
+        self.fetch_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, self.probe_timeout())
     }
 
     /// The number of catalogs, from the first node that reports it.
     pub(super) fn catalog_count(&mut self) -> Result<u64, ClientError> {
         let mut failure = ClientError::Unknown("node".into());
-        let members = self.cluster.members.iter().map(|member| member.node);
-        for node in self.last_contact.take().into_iter().chain(members).collect::<Vec<_>>() {
+        for node in self.last_contact.take().into_iter().chain(self.candidates()) {
             match self.nodes_known_to(node, 0) {
                 Ok(layout) => {
                     self.last_contact = Some(node);
@@ -151,10 +151,10 @@ impl Client {
     /// # Errors
     /// If no node responds, or all run an older release.
     pub fn locate(&mut self, group: GroupId) -> Result<Option<GroupLayout>, ClientError> {
+        let _call = self.begin_call(self.timeout);
         let mut failure = ClientError::Unknown("node".into());
-        let members = self.cluster.members.iter().map(|member| member.node);
-        for node in self.last_contact.take().into_iter().chain(members).collect::<Vec<_>>() {
-            match self.fetch_layout(node, &LogRequest::Layout { group, from: group, count: 1 }, CONNECT_TIMEOUT) {
+        for node in self.last_contact.take().into_iter().chain(self.candidates()) {
+            match self.fetch_layout(node, &LogRequest::Layout { group, from: group, count: 1 }, self.probe_timeout()) {
                 Ok(layout) => {
                     self.last_contact = Some(node);
                     return Ok(layout.group(group).cloned());

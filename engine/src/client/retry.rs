@@ -7,7 +7,7 @@ use crate::api::outcome::GroupId;
 
 /// The default delay between attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// How long an async attempt may outlast its deadline, so that the node has time to report the outcome.
+/// How long an attempt may outlast its deadline, so that the node has time to report the outcome.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// Why an attempt failed. `?` converts an error to `Final`.
@@ -50,8 +50,26 @@ impl Deadline {
         Self { start: Instant::now(), timeout }
     }
 
+    pub(super) fn never() -> Self {
+        Self::after(Duration::MAX)
+    }
+
     pub(super) fn left(self) -> Duration {
         self.timeout.saturating_sub(self.start.elapsed())
+    }
+
+    /// The time left for I/O, which includes the grace period.
+    pub(super) fn left_for_io(self) -> Duration {
+        self.timeout.saturating_add(GRACE).saturating_sub(self.start.elapsed())
+    }
+
+    /// Shortens the timeout for reaching one node, so that a frozen node leaves time to try another.
+    pub(super) fn share(self, timeout: Duration) -> Duration {
+        timeout.min(self.left_for_io() / 2)
+    }
+
+    pub(super) fn restarted(self) -> Self {
+        Self::after(self.timeout)
     }
 
     pub(super) fn has_passed(self) -> bool {

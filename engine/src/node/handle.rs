@@ -1,5 +1,6 @@
 //! [`Handle`], the API for using a node from any thread. Its methods are grouped by topic in the submodules.
 
+mod alarms;
 mod calls;
 mod groups;
 mod leaders;
@@ -41,6 +42,8 @@ pub use subscription::Subscription;
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
+///
+/// A call with a `timeout` ends within about half a second after it, even if a state machine or a shard is blocked.
 #[derive(Clone)]
 pub struct Handle {
     senders: Arc<[MailSender]>,

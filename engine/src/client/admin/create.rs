@@ -12,7 +12,7 @@ use crate::client::error::unexpected;
 use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
 use crate::client::message::Response;
 use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
-use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::retry::{Failure, PAUSE};
 use crate::client::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
 use crate::random::random_u128;
 
@@ -31,6 +31,7 @@ impl Client {
     /// # Errors
     /// If no leader responds in time, or the group is not created: the text says why.
     pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
+        let _call = self.begin_call(self.timeout);
         let created = self.create(group, phase_2, None)?;
         self.describe(group, &created)
     }
@@ -45,6 +46,7 @@ impl Client {
         phase_2: u16,
         replicas: &Replicas,
     ) -> Result<MadeGroupV1, ClientError> {
+        let _call = self.begin_call(self.timeout);
         let created = self.create(group, phase_2, Some(replicas))?;
         self.describe(group, &created)
     }
@@ -55,7 +57,7 @@ impl Client {
     /// If no leader responds in time, or the group was dropped.
     pub fn keep_log_of(&mut self, made: MadeGroupV1, keep: Keep) -> Result<(), ClientError> {
         let MadeGroupV1 { group, uid, .. } = made;
-        Deadline::after(self.timeout).retry(|_| {
+        self.begin_call(self.timeout).retry(|_| {
             let request = AdminRequest::Keep { uid, keep };
             let last =
                 match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, RESPONSE_TIMEOUT)) {
@@ -86,7 +88,7 @@ impl Client {
             true => Failure::transient(unknown()),
             false => Failure::no_leader(group, obstacle, PAUSE),
         };
-        Deadline::after(self.timeout).retry(|left| {
+        self.begin_call(self.timeout).retry(|_| {
             let (directory, leader) = match self.catalog_leader(group) {
                 Ok(found) => found,
                 // Nodes of the first release do not report the number of catalogs.
@@ -99,6 +101,7 @@ impl Client {
                 Err(_) if lost => return Err(unknown().into()),
                 Err(error) => return Err(error.into()),
             };
+            let left = self.deadline().left();
             let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
             let request = AdminRequest::Create { group, phase_2, replicas: replicas.cloned(), token, wait_ms };
             let mut response = self.admin(leader, directory, request, limit);

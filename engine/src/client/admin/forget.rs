@@ -39,7 +39,8 @@ impl Client {
     /// older release. Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
     #[doc(alias("remove_node", "decommission"))]
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
-        let deadline = Deadline::after(self.timeout);
+        let call = self.begin_call(self.timeout);
+        let deadline = *call;
         let layout = self.current_layout()?;
         let others: Vec<NodeId> = layout.nodes.iter().map(|of| of.node).filter(|other| *other != node).collect();
         let unaware = self.unaware_of(node, &others);
@@ -54,6 +55,9 @@ impl Client {
         let mut forgetting = Forgetting { node, token: random_u128() as u64, deadline, fenced: BTreeMap::new() };
         let outcome = self.fence_and_forget(&mut forgetting, &layout);
         if outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
+            // The fences are lifted even if the call has timed out.
+            drop(call);
+            let _call = self.begin_call(deadline.left());
             self.lift_fences(&forgetting);
         }
         let stored = outcome?;
@@ -74,7 +78,7 @@ impl Client {
     /// The nodes in `others` that do not confirm the permanent removal of `node`.
     fn unaware_of(&mut self, node: NodeId, others: &[NodeId]) -> Vec<NodeId> {
         let is_unaware =
-            |other: &NodeId| !self.forgotten(*other, CONNECT_TIMEOUT).is_ok_and(|nodes| nodes.contains(&node));
+            |other: &NodeId| !self.forgotten(*other, self.probe_timeout()).is_ok_and(|nodes| nodes.contains(&node));
         others.iter().copied().filter(is_unaware).collect()
     }
 
@@ -117,7 +121,7 @@ impl Client {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         let hold_ms = milliseconds(self.timeout.saturating_add(RESPONSE_TIMEOUT));
         deadline.retry(|_| {
-            let obstacle = self.shards(other, CONNECT_TIMEOUT).and_then(|shards| {
+            let obstacle = self.shards(other, self.probe_timeout()).and_then(|shards| {
                 forgetting.fenced.insert(other, shards);
                 for shard in 0..shards {
                     let request = AdminRequest::Fence { node, token, hold_ms };

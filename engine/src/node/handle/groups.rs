@@ -54,6 +54,7 @@ impl Handle {
         self.request_or_reject(Target::Catalog(change.group()), GroupError::Unknown, |reply| {
             ShardRequest::ChangeGroups { change, wait_ns, reply: reply.into() }
         })
+        .or_after(timeout, || Err(GroupError::Unknown))
     }
 
     /// The dynamic groups (those created at run time) known to this node, sorted by id.

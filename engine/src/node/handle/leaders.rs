@@ -24,7 +24,8 @@ impl Handle {
     pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
         let begin = Instant::now();
         loop {
-            let leader = self.ready_leader(self.info(group));
+            let left = timeout.saturating_sub(begin.elapsed());
+            let leader = self.ready_leader(self.info_async(group).or_after(left, || None).wait());
             if leader.is_some() || begin.elapsed() >= timeout {
                 return leader;
             }
@@ -36,9 +37,10 @@ impl Handle {
     /// when 65,536 such calls wait on the group's shard.
     pub async fn wait_leader_async(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
         let begin = Instant::now();
+        let left = || timeout.saturating_sub(begin.elapsed());
         loop {
-            let leader = self.ready_leader(self.info_async(group).await);
-            if leader.is_some() || begin.elapsed() >= timeout || !self.pause(group).await {
+            let leader = self.ready_leader(self.info_async(group).or_after(left(), || None).await);
+            if leader.is_some() || left().is_zero() || !self.pause(group).or_after(left(), || false).await {
                 return leader;
             }
         }
@@ -78,6 +80,7 @@ impl Handle {
             timeout_ns,
             reply: reply.into(),
         })
+        .or_after(timeout, || Err(TransferError::TimedOut))
     }
 
     /// Steps down as a group's leader. The voters elect a new one, which may be this node again. Resolves to false if

@@ -35,6 +35,7 @@ impl Handle {
             wait_ns,
             reply: reply.into(),
         })
+        .or_after(timeout, || Err(MembershipError::Unknown))
     }
 
     /// Registers a node with this one, and so with the whole cluster: from now on, even after restarts, all nodes

@@ -1,4 +1,7 @@
 //! A response that arrives from another thread.
+//!
+//! A shard times out its own requests, since only the shard knows whether a request had an effect. But a shard may be
+//! blocked, or a request may be with an apply thread, so the caller's side enforces every timeout too.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,20 +9,38 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use super::alarms::Alarm;
+use super::nanoseconds;
 use crate::api::oneshot::{Completer, Receiver, oneshot};
+use crate::clock::now_ns;
 use crate::node::mailbox::ShardId;
+
+/// How long after a timeout the shard may still report the precise outcome.
+pub(super) const GRACE: Duration = Duration::from_millis(500);
+
+/// When the caller of a request with this timeout stops waiting.
+pub(super) fn expiry_ns(timeout: Duration) -> u64 {
+    now_ns().saturating_add(nanoseconds(timeout.saturating_add(GRACE)))
+}
+
+struct Expiry<T> {
+    at_ns: u64,
+    response: fn() -> T,
+    alarm: Option<Alarm>,
+}
 
 /// The pending response to a request. Await it, or block on it with [`Pending::wait`].
 pub struct Pending<T> {
     answer: Receiver<T>,
     /// The shard that responds, if any.
     shard: Option<ShardId>,
+    expiry: Option<Expiry<T>>,
 }
 
 /// If the completer is dropped without a response, the future resolves to the fallback value `lost`.
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
     let (completer, answer) = oneshot(lost);
-    (completer, Pending { answer, shard: None })
+    (completer, Pending { answer, shard: None, expiry: None })
 }
 
 fn unparks_this_thread() -> Waker {
@@ -36,7 +57,12 @@ impl<T> Future for Pending<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        self.answer.poll(context.waker())
+        let this = self.get_mut();
+        let polled = this.check(context.waker());
+        if let Some(expiry) = &mut this.expiry {
+            expiry.alarm = polled.is_pending().then(|| Alarm::set(expiry.at_ns, context.waker().clone()));
+        }
+        polled
     }
 }
 
@@ -45,19 +71,35 @@ impl<T> Pending<T> {
         Self { shard: Some(shard), ..self }
     }
 
+    /// Resolves to `response` if there is no other response by `timeout` and a grace period.
+    pub(super) fn or_after(self, timeout: Duration, response: fn() -> T) -> Self {
+        Self { expiry: Some(Expiry { at_ns: expiry_ns(timeout), response, alarm: None }), ..self }
+    }
+
+    fn check(&self, waker: &Waker) -> Poll<T> {
+        match (self.answer.poll(waker), &self.expiry) {
+            (Poll::Pending, Some(expiry)) if expiry.at_ns <= now_ns() => Poll::Ready((expiry.response)()),
+            (polled, _) => polled,
+        }
+    }
+
+    fn until_expiry(&self) -> Option<Duration> {
+        self.expiry.as_ref().map(|expiry| Duration::from_nanos(expiry.at_ns.saturating_sub(now_ns())))
+    }
+
     /// Blocks this thread until the response arrives.
     ///
     /// # Panics
     /// On the thread of the shard that must respond, where it would deadlock. So do all blocking calls of a
     /// [`Handle`](super::Handle).
-    pub fn wait(mut self) -> T {
+    pub fn wait(self) -> T {
         let waker = unparks_this_thread();
         loop {
-            match Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
+            match self.check(&waker) {
                 Poll::Ready(value) => return value,
                 Poll::Pending => {
                     self.shard.into_iter().for_each(ShardId::assert_not_own_thread);
-                    std::thread::park();
+                    self.until_expiry().map_or_else(std::thread::park, std::thread::park_timeout);
                 }
             }
         }
@@ -67,11 +109,11 @@ impl<T> Pending<T> {
     ///
     /// # Errors
     /// On timeout, returns the future, so that you can wait again.
-    pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, Self> {
+    pub fn wait_timeout(self, timeout: Duration) -> Result<T, Self> {
         let waker = unparks_this_thread();
         let begin = Instant::now();
         loop {
-            if let Poll::Ready(value) = Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
+            if let Poll::Ready(value) = self.check(&waker) {
                 return Ok(value);
             }
             // A timeout may be longer than a clock can represent.
@@ -79,7 +121,7 @@ impl<T> Pending<T> {
             if left.is_zero() {
                 return Err(self);
             }
-            std::thread::park_timeout(left);
+            std::thread::park_timeout(self.until_expiry().map_or(left, |until| until.min(left)));
         }
     }
 }

@@ -16,6 +16,7 @@ impl Handle {
     pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));
         self.request_or_reject(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
+            .or_after(timeout, || Err(PlacementError::Unknown))
     }
 
     /// The replica placement of all groups, as far as this node knows.

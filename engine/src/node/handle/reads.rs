@@ -2,20 +2,26 @@
 
 use std::time::Duration;
 
+use super::pending::expiry_ns;
 use super::{Handle, Pending, answered, nanoseconds, read_error};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
+use crate::clock::now_ns;
 use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{Callback, ShardRequest};
 
+/// A read's `wait` is for new entries, and may be zero. Reading existing entries from a busy disk takes longer.
+const READ_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
 impl Handle {
     /// Reads the entries that this node has applied, from `from_index` on: up to about 1 MiB, or a single larger entry.
-    /// If there are none yet, it long-polls for up to `wait`, then returns an empty result.
+    /// If there are none yet, it long-polls for up to `wait`, then returns an empty result. If the shard does not
+    /// respond within `wait`, or 10 s if that is longer, the read fails with [`ReadError::TimedOut`].
     pub fn read(
         &self,
         group: GroupId,
@@ -30,7 +36,9 @@ impl Handle {
             client: ClientLiveness::default(),
             reply: reply.into(),
         });
-        asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
+        asked
+            .unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
+            .or_after(wait.max(READ_TIMEOUT_MIN), || Err(ReadError::TimedOut))
     }
 
     /// ReadIndex: waits until this node, leader or not, has applied all entries that `consistency` requires. Call it
@@ -47,6 +55,9 @@ impl Handle {
     /// Runs a closure on this node's state machine of the group, once all entries that `consistency` requires are
     /// applied. It runs on the same thread as `apply`, between two calls of it: on the shard's thread it must not
     /// block, on an [apply thread](crate::Options::apply_threads) it may.
+    ///
+    /// `timeout` includes the wait for an apply thread and the closure itself. A closure that has not started when the
+    /// query times out never runs.
     pub fn query<M: StateMachine, T: Send + 'static>(
         &self,
         group: GroupId,
@@ -54,7 +65,11 @@ impl Handle {
         timeout: Duration,
         query: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Pending<Result<T, ReadError>> {
+        let expiry_ns = expiry_ns(timeout);
         let read = move |answer: AtReadIndex<'_>| {
+            if expiry_ns <= now_ns() {
+                return Err(ReadError::TimedOut);
+            }
             let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
             machine.map(query).ok_or(ReadError::NoMachine)
         };
@@ -77,6 +92,8 @@ impl Handle {
             client,
             reply: reply_by(reply),
         });
-        asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
+        asked
+            .unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
+            .or_after(timeout, || Err(ReadError::TimedOut))
     }
 }

@@ -166,6 +166,7 @@ impl Handle {
             wait_ns,
             reply: reply.into(),
         })
+        .or_after(timeout, || Err("the group's shard did not respond in time: the log may still be trimmed".into()))
     }
 
     /// Pauses or resumes trimming of this node's log of a group.

@@ -85,5 +85,6 @@ impl Handle {
         self.request_or_reject(Target::Group(group), SubmitError::Unknown, |reply| {
             ShardRequest::Submit(Submission::new(entries, deadline_ns, reply_by(reply)).with_id(id))
         })
+        .or_after(timeout, || Err(SubmitError::Unknown))
     }
 }

@@ -1,0 +1,86 @@
+//! Wakes async callers at their deadlines, on any executor, without help from a shard.
+//!
+//! Nearly every alarm is cancelled within a commit's time, so setting and cancelling must be cheap: each takes one
+//! uncontended lock. One thread per process scans the alarms, and is parked while there are none.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+use crate::clock::now_ns;
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+const STRIPES: usize = 32;
+
+#[derive(Default)]
+struct Alarms {
+    last_key: u64,
+    /// Deadlines and wakers, by key.
+    pending: FxHashMap<u64, (u64, Waker)>,
+}
+
+#[derive(Default)]
+#[repr(align(128))]
+struct Stripe(Mutex<Alarms>);
+
+static ALARMS: LazyLock<[Stripe; STRIPES]> = LazyLock::new(Default::default);
+static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
+/// Cleared before each scan, so that an alarm which the scan misses unparks the scanner.
+static IS_NOTIFIED: AtomicBool = AtomicBool::new(false);
+static SCANNER: LazyLock<Thread> = LazyLock::new(|| crate::node::spawn("synod-alarms", scan).thread().clone());
+
+thread_local! {
+    static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
+}
+
+fn lock(stripe: usize) -> MutexGuard<'static, Alarms> {
+    ALARMS[stripe].0.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A wake-up soon after a deadline. Dropping the alarm cancels it.
+pub(super) struct Alarm {
+    stripe: usize,
+    key: u64,
+}
+
+impl Alarm {
+    pub(super) fn set(deadline_ns: u64, waker: Waker) -> Self {
+        let stripe = STRIPE.with(|stripe| *stripe);
+        let mut alarms = lock(stripe);
+        alarms.last_key += 1;
+        let key = alarms.last_key;
+        alarms.pending.insert(key, (deadline_ns, waker));
+        drop(alarms);
+        if !IS_NOTIFIED.load(Ordering::SeqCst) && !IS_NOTIFIED.swap(true, Ordering::SeqCst) {
+            SCANNER.unpark();
+        }
+        Self { stripe, key }
+    }
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        // Dropped after the lock is released: a waker may own a task that has alarms.
+        let _alarm = lock(self.stripe).pending.remove(&self.key);
+    }
+}
+
+fn scan() {
+    loop {
+        thread::sleep(SCAN_INTERVAL);
+        IS_NOTIFIED.store(false, Ordering::SeqCst);
+        let (now_ns, mut due, mut is_idle) = (now_ns(), Vec::new(), true);
+        for mut alarms in (0..STRIPES).map(lock) {
+            due.extend(alarms.pending.extract_if(|_, (at_ns, _)| *at_ns <= now_ns).map(|(_, (_, waker))| waker));
+            is_idle &= alarms.pending.is_empty();
+        }
+        due.into_iter().for_each(Waker::wake);
+        if is_idle {
+            thread::park();
+        }
+    }
+}
