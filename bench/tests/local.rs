@@ -32,6 +32,7 @@ fn run(line: &str) -> (Value, Output) {
     let dir = root.path().join("run");
     let line = format!("--warmup 0.2 --retain-mib 64 {line}");
     let output = bench(&dir, &line).output().unwrap();
+    synod_sim::panics::check_logs(&dir);
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert!(output.status.success(), "`{line}` failed:\n{stdout}\n{stderr}");
     let json = std::fs::read_to_string(dir.join("report.json")).unwrap();

@@ -72,6 +72,7 @@ impl Cluster {
 
     fn start_with(machine: Option<Machine>, tls: bool, configure: impl Fn(&mut Config)) -> Self {
         let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        synod_sim::panics::forbid();
         let (root, id) = (tempfile::tempdir().unwrap(), synod::new_cluster_id());
         // Below the ephemeral range, so that no connection takes a port before its node does.
         let ports = (0..).map(|step| 10_000 + ((std::process::id() * 7 + step) % 9000) as u16);

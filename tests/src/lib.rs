@@ -7,7 +7,7 @@
 //! - [`model`]: model checking of the production Paxos core.
 //! - [`schedules`]: scripted scenarios that need exact timing, on the [`shards`] driver.
 //! - [`placed`]: placement tests: larger simulated clusters whose replicas move between nodes.
-//! - [`orders`]: admin commands to real nodes.
+//! - [`orders`]: admin commands to real nodes; [`panics`]: fails a test in which a node panics.
 //! - [`relay`]: a TCP proxy that can stall; [`small_disk`]: a file system that fills up.
 //! - [`Cluster`]: an in-process cluster on real disks and sockets. Waits have a generous timeout; no test asserts a
 //!   duration.
@@ -25,6 +25,7 @@ mod made;
 pub mod model;
 mod moved;
 pub mod orders;
+pub mod panics;
 pub mod placed;
 pub mod relay;
 pub mod schedules;
@@ -107,10 +108,13 @@ const LAST_PORT: u16 = 32_000;
 /// Loopback addresses that stay free even while their node is down: the IP address derives from the process id, and
 /// outgoing connections use neither that address nor these ports.
 ///
+/// Every test of real nodes begins here, so this also [forbids](panics::forbid) panics in them.
+///
 /// # Panics
 /// When this process has used all of its ports.
 pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
     static NEXT: AtomicU16 = AtomicU16::new(FIRST_PORT);
+    panics::forbid();
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, high.wrapping_add(1) & 0x7f, middle, low);
     let address = || {

@@ -24,6 +24,7 @@ fn command(dir: &Path, line: &str) -> Command {
 #[track_caller]
 fn bench(dir: &Path, line: &str, status: i32) -> String {
     let output = command(dir, line).output().unwrap();
+    synod_sim::panics::check_logs(dir);
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(status), "`{line}` printed:\n{text}");
     text

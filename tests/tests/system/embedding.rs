@@ -144,6 +144,7 @@ fn bad_input_gets_an_error() {
 
 #[test]
 fn a_blocking_call_on_the_shard_that_would_answer_fails_at_once() {
+    synod_sim::panics::allow("waits for that same shard");
     let cluster = Cluster::start(1, |config| (config.groups, config.shards) = (2, 2));
     let (node, inner) = (cluster.leader(1), cluster.leader(2));
     let asked = node.on_shard(1, move |_| {

@@ -178,6 +178,7 @@ fn machines_get_large_entries_whole_and_once() {
 struct Process {
     child: Child,
     _stdin: ChildStdin,
+    log: std::path::PathBuf,
 }
 
 impl Process {
@@ -186,11 +187,13 @@ impl Process {
         std::fs::write(&file, toml::to_string(config).expect("a configuration is plain data")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
         command.arg("node").arg("--config").arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let log = file.with_extension("log");
+        command.stderr(std::fs::File::create(&log).unwrap());
         let mut child = command.spawn().expect("the program is there");
         let stdin = child.stdin.take().expect("it was asked for");
         let mut lines = BufReader::new(child.stdout.take().expect("it was asked for")).lines();
         assert!(lines.any(|line| line.is_ok_and(|line| line == "ready")), "node {} does not start", config.node);
-        Self { child, _stdin: stdin }
+        Self { child, _stdin: stdin, log }
     }
 }
 
@@ -198,6 +201,9 @@ impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        let output = std::fs::read(&self.log).unwrap_or_default();
+        eprintln!("{}", String::from_utf8_lossy(&output));
+        synod_sim::panics::check_output("a node", &output);
     }
 }
 

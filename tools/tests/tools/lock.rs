@@ -46,6 +46,7 @@ impl Drop for Store {
     fn drop(&mut self) {
         let _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
         let _ = self.process.wait();
+        synod_sim::panics::check_logs(self.dir.path());
     }
 }
 

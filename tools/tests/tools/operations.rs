@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use synod_sim::{SEGMENT_MIB, free_addresses};
+use synod_sim::{SEGMENT_MIB, free_addresses, panics};
 
 use crate::process::{Running, SYNOD, is_installed, temporary};
 
@@ -94,6 +94,8 @@ fn the_page_for_operators_does_what_it_says() {
     let _group = Group(shell.pid());
     (0..blocks.len()).for_each(|number| shell.wait_stdout(&mark(number)));
     let said = String::from_utf8(shell.finish().success()).unwrap();
+    panics::check_output("a command", said.as_bytes());
+    panics::check_logs(dir.path());
 
     let mut rest = said.as_str();
     for (number, block) in blocks.iter().enumerate() {

@@ -1,14 +1,16 @@
-//! Runs the `synod` command. Every wait has a timeout, and no process is left running.
+//! Runs the `synod` command. Every wait has a timeout, no process is left running, and a panic in a process fails
+//! the test.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use synod_sim::panics;
 
 /// The command under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
@@ -56,7 +58,6 @@ impl Finished {
         assert_eq!(complaints.len(), 1, "one line that says {words:?}: {stderr}");
         assert_eq!(stderr.lines().last(), Some(complaints[0]), "it comes last: {stderr}");
         words.iter().for_each(|word| assert!(complaints[0].contains(word), "{} should say {word}", complaints[0]));
-        assert!(!stderr.contains("panicked"), "{stderr}");
     }
 }
 
@@ -67,6 +68,8 @@ pub(crate) struct Running {
     stdin: Option<ChildStdin>,
     stdout: Output,
     stderr: Output,
+    /// Where `synod local` keeps the output of its nodes.
+    logs: Option<PathBuf>,
 }
 
 impl Running {
@@ -110,7 +113,9 @@ impl Running {
         // The change may have replaced them.
         let stdout = child.stdout.take().map_or_else(Output::none, Output::collect);
         let stderr = child.stderr.take().map_or_else(Output::none, Output::collect);
-        Self { name, stdin: child.stdin.take(), child, stdout, stderr }
+        let of_local = command.get_args().skip_while(|arg| *arg != "local");
+        let logs = of_local.skip_while(|arg| *arg != "--dir").nth(1).map(PathBuf::from);
+        Self { name, stdin: child.stdin.take(), child, stdout, stderr, logs }
     }
 
     pub(crate) fn take_stdin(&mut self) -> ChildStdin {
@@ -183,6 +188,7 @@ impl Running {
         };
         let stdout = self.stdout.all();
         let stderr = String::from_utf8_lossy(&self.stderr.all()).into_owned();
+        panics::check_output(&self.name, stderr.as_bytes());
         Finished { status, stdout, stderr }
     }
 }
@@ -195,6 +201,13 @@ impl Drop for Running {
             // The reason for a failure is often here, and nowhere else.
             eprintln!("{}:\n{}", self.name, self.stderr.text());
         }
+        // Bounded, since a process that the command has started may keep the pipe open.
+        let start = Instant::now();
+        while !self.stderr.at_end() && start.elapsed() < 20 * PAUSE {
+            std::thread::sleep(PAUSE / 10);
+        }
+        panics::check_output(&self.name, self.stderr.text().as_bytes());
+        self.logs.iter().for_each(|dir| panics::check_logs(dir));
     }
 }
 

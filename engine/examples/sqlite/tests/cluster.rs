@@ -18,6 +18,12 @@ struct Nodes {
     dir: tempfile::TempDir,
 }
 
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        synod_sim::panics::check_logs(self.dir());
+    }
+}
+
 impl Nodes {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
