@@ -241,7 +241,7 @@ impl Machine {
                 let reply = self.execute_argv(flags, &argv)?;
                 // An entry that hit a lock had no effect, so a retry must execute it again.
                 if !is_locked(&reply) {
-                    self.dedup.insert(request_id, &reply);
+                    self.dedup.insert(request_id, reply[..].into());
                 }
                 Some(reply)
             }

@@ -1,6 +1,7 @@
 //! `synod kv` as real processes that are killed and paused, with a client of Redis.
 
 mod applications;
+mod queues;
 
 use std::net::SocketAddr;
 use std::path::Path;

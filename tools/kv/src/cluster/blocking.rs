@@ -2,20 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
 use synod::{GroupId, NodeId};
 
 use super::requests::{self, Query, Request};
-use super::{Cluster, RETRY_PAUSE, TIMEOUT, random, read, write};
+use super::runtime::until;
+use super::write::{self, Failure};
+use super::{Cluster, RETRY_PAUSE, TIMEOUT, random, read};
 use crate::command::blocking::Pop;
 use crate::machine::Machine;
 use crate::machine::waiters::{Ticket, Waiter};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::{Strings, slices};
+
+/// How long a client waits for the outcome of its pop.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocked client. Dropping it deregisters the client.
 pub(crate) struct Blocked<'a> {
@@ -82,8 +87,21 @@ impl<'a> Blocked<'a> {
     pub(crate) async fn pop(&self, key: &[u8]) -> Result<Option<Reply>, Error> {
         let entry = Machine::entry(&self.pop.argv_for(key), Protocol::Two);
         write::wait_writable(self.cluster, &entry, Instant::now()).await?;
-        let response = write::execute_until_reply(self.cluster, self.cluster.group_of_key(key), entry).await?;
-        let reply = Reply::read(&response).and_then(|(popped, _)| self.pop.reply(key, popped));
+        let (cluster, group) = (Arc::clone(self.cluster), self.cluster.group_of_key(key));
+        let mut popped = async move { write::execute_until_reply(&cluster, group, entry).await }.boxed();
+        let Some(response) = until(self.cluster.runtime.sleep(OUTCOME_TIMEOUT), &mut popped).await else {
+            // The pop may still take effect once the group has a quorum again.
+            if let Some(pop) = self.pop.for_undo() {
+                let (cluster, key) = (Arc::clone(self.cluster), key.to_vec());
+                self.cluster.runtime.spawn(async move {
+                    if let Some(reply) = popped.await.ok().and_then(|response| reply_to(&pop, &key, &response)) {
+                        put_back(&cluster, &pop, &reply).await;
+                    }
+                });
+            }
+            return Err(Failure::Unknown("no quorum has confirmed it in time".into()).into());
+        };
+        let reply = reply_to(self.pop, key, &response?);
         if reply.is_none() {
             // The replica that issued the grant may lag.
             self.cluster.runtime.sleep(RETRY_PAUSE).await;
@@ -93,13 +111,25 @@ impl<'a> Blocked<'a> {
 
     /// Pushes back an element that was popped for a client that has disconnected.
     pub(crate) async fn put_back(&self, reply: &Reply) {
-        let Some(argv) = self.pop.undo(reply) else { return };
-        let (group, entry) =
-            (self.cluster.group_of_key(&argv[1]), Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]));
-        if let Err(failure) = write::execute_until_reply(self.cluster, group, entry).await {
+        put_back(self.cluster, self.pop, reply).await;
+    }
+}
+
+fn reply_to(pop: &Pop<'_, '_>, key: &[u8], response: &[u8]) -> Option<Reply> {
+    pop.reply(key, Reply::read(response)?.0)
+}
+
+/// Pushes back the element in a reply that no client gets, however long the group has no leader.
+async fn put_back(cluster: &Arc<Cluster>, pop: &Pop<'_, '_>, reply: &Reply) {
+    let Some(argv) = pop.undo(reply) else { return };
+    let (group, entry) =
+        (cluster.group_of_key(&argv[1]), Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]));
+    while let Err(failure) = write::execute_until_reply(cluster, group, entry.clone()).await {
+        if !matches!(failure, Failure::Rejected(_)) || !write::can_retry(cluster, group) {
             let (key, why) = (argv[1].escape_ascii().to_string(), Error::from(failure).0);
-            tracing::error!(key, %why, "cannot push back an element popped for a disconnected client; it may be lost");
+            return tracing::error!(key, %why, "cannot push back an element that no client has got; it may be lost");
         }
+        cluster.runtime.sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synod::{CallError, Consistency, GroupId, NodeId};
 use tokio::sync::oneshot::channel;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use super::clock::monotonic_ms;
 use super::holds::Holder;
@@ -175,7 +176,8 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
             response(async move {
                 registered.await?;
                 Ok(match granted.try_recv() {
-                    Err(_) if waits => {
+                    // A registration that has ended has closed the channel, which must not be polled again.
+                    Err(TryRecvError::Empty) if waits => {
                         until(shared.runtime.sleep(Duration::from_millis(RENEW_MS)), granted).await.and_then(Result::ok)
                     }
                     granted => granted.ok(),

@@ -24,8 +24,6 @@ use crate::resp::Error;
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of groups to which one client's pipeline has writes in flight.
 const BATCHES_MAX: usize = 32;
-/// The retry timeout for an entry whose reply must not be lost.
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check for a new leader while a request is in flight.
 const LEADER_PERIOD: Duration = Duration::from_millis(100);
 
@@ -130,7 +128,7 @@ async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) ->
 
 /// Sends an entry to the current leader, and retries until a reply arrives or the timeout expires.
 async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
-    let _request_id = (!Machine::has_request_id(&entry)).then(|| cluster.request_ids.assign(&mut entry));
+    let _request_id = (!Machine::has_request_id(&entry)).then(|| cluster.request_ids.assign(group, &mut entry));
     Machine::unmark_remote(&mut entry);
     let (begin, mut failure) = (Instant::now(), Failure::Rejected(NO_LEADER));
     while begin.elapsed() < TIMEOUT {
@@ -205,9 +203,9 @@ pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]
 }
 
 /// Like [`execute`], for an entry whose reply must not be lost, such as a popped element. The group caches the reply,
-/// in checkpoints too, and the entry is retried until the reply arrives.
+/// in checkpoints too, and the entry is retried until the reply arrives, without a timeout.
 pub(super) async fn execute_until_reply(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
-    let (_request_id, begin) = (cluster.request_ids.assign(&mut entry), Instant::now());
+    let _request_id = cluster.request_ids.assign(group, &mut entry);
     let mut unknown = None;
     loop {
         match execute(cluster, group, &entry).await {
@@ -215,11 +213,15 @@ pub(super) async fn execute_until_reply(cluster: &Arc<Cluster>, group: GroupId, 
             Err(failure @ (Failure::Unknown(_) | Failure::ReplyLost)) => unknown = Some(failure),
             result => return result,
         }
-        if let Some(unknown) = unknown.take_if(|_| begin.elapsed() > LONG_TIMEOUT || cluster.is_stopping()) {
+        if let Some(unknown) = unknown.take_if(|_| !can_retry(cluster, group)) {
             return Err(unknown);
         }
         cluster.runtime.sleep(RETRY_PAUSE).await;
     }
+}
+
+pub(super) fn can_retry(cluster: &Cluster, group: GroupId) -> bool {
+    !cluster.is_stopping() && !cluster.topology.is_gone(group)
 }
 
 struct Batch {

@@ -84,6 +84,11 @@ impl<'a, 'b> Pop<'a, 'b> {
         }
     }
 
+    /// A copy without the arguments, for a later [`undo`](Self::undo). `None` for a move.
+    pub(crate) fn for_undo(&self) -> Option<Pop<'static, 'static>> {
+        self.destination.is_empty().then_some(Pop { name: self.name, sources: &[], destination: &[], timeout: None })
+    }
+
     /// The command that pushes the element in `reply` back. `None` for a move: the element is still in the store.
     pub(crate) fn undo(&self, reply: &Reply) -> Option<Vec<Vec<u8>>> {
         let Reply::List(parts) = reply else { return None };

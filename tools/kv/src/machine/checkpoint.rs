@@ -5,7 +5,6 @@
 //! and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 adds the highest time so far
 //! after the current time. It is written only while the two differ, since release 3b0b169 reads up to version 4.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;
 
@@ -153,10 +152,10 @@ fn put_locks(out: &mut dyn Write, Locks(locks): &Locks) -> io::Result<()> {
 
 fn put_dedup(out: &mut dyn Write, DedupTable(servers): &DedupTable) -> io::Result<()> {
     put_count(out, servers.len())?;
-    for (server, CachedReplies { watermark, last_index, replies }) in servers {
+    for (server, cached @ CachedReplies { watermark, last_index, .. }) in servers {
         [server, watermark, last_index].into_iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
-        put_count(out, replies.len())?;
-        for (number, reply) in replies {
+        put_count(out, cached.replies().len())?;
+        for (number, reply) in cached.replies() {
             out.write_all(&number.to_le_bytes())?;
             put(out, reply)?;
         }
@@ -316,10 +315,10 @@ fn take_dedup(input: &mut dyn Read) -> io::Result<DedupTable> {
     let mut dedup = DedupTable::default();
     for _ in 0..count(input)? {
         let server = long(input)?;
-        let mut cached = CachedReplies { watermark: long(input)?, last_index: long(input)?, replies: BTreeMap::new() };
+        let mut cached = CachedReplies::new(long(input)?, long(input)?);
         for _ in 0..count(input)? {
             let number = long(input)?;
-            cached.replies.insert(number, take_one(input)?.into());
+            cached.insert(number, take_one(input)?.into());
         }
         dedup.0.insert(server, cached);
     }

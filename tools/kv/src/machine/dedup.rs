@@ -2,16 +2,23 @@
 //!
 //! Each such entry carries a request id and the server's lowest unacknowledged id. The group caches replies from that
 //! watermark on. A retry gets the cached reply; a request below the watermark is ignored.
+//!
+//! Invariant: only the presence of a cached reply decides whether an entry takes effect, never its bytes. Releases up to
+//! 4b983c3 cache [`LOST`] for every long reply, and still reach the same keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use smallvec::SmallVec;
+use synod::GroupId;
 
 /// The maximum number of servers with cached replies. A restarted server counts as a new one.
 const SERVERS_MAX: usize = 100;
-/// Longer replies are not cached: a retry only learns that the entry was executed.
-const REPLY_BYTES_MAX: usize = 4 << 10;
+/// Replies up to this size stay until they are acknowledged.
+const SHORT_BYTES_MAX: usize = 4 << 10;
+/// The limit on a group's longer replies. A server that has stopped never acknowledges its last ones.
+const LONG_TOTAL_BYTES_MAX: usize = 256 << 20;
+/// Replaces an evicted reply.
+const LOST: &[u8] = b"-ERR it was done, but its reply is lost\r\n";
 
 /// Identifies an entry across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +26,7 @@ pub(crate) struct RequestId {
     /// Chosen at random when the server starts.
     pub(crate) server: u64,
     pub(crate) number: u64,
-    /// The server has received the replies to all requests below this number.
+    /// The server has received the replies to all its requests to this group below this number.
     pub(crate) watermark: u64,
 }
 
@@ -47,7 +54,28 @@ pub(crate) struct CachedReplies {
     pub(crate) watermark: u64,
     /// The log index of the server's last entry, for LRU eviction.
     pub(crate) last_index: u64,
-    pub(crate) replies: BTreeMap<u64, SmallVec<[u8; 16]>>,
+    /// Shared, so that a checkpoint does not copy them on the shard's thread.
+    replies: BTreeMap<u64, Arc<[u8]>>,
+    long_bytes: usize,
+}
+
+fn long_bytes(reply: &[u8]) -> usize {
+    if reply.len() > SHORT_BYTES_MAX { reply.len() } else { 0 }
+}
+
+impl CachedReplies {
+    pub(super) fn new(watermark: u64, last_index: u64) -> Self {
+        Self { watermark, last_index, ..Self::default() }
+    }
+
+    pub(super) fn replies(&self) -> &BTreeMap<u64, Arc<[u8]>> {
+        &self.replies
+    }
+
+    pub(super) fn insert(&mut self, number: u64, reply: Arc<[u8]>) {
+        self.long_bytes += long_bytes(&reply);
+        self.long_bytes -= self.replies.insert(number, reply).map_or(0, |replaced| long_bytes(&replaced));
+    }
 }
 
 /// A group's cached replies, by server.
@@ -72,8 +100,8 @@ impl DedupTable {
         cached.last_index = index;
         if request_id.watermark > cached.watermark {
             cached.watermark = request_id.watermark;
-            while cached.replies.first_key_value().is_some_and(|(number, _)| *number < request_id.watermark) {
-                cached.replies.pop_first();
+            while let Some(first) = cached.replies.first_entry().filter(|first| *first.key() < request_id.watermark) {
+                cached.long_bytes -= long_bytes(&first.remove());
             }
         }
         match cached.replies.get(&request_id.number) {
@@ -83,29 +111,36 @@ impl DedupTable {
         }
     }
 
-    pub(crate) fn insert(&mut self, request_id: RequestId, reply: &[u8]) {
-        if let Some(cached) = self.0.get_mut(&request_id.server) {
-            let reply =
-                if reply.len() > REPLY_BYTES_MAX { b"-ERR it was done, but its reply is lost\r\n" } else { reply };
-            cached.replies.insert(request_id.number, SmallVec::from_slice(reply));
+    /// Caches a reply. Beyond the limit, evicts long replies of the servers that have been silent for longest.
+    pub(crate) fn insert(&mut self, request_id: RequestId, reply: Arc<[u8]>) {
+        let Some(cached) = self.0.get_mut(&request_id.server) else { return };
+        let is_long = long_bytes(&reply) > 0;
+        cached.insert(request_id.number, reply);
+        while is_long
+            && self.0.values().map(|cached| cached.long_bytes).sum::<usize>() > LONG_TOTAL_BYTES_MAX
+            && let Some(oldest) = self.0.values_mut().filter(|of| of.long_bytes > 0).min_by_key(|of| of.last_index)
+            && let Some((&number, _)) = oldest.replies.iter().find(|(_, reply)| long_bytes(reply) > 0)
+        {
+            oldest.insert(number, LOST.into());
         }
     }
 }
 
-/// Allocates a server's request ids, and tracks its watermark.
+/// Allocates a server's request ids, and tracks its watermark for each group: a request to a group without a quorum
+/// must not keep replies cached in the others.
 #[derive(Debug)]
 pub(crate) struct RequestIds {
     server: u64,
     /// The next number, and the unacknowledged numbers.
-    state: Mutex<(u64, BTreeSet<u64>)>,
+    state: Mutex<(u64, BTreeSet<(GroupId, u64)>)>,
 }
 
 /// Acknowledges a request id on drop. Until then, the entry may be retried.
-pub(crate) struct RequestIdGuard<'a>(&'a RequestIds, u64);
+pub(crate) struct RequestIdGuard<'a>(&'a RequestIds, GroupId, u64);
 
 impl Drop for RequestIdGuard<'_> {
     fn drop(&mut self) {
-        self.0.acknowledge([self.1]);
+        self.0.acknowledge(self.1, self.2);
     }
 }
 
@@ -114,32 +149,29 @@ impl RequestIds {
         Self { server, state: Mutex::new((1, BTreeSet::new())) }
     }
 
-    fn state(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
+    fn state(&self) -> MutexGuard<'_, (u64, BTreeSet<(GroupId, u64)>)> {
         self.state.lock().expect("no holder panics")
     }
 
     /// Adds a new request id to `entry`.
-    pub(crate) fn assign(&self, entry: &mut Vec<u8>) -> RequestIdGuard<'_> {
-        let request_id = self.next();
+    pub(crate) fn assign(&self, group: GroupId, entry: &mut Vec<u8>) -> RequestIdGuard<'_> {
+        let request_id = self.next(group);
         super::Machine::add_request_id(entry, request_id);
-        RequestIdGuard(self, request_id.number)
+        RequestIdGuard(self, group, request_id.number)
     }
 
     /// Allocates a request id, which holds back the watermark until [`acknowledge`](Self::acknowledge).
-    pub(crate) fn next(&self) -> RequestId {
+    pub(crate) fn next(&self, group: GroupId) -> RequestId {
         let (next, waiting) = &mut *self.state();
         let number = *next;
         *next += 1;
-        waiting.insert(number);
-        let watermark = *waiting.first().expect("a number was just inserted");
+        waiting.insert((group, number));
+        let (_, watermark) = *waiting.range((group, 0)..).next().expect("a number was just inserted");
         RequestId { server: self.server, number, watermark }
     }
 
-    pub(crate) fn acknowledge(&self, request_ids: impl IntoIterator<Item = u64>) {
-        let mut state = self.state();
-        for number in request_ids {
-            state.1.remove(&number);
-        }
+    pub(crate) fn acknowledge(&self, group: GroupId, number: u64) {
+        self.state().1.remove(&(group, number));
     }
 }
 
@@ -148,6 +180,27 @@ mod tests {
     use super::*;
     use crate::machine::Machine;
     use crate::resp::reply::Protocol;
+
+    #[test]
+    fn long_replies_of_stopped_servers_make_room_and_acknowledged_ones_are_freed() {
+        let (mut table, reply) = (DedupTable::default(), Arc::<[u8]>::from(vec![0; 1 << 20]));
+        let id = |server, number, watermark| RequestId { server, number, watermark };
+        let all = (1..=200).map(|number| id(9, number, 1)).chain((1..=200).map(|number| id(2, number, 1)));
+        for (id, index) in all.zip(1..) {
+            table.look_up(id, index);
+            table.insert(id, Arc::clone(&reply));
+        }
+        assert_eq!([9, 2].map(|server| table.0[&server].long_bytes >> 20), [56, 200]);
+        assert!(matches!(table.look_up(id(9, 1, 1), 401), Lookup::Duplicate(reply) if reply == LOST));
+        table.look_up(id(2, 201, 201), 402);
+        assert_eq!((table.0[&2].long_bytes, Arc::strong_count(&reply)), (0, 57));
+    }
+
+    #[test]
+    fn a_request_holds_back_only_the_watermark_of_its_group() {
+        let request_ids = RequestIds::new(1);
+        assert_eq!([2, 1, 3, 2].map(|group| request_ids.next(group).watermark), [1, 2, 3, 1]);
+    }
 
     /// Covers retries until a reply arrives, and duplicates that arrive much later.
     #[test]
@@ -166,7 +219,7 @@ mod tests {
         for count in 1..=5000 {
             let request_ids = &servers[usize::from(roll(2))];
             let mut entry = Machine::entry(&[b"incr", b"n"], Protocol::Two);
-            let request_id = request_ids.next();
+            let request_id = request_ids.next(1);
             Machine::add_request_id(&mut entry, request_id);
             // Either the reply or the entry may be lost.
             while roll(3) {
@@ -178,7 +231,7 @@ mod tests {
             if roll(2) {
                 late.push(entry);
             }
-            request_ids.acknowledge([request_id.number]);
+            request_ids.acknowledge(1, request_id.number);
             if roll(5) && !late.is_empty() {
                 let entry = late.swap_remove(count % late.len());
                 let reply = execute(&entry);

@@ -141,6 +141,25 @@ fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
     }
 }
 
+/// Clients get errors for both. In the log, replicas of all releases must reach the same state.
+#[test]
+fn logged_scripts_continue_after_an_undefined_global_and_an_unpaired_key() {
+    let mut machine = Machine::new(usize::MAX);
+    run(&mut machine, 1, "set a 1");
+    run(&mut machine, 2, "eval redis.call('set','a',type(none)..redis.call('msetnx','a',2,'a')) 1 a");
+    assert_eq!(run(&mut machine, 3, "get a"), "$4\r\nnil0\r\n");
+}
+
+#[test]
+fn a_retried_pop_gets_its_large_element_also_from_a_checkpoint() {
+    let (mut machine, job) = (Machine::new(usize::MAX), "x".repeat(100_000));
+    run(&mut machine, 1, &format!("rpush q {job} next"));
+    let mut pop = Machine::entry(&[b"lpop", b"q"], Protocol::Two);
+    Machine::add_request_id(&mut pop, RequestId { server: 1, number: 1, watermark: 1 });
+    let reply = machine.execute(2, &pop).unwrap();
+    assert!(reply.len() > job.len() && restored(&mut machine).execute(3, &pop) == Some(reply));
+}
+
 #[test]
 fn what_is_no_command_changes_nothing() {
     let mut machine = Machine::new(usize::MAX);

@@ -63,13 +63,13 @@ impl World {
 
     /// Retries a command until it gets a reply.
     pub(super) async fn commit(&self, request_ids: &RequestIds, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
-        let request_id = request_ids.next();
+        let request_id = request_ids.next(group);
         if self.flaw != Flaw::NoRequestIds {
             Machine::add_request_id(&mut entry, request_id);
         }
         loop {
             if let Some(answer) = hear(self.send(group, &entry)).await {
-                request_ids.acknowledge([request_id.number]);
+                request_ids.acknowledge(group, request_id.number);
                 return answer;
             }
         }

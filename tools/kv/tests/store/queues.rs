@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-use crate::nodes::{Client, Cluster, framed, wait_until};
+use crate::nodes::{Client, Cluster, PATIENCE, framed, wait_until};
 
 #[test]
 fn blocking_pops_reply_as_in_redis() {
@@ -47,6 +47,22 @@ fn blocking_pops_reply_as_in_redis() {
             other.ask("zadd a 2 n");
         }
         assert_eq!([client.told(), client.told()], [reply, "+PONG"]);
+    }
+}
+
+/// A follower's client with a short timeout ends its registration before the leader has begun to wait for a grant.
+#[test]
+fn a_registration_that_ends_at_once_gets_a_response() {
+    let cluster = Cluster::start_with(2, 1, true);
+    let _ready = [1, 2].map(|node| cluster.client(node));
+    let call = |request: &[u8]| cluster.node(2).handle().call(1, request.to_vec(), PATIENCE);
+    // `Wait` and `StopWaiting`, with the same ticket.
+    let (wait, stop) = (b"\x05\x01\x08\x01\x02\x01\x01k\x02\0\x01", b"\x05\x01\x09\x01\x02");
+    wait_until("the connection", || call(stop).wait().is_ok());
+    for _ in 0..10 {
+        for (waited, stopped) in [(); 20].map(|()| (call(wait), call(stop))) {
+            assert_eq!((waited.wait(), stopped.wait()), (Ok(vec![0, 0]), Ok(vec![0])));
+        }
     }
 }
 
