@@ -128,7 +128,12 @@ impl Command {
 
     /// Like [`of`](Self::of), for a command from a client or a script, which may be unlogged.
     pub(crate) fn for_client(argv: &[&[u8]]) -> Result<&'static Self, Error> {
-        Self::found_by(find_for_client, argv)
+        let command = Self::found_by(find_for_client, argv)?;
+        Ok(if command.name == UNPAIRED_MSETNX.name && argv.len().is_multiple_of(2) {
+            &UNPAIRED_MSETNX
+        } else {
+            command
+        })
     }
 
     fn found_by(find: fn(&[u8]) -> Option<&'static Self>, argv: &[&[u8]]) -> Result<&'static Self, Error> {
@@ -195,6 +200,10 @@ const TABLES: [&[Command]; 9] = [
 /// Commands that are never logged. They read a node's state or run in a [sandbox](crate::script::sandbox), which
 /// records their effects as logged commands. For clients, they override logged commands of the same name.
 const UNLOGGED: [&[Command]; 3] = [blocking::COMMANDS, sets::UNLOGGED, constant::UNLOGGED];
+
+/// `MSETNX` whose last key has no value. The logged command replies 0 if a key exists, and logged scripts depend on that.
+/// As in Redis, it fails when it is executed, and so does not abort a transaction.
+static UNPAIRED_MSETNX: Command = unlogged(free("msetnx", -3, ONE, |_, _| Err(Error::arguments("msetnx"))));
 
 type ByName = FxHashMap<&'static [u8], &'static Command>;
 

@@ -60,8 +60,8 @@ impl Scripts {
 
     /// Caches the script of an `EVAL`, or rewrites an `EVALSHA` to `EVAL`. Fails with `NOSCRIPT` on a miss.
     pub(crate) fn resolve(&self, argv: &mut Strings) -> Result<(), Error> {
-        if argv.len() < 2 {
-            return Ok(());
+        if argv.len() < 3 {
+            return if is(&argv[0], "evalsha") { Err(Error::arguments("evalsha")) } else { Ok(()) };
         }
         if is(&argv[0], "eval") {
             self.add(&argv[1]);

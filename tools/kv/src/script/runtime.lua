@@ -126,6 +126,18 @@ function redis.log() end
 function redis.setresp(version) if version ~= 2 then error('scripts speak only RESP2', 2) end end
 redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
 
+-- Reading an undefined global is an error. Unlike in Redis, a script may define globals, also with the value nil.
+local assigned, rawset, tostring = {}, rawset, tostring
+setmetatable(_G, {
+    __newindex = function(globals, name, value)
+        rawset(globals, name, value)
+        assigned[name] = true
+    end,
+    __index = function(_, name)
+        if not assigned[name] then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+    end,
+})
+
 -- Returns whether the script succeeded, and its result or error.
 return function(script)
     local is_done, result = xpcall(script, function(why) note_line() return why end)

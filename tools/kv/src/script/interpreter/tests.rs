@@ -50,8 +50,8 @@ fn what_crashed_or_stalled_the_interpreter_is_an_error() {
         ("table.insert({}, -2000000000, 1)", "out of bounds"),
         ("table.insert({}, 2^32 - 2000000000, 1)", "out of bounds"),
         ("return string.find('', string.rep('a*', 200000))", "too complex"),
-        ("return load(function() collectgarbage() end)", "global 'load'"),
-        ("return loadstring('return 1')", "global 'loadstring'"),
+        ("return load(function() collectgarbage() end)", "global variable 'load'"),
+        ("return loadstring('return 1')", "global variable 'loadstring'"),
         ("\x1bLuaQ", "compiling"),
         ("local function f() return 1 + f() end f()", "stack overflow"),
         ("local function f() return (string.gsub('x', '.', f)) end f()", "stack overflow"),
@@ -75,6 +75,11 @@ fn what_crashed_or_stalled_the_interpreter_is_an_error() {
         let reply = run_to_end(text).unwrap_or_else(Reply::from);
         assert!(matches!(&reply, Reply::Error(error) if error.contains(argv)), "{text}: {reply:?}");
     }
+}
+
+#[test]
+fn a_script_reads_the_globals_that_it_has_assigned() {
+    assert_eq!(run_to_end("one, none, two = 1, nil, 2 two = nil return none or two or one"), Ok(Reply::Whole(1)));
 }
 
 #[test]
