@@ -6,8 +6,8 @@ COPY . .
 RUN cargo build --release --locked -p synod-tools
 
 FROM debian:bookworm-slim
-# For health checks.
-RUN apt-get update && apt-get install -y --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
+# curl for health checks; the certificates for `synod kv copy` from a hosted Redis.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 synod && install -d -o synod /var/lib/synod
 COPY --from=build /source/target/release/synod /usr/local/bin/
 USER 10001

@@ -7,6 +7,7 @@ mod copy;
 mod endpoint;
 mod loader;
 pub(crate) mod lock;
+mod source;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ pub enum Error {
         /// The reason.
         why: &'static str,
     },
-    /// The source of a copy has keys of an unsupported type or size. Nothing was written.
+    /// The source of a copy has keys of an unsupported type or size, or hashes with expiring fields.
+    /// Nothing was written.
     #[error("{server} has keys that the store cannot hold: {keys}")]
     Unsupported {
         /// The source's address.

@@ -87,7 +87,7 @@ pub(super) struct CopyArgs {
     /// With rediss://, trust these CAs for the source instead of the system's
     #[arg(long, value_name = "FILE")]
     from_ca: Option<PathBuf>,
-    /// Skip unsupported keys, such as streams, instead of failing
+    /// Skip unsupported keys, such as streams and hashes with expiring fields, instead of failing
     #[arg(long)]
     skip_unsupported: bool,
     #[command(flatten)]

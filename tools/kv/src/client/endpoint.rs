@@ -77,8 +77,12 @@ impl Endpoint {
         &self.info
     }
 
-    /// The endpoint of another node of the same cluster, with the same credentials.
-    pub(super) fn at(&self, host: String, port: u16) -> Self {
+    /// The endpoint of another node of the same cluster, with the same credentials, and by default the same host.
+    pub(super) fn at(&self, host: Option<String>, port: u16) -> Self {
+        let host = host.unwrap_or_else(|| match self.info.addr() {
+            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => host.clone(),
+            _ => "localhost".into(),
+        });
         let address = match self.info.addr() {
             ConnectionAddr::TcpTls { insecure, .. } => {
                 ConnectionAddr::TcpTls { host, port, insecure: *insecure, tls_params: None }
@@ -168,6 +172,14 @@ impl Link {
 
     pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
         command.query(&mut self.connection).map_err(|error| self.error(explain(&error)))
+    }
+
+    /// `None` after an error with the generic code, which a server gives for a command that it lacks.
+    pub(super) fn query_if_known<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<Option<T>, Error> {
+        match command.query(&mut self.connection) {
+            Err(error) if error.code() == Some("ERR") => Ok(None),
+            result => result.map(Some).map_err(|error| self.error(explain(&error))),
+        }
     }
 
     pub(super) fn knows(&mut self, command: &str) -> Result<bool, Error> {

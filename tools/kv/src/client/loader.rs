@@ -3,6 +3,7 @@
 use super::endpoint::Link;
 use super::{Endpoint, Error};
 use crate::machine::dump::Piece;
+use crate::resp::request::ARG_BYTES_MAX;
 use crate::store::value::Type;
 
 /// This key exists while a load is in progress. Its value is the number of loaded chunks, and their source.
@@ -51,16 +52,16 @@ impl Loader {
     /// Writes pieces. A key's first piece replaces any partial value from an earlier run.
     pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
         let (mut commands, mut lengths) = (redis::pipe(), Vec::new());
-        for Piece { key, kind, deadline_ms, offset, is_last, args } in pieces {
+        for Piece { key, kind, deadline_ms, offset, args, .. } in pieces {
             if *offset == 0 && *kind != Type::Text {
                 commands.cmd("del").arg(key);
             }
             if *kind == Type::List {
-                lengths.push((commands.len(), offset + args.len() as u64));
+                lengths.push((commands.len(), offset + args.len() as u64, deadline_ms.map(|_| key)));
             }
             commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&args[..]);
-            // Set the deadline last, or the key could expire between two pieces.
-            if let Some(deadline_ms) = deadline_ms.filter(|_| *is_last) {
+            // With every piece: the load may be interrupted, and a piece recreates a key that has expired meanwhile.
+            if let Some(deadline_ms) = deadline_ms {
                 commands.cmd("pexpireat").arg(key).arg(deadline_ms);
             }
         }
@@ -71,10 +72,21 @@ impl Loader {
             other => other,
         })?;
         // Only `RPUSH` is not idempotent, and one from an interrupted run may have been in flight: check the lengths.
-        match lengths.into_iter().all(|(at, len)| replies[at] == redis::Value::Int(len as i64)) {
-            true => Ok(()),
-            false => Err(self.link.error("a list was modified concurrently; run this again to continue")),
+        for (_, _, expiring) in
+            lengths.into_iter().filter(|(at, len, _)| replies[*at] != redis::Value::Int(*len as i64))
+        {
+            if expiring.map_or(Ok(true), |key| self.link.query(redis::cmd("exists").arg(key)))? {
+                return Err(self.link.error("a list was modified concurrently; run this again to continue"));
+            }
         }
+        Ok(())
+    }
+
+    /// Deletes keys whose first pieces may have been written.
+    pub(super) fn discard<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Result<(), Error> {
+        let mut commands = redis::pipe();
+        keys.filter(|key| key.len() <= ARG_BYTES_MAX).for_each(|key| _ = commands.cmd("del").arg(key));
+        self.link.query_all(commands).map(drop)
     }
 
     pub(super) fn finish(mut self) -> Result<(), Error> {

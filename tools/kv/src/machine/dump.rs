@@ -64,6 +64,11 @@ impl<'a> Piece<'a> {
         is_complete.then(|| Self { key, kind, deadline_ms, offset, is_last: is_last == 1, args: args.into() })
     }
 
+    /// Whether a piece with `count` elements of `bytes` in total can take an element of `more` bytes.
+    pub(crate) fn has_room(count: usize, bytes: usize, more: usize) -> bool {
+        count == 0 || count < PIECE_ELEMENTS && bytes + more <= PIECE_BYTES
+    }
+
     /// The pieces of a chunk; `None` if it is malformed.
     pub(crate) fn all_in(chunk: &'a [u8]) -> Option<Vec<Self>> {
         unpack(chunk)?.into_iter().map(Self::decode).collect()
@@ -123,7 +128,7 @@ fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
     let mut count = 0;
     let mut add = |args: &[&[u8]]| {
         let bytes: usize = args.iter().map(|arg| arg.len()).sum();
-        let fits = count == 0 || count < PIECE_ELEMENTS && out.len() + bytes <= PIECE_BYTES;
+        let fits = Piece::has_room(count, out.len(), bytes);
         if fits {
             join(args, out);
             count += 1;

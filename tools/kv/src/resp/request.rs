@@ -10,7 +10,7 @@ pub(crate) const ARG_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of arguments, as in Redis.
 const ARGS_MAX: usize = 1 << 20;
 /// The maximum total size of a command's arguments.
-const BYTES_MAX: usize = 48 << 20;
+pub(crate) const BYTES_MAX: usize = 48 << 20;
 
 /// The limits before a client has authenticated, as in Redis.
 const UNAUTHENTICATED_ARGS_MAX: usize = 10;

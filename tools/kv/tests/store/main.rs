@@ -1,9 +1,11 @@
 //! The store over real nodes and sockets.
 
 mod access;
+mod arguments;
 mod backup;
 mod clients;
 mod cluster;
+mod copy;
 mod limits;
 mod linearizable;
 mod nodes;
