@@ -2,8 +2,8 @@
 //!
 //! `format` defines the file format, and `packs` combines small checkpoints into one file. `files` abstracts the
 //! directory, `contents` indexes it, and `sets` stores checkpoints that are sets of files. `writing` and `reading`
-//! connect checkpoints to state machines, and `store` executes the shards' requests. The store blocks, so it runs on
-//! helper threads, or when the simulator schedules it.
+//! connect checkpoints to state machines, `scrub` verifies them in the background, and `store` executes the shards'
+//! requests. The store blocks, so it runs on helper threads, or when the simulator schedules it.
 
 pub(crate) mod contents;
 pub(crate) mod export;
@@ -12,7 +12,8 @@ pub(crate) mod format;
 mod layout;
 mod manifest;
 pub(crate) mod packs;
-mod reading;
+pub(crate) mod reading;
+pub(crate) mod scrub;
 pub(crate) mod sets;
 pub(crate) mod store;
 pub(crate) mod writing;
@@ -21,6 +22,8 @@ use synod_core::Slot;
 
 use self::export::Exported;
 use self::format::FormatError;
+use self::reading::RestoreError;
+use self::scrub::ScrubStep;
 use self::writing::{WriteRequest, Written};
 use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;
@@ -64,7 +67,7 @@ pub(crate) struct FetchId {
     pub(crate) id: u64,
 }
 
-/// A shard's request to its store. Every operation except `Remove` gets a [`StoreDone`].
+/// A shard's request to its store. Every operation except `Remove` and `RewriteDamagedPacks` gets a [`StoreDone`].
 pub(crate) enum StoreOp {
     /// Write a checkpoint and make it durable.
     Write(WriteRequest),
@@ -90,6 +93,10 @@ pub(crate) enum StoreOp {
     PersistMigration { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
     /// Delete a checkpoint.
     Remove { uid: u128, slot: u64 },
+    /// Verify the next piece of the stored checkpoints.
+    Scrub,
+    /// Replace the packs that contain damage, which no group needs any more.
+    RewriteDamagedPacks,
 }
 
 /// The result of a [`StoreOp`].
@@ -135,8 +142,9 @@ pub(crate) enum StoreDone {
     Restored {
         group: GroupIdx,
         machine: Box<dyn StateMachine>,
-        result: Result<u64, String>,
+        result: Result<u64, RestoreError>,
     },
+    Scrubbed(ScrubStep),
 }
 
 impl StoreDone {
@@ -145,7 +153,7 @@ impl StoreDone {
             Self::Written { group, .. } | Self::Begun { group, .. } | Self::Appended { group, .. } => Some(*group),
             Self::Finished { group, .. } | Self::Restored { group, .. } | Self::Exported { group, .. } => Some(*group),
             Self::Imported { group, .. } | Self::MigrationPersisted { group, .. } => Some(*group),
-            Self::Read { .. } => None,
+            Self::Read { .. } | Self::Scrubbed(_) => None,
         }
     }
 }
@@ -166,6 +174,8 @@ impl StoreOp {
             Self::Import { .. } => "import",
             Self::PersistMigration { .. } => "note",
             Self::Remove { .. } => "remove",
+            Self::Scrub => "scrub",
+            Self::RewriteDamagedPacks => "rewrite",
         }
     }
 }

@@ -10,6 +10,7 @@ mod capacity;
 mod checker;
 mod random;
 mod schedules;
+mod sources;
 
 use std::sync::Arc;
 

@@ -19,8 +19,8 @@ Examples:
   synod wal fetch --cluster demo/cluster.toml --node 2 --group 1 \\
     --from 100 --to 200 --out part.export
 
-These commands are read-only, and the node may be running. The exit status is 1 if a WAL is damaged; the records \
-before the damage are still shown.
+These commands are read-only, and the node may be running. The exit status is 1 if a WAL is damaged, or for \
+`verify` any other file; the records before the damage are still shown.
 
 `dump` shows the node's votes: an accepted value is not necessarily chosen, and a slot can appear more than once. \
 `fetch` reads committed entries by index, like `synod export`.";
@@ -35,7 +35,7 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Verify all checksums, the chain of WAL frames, and that no slot is missing
+    /// Verify every file that a start reads: the WALs, the checkpoints and the node's own files
     #[command(after_help = EXAMPLES)]
     Verify(Logs),
     /// Show the space used, by record kind and by group
@@ -84,10 +84,7 @@ struct Dump {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
-        Action::Verify(logs) => logs.each(|_, survey| {
-            say(verdict(survey));
-            Ok(())
-        }),
+        Action::Verify(logs) => logs.verify(),
         Action::Stat { logs, top } => logs.each(|_, survey| {
             say(verdict(survey) + &usage(survey, *top));
             Ok(())
@@ -102,8 +99,26 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 }
 
 impl Logs {
+    fn verify(&self) -> Result<(), ToolError> {
+        let mut damage = meta::open(&self.dir)?.verify_node_files();
+        let logs = self.each(|inspector, survey| {
+            say(verdict(survey));
+            match inspector.verify_checkpoints(survey) {
+                Ok(0) => {}
+                Ok(count) => say(format_args!("  and has {count} intact checkpoint(s)\n")),
+                Err(files) => {
+                    say(format_args!("  but has {} unusable checkpoint file(s)\n", files.len()));
+                    damage.extend(files);
+                }
+            }
+            Ok(())
+        });
+        damage.extend(logs.err().map(|error| error.to_string()));
+        if damage.is_empty() { Ok(()) } else { Err(ToolError::Failed(damage.join("; "))) }
+    }
+
     /// Runs `show` on each shard's WAL, and then fails if any is damaged.
-    fn each(&self, show: impl Fn(&Inspector, &LogSurvey) -> Result<(), ToolError>) -> Result<(), ToolError> {
+    fn each(&self, mut show: impl FnMut(&Inspector, &LogSurvey) -> Result<(), ToolError>) -> Result<(), ToolError> {
         let inspector = meta::open(&self.dir)?;
         let last = inspector.shards() - 1;
         if let Some(shard) = self.shard.filter(|shard| *shard > last) {

@@ -205,6 +205,14 @@ bugs! {
     StopsWriteNothing,
     /// A damaged checkpoint counts as the newest until its group has more entries.
     DamagedCheckpointsStay,
+    /// A start deletes a damaged checkpoint, although no other copy of the state exists.
+    DamagedCheckpointsAreDeleted,
+    /// A fetched checkpoint that is damaged by the time of its restore stops the node.
+    DamagedRestoresStopTheNode,
+    /// The scrub's findings in checkpoints are ignored.
+    CheckpointsAreNotScrubbed,
+    /// A learner that the leader waits for asks no other replica.
+    LearnersAskOnlyTheLeader,
     /// A leader keeps its leadership although its disk is much slower than its followers'.
     SlowDisksKeepTheLead,
     /// A disk counts as slow although the other disks are no faster.

@@ -136,7 +136,8 @@ pub trait StateMachine: std::any::Any + Send {
     /// before the shard runs. An on-disk state machine must persist the new state atomically before returning.
     ///
     /// # Errors
-    /// An error stops the node.
+    /// An error stops the node, unless `input` has failed: then the method is called again with another checkpoint,
+    /// and the state is not used in between.
     fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let _ = input;
         Err(format!("this state machine takes no checkpoints, so it cannot restore the one at index {index}").into())

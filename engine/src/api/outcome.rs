@@ -83,6 +83,7 @@ pub enum Overload {
     /// The session has the maximum number of batches in flight.
     Session,
     /// The state machine is 16 MiB behind on an apply thread, or it uses `before_propose` and is being restored.
+    /// Or the group has no leader because the state machine lacks its state: `synod status` has the remedy.
     Machine,
     /// The shard or the node has the maximum number of large entries queued.
     Large,
@@ -133,7 +134,9 @@ impl std::fmt::Display for Overload {
             Self::Disk => "the disk is full, here or at too many voters",
             Self::Wait => "the proposal was queued for longer than queue_ms_max",
             Self::Session => "the session has too many batches in flight",
-            Self::Machine => "the state machine is far behind, or is being restored",
+            Self::Machine => {
+                "the state machine is far behind, or is being restored, or lacks its state (see `synod status`)"
+            }
             Self::Large => "too many entries of more than 1 MiB wait to be proposed",
         })
     }

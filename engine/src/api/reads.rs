@@ -16,7 +16,8 @@ pub enum Consistency {
     /// The read sees at least the entry with this index. Pass the index from an earlier write or read to get
     /// read-your-writes or monotonic reads.
     AtLeast(u64),
-    /// The read sees whatever this node has applied. It waits only while the state machine restores a checkpoint.
+    /// The read sees whatever this node has applied. It waits only while the state machine needs or restores a
+    /// checkpoint.
     Stale,
 }
 
@@ -55,7 +56,7 @@ pub enum ReadError {
     /// There is no such group.
     #[error("there is no group {0} on this node")]
     UnknownGroup(GroupId),
-    /// The log could not be read.
+    /// The log could not be read, or the group cannot serve because it lacks its state.
     #[error("the log could not be read: {0}")]
     Disk(String),
     /// The node is stopping.

@@ -1,10 +1,14 @@
 //! The index of a directory's complete checkpoints. Each is in its own file or in a pack.
 //!
 //! Invariants: only one copy of a checkpoint is indexed (*live*), so no file leaks. A pack is deleted with its last
-//! live member.
+//! live member, unless it is damaged: a damaged header may hide the only copy of a group's state.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
+
+use synod_core::planted::{Bug, is};
 
 use super::files::Files;
 use super::packs::{self, Member, number_of, pack_name};
@@ -25,6 +29,7 @@ struct Pack {
     live: u64,
     /// The pack cannot be read, so it cannot be compacted.
     is_unreadable: bool,
+    is_damaged: bool,
 }
 
 /// All complete checkpoints, by group and slot.
@@ -56,9 +61,15 @@ impl Contents {
         numbers.sort_unstable();
         for number in numbers {
             let name = pack_name(number);
-            let len = files.len(&name)?;
-            let members = packs::members(len, |offset, bytes| files.read(&name, offset, bytes))?;
-            found.add_pack(number, len, &members);
+            let scanned = files
+                .len(&name)
+                .and_then(|len| Ok((len, packs::members(len, |offset, bytes| files.read(&name, offset, bytes))?)));
+            match scanned {
+                Ok((len, members)) => found.add_pack(number, len, &members),
+                // The directory of a running node is being inspected.
+                Err(_) if !files.list()?.contains(&name) => {}
+                Err(error) => return Err(io::Error::new(error.kind(), format!("{name} cannot be read: {error}"))),
+            }
         }
         for (uid, slot) in names.iter().filter_map(|name| parse_file_name(name)) {
             found.add(uid, slot, Location::OwnFile);
@@ -72,7 +83,7 @@ impl Contents {
 
     pub(crate) fn add_pack(&mut self, number: u64, bytes: u64, members: &[Member]) {
         self.next_pack = self.next_pack.max(number + 1);
-        self.packs.insert(number, Pack { bytes, ..Pack::default() });
+        self.packs.insert(number, Pack { bytes, is_damaged: !packs::is_complete(bytes, members), ..Pack::default() });
         for Member { uid, slot, offset, bytes } in members {
             self.add(*uid, *slot, Location::Packed { pack: number, offset: *offset, bytes: *bytes });
         }
@@ -99,9 +110,27 @@ impl Contents {
         self.locations.get(&(uid, slot)).copied().unwrap_or(Location::OwnFile)
     }
 
+    /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
+    pub(super) fn file_range(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
+        match self.location(uid, slot) {
+            Location::OwnFile => (own_file_name(uid, slot), 0..u64::MAX),
+            Location::Packed { pack, offset, bytes } => (pack_name(pack), offset..offset + bytes),
+        }
+    }
+
     /// The slots of all checkpoints of a group, the newest first.
     pub(crate) fn slots(&self, uid: u128) -> Vec<u64> {
         self.locations.range((uid, 0)..=(uid, u64::MAX)).rev().map(|((_, slot), _)| *slot).collect()
+    }
+
+    /// Whether a checkpoint exists, and has its own file.
+    pub(super) fn has_own_file(&self, uid: u128, slot: u64) -> bool {
+        self.locations.get(&(uid, slot)) == Some(&Location::OwnFile)
+    }
+
+    /// The uid and slot of the checkpoint after `previous`, or of the first.
+    pub(super) fn after(&self, previous: Option<(u128, u64)>) -> Option<(u128, u64)> {
+        self.locations.range((previous.map_or(Unbounded, Excluded), Unbounded)).next().map(|(key, _)| *key)
     }
 
     /// The groups that have checkpoints.
@@ -128,7 +157,7 @@ impl Contents {
 
     /// A readable pack to compact: less than a quarter of it is live.
     pub(crate) fn sparse_pack(&self) -> Option<u64> {
-        let is_sparse = |pack: &Pack| !pack.is_unreadable && pack.live_bytes * 4 < pack.bytes;
+        let is_sparse = |pack: &Pack| !pack.is_unreadable && pack.live > 0 && pack.live_bytes * 4 < pack.bytes;
         self.packs.iter().find(|(_, pack)| is_sparse(pack)).map(|(number, _)| *number)
     }
 
@@ -136,6 +165,16 @@ impl Contents {
     pub(crate) fn mark_unreadable(&mut self, number: u64) {
         if let Some(pack) = self.packs.get_mut(&number) {
             pack.is_unreadable = true;
+        }
+    }
+
+    pub(crate) fn damaged_packs(&self) -> Vec<u64> {
+        self.packs.iter().filter(|(_, pack)| pack.is_damaged).map(|(number, _)| *number).collect()
+    }
+
+    pub(super) fn set_damaged(&mut self, number: u64, is_damaged: bool) {
+        if let Some(pack) = self.packs.get_mut(&number) {
+            pack.is_damaged = is_damaged;
         }
     }
 
@@ -152,7 +191,11 @@ impl Contents {
     }
 
     fn remove_pack_if_empty(&mut self, files: &mut dyn Files, number: u64) -> io::Result<()> {
-        if self.packs.get(&number).is_some_and(|pack| pack.live == 0) {
+        if self
+            .packs
+            .get(&number)
+            .is_some_and(|pack| pack.live == 0 && (!pack.is_damaged || is(Bug::DamagedCheckpointsAreDeleted)))
+        {
             self.packs.remove(&number);
             files.remove(&pack_name(number))?;
         }

@@ -38,7 +38,7 @@ impl Read for Exported {
 impl Store {
     /// Verifies a checkpoint, and opens it for another store.
     pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
-        let info = self.confirm_loss(|store| store.check(uid, slot))?;
+        let info = self.confirm_loss(uid, slot, |store| store.check(uid, slot))?;
         let (name, range) = self.location(uid, slot);
         Ok(Exported { info, files: self.files().again(), name, range })
     }

@@ -8,11 +8,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use synod_wal::PAGE_BYTES;
 use synod_wal::disk::{PIECE_BYTES, write_smoothly};
+
+use crate::platform::DIRECT_FLAG;
 
 /// The file operations that the checkpoint store needs. All methods return the OS's errors.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator brings one of its own"))]
@@ -39,6 +42,10 @@ pub trait Files: Send {
     fn sync_names(&mut self) -> io::Result<()>;
     /// Returns another handle to the same directory.
     fn again(&self) -> Box<dyn Files>;
+    /// Like [`Files::again`], for reads from the disk itself: the page cache hides damage.
+    fn uncached(&self) -> Box<dyn Files> {
+        self.again()
+    }
     /// Hard-links the external file `path` as `name`. Returns false if linking is not possible.
     fn link_in(&mut self, _path: &Path, _name: &str) -> io::Result<bool> {
         Ok(false)
@@ -64,6 +71,7 @@ pub(crate) struct SystemFiles {
     writing: Vec<Writing>,
     /// Whether a spare file exists. Shared by all handles to the directory.
     spare: Arc<Mutex<bool>>,
+    is_uncached: bool,
 }
 
 /// An open temporary file. Until it is synced, a reused spare may have stale bytes past `written`.
@@ -109,7 +117,7 @@ impl SystemFiles {
 
     /// Opens the directory without creating it.
     pub(crate) fn read_only(path: PathBuf) -> Self {
-        Self { path, writing: Vec::new(), spare: Arc::default() }
+        Self { path, writing: Vec::new(), spare: Arc::default(), is_uncached: false }
     }
 
     /// Opens a temporary file, reusing the spare if there is one.
@@ -166,7 +174,9 @@ impl Files for SystemFiles {
         let file = File::open(self.path.join(name))?;
         let left = file.metadata()?.len().saturating_sub(offset);
         let mut read = vec![0; bytes.min(usize::try_from(left).unwrap_or(bytes))];
-        file.read_exact_at(&mut read, offset)?;
+        if !(self.is_uncached && read_direct(&self.path.join(name), &mut read, offset)?) {
+            file.read_exact_at(&mut read, offset)?;
+        }
         Ok(read)
     }
 
@@ -187,7 +197,9 @@ impl Files for SystemFiles {
         // An unfinished file never becomes the spare: the disk may be full.
         let was_finished = name.ends_with(".checkpoint") || name.ends_with(".pack");
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        if was_finished && !*spare && fs::metadata(&path)?.len() >= SPARE_BYTES_MIN {
+        // After resharding, several shards have links to one pack.
+        let is_reusable = |file: fs::Metadata| file.len() >= SPARE_BYTES_MIN && file.nlink() == 1;
+        if was_finished && !*spare && is_reusable(fs::metadata(&path)?) {
             fs::rename(path, self.path.join(SPARE))?;
             *spare = true;
             return Ok(());
@@ -204,12 +216,35 @@ impl Files for SystemFiles {
         Box::new(Self { spare: Arc::clone(&self.spare), ..Self::read_only(self.path.clone()) })
     }
 
+    fn uncached(&self) -> Box<dyn Files> {
+        Box::new(Self { spare: Arc::clone(&self.spare), is_uncached: true, ..Self::read_only(self.path.clone()) })
+    }
+
     fn link_in(&mut self, path: &Path, name: &str) -> io::Result<bool> {
         link(path, &self.path.join(name))
     }
 
     fn link_out(&mut self, name: &str, path: &Path) -> io::Result<bool> {
         link(&self.path.join(name), path)
+    }
+}
+
+/// Fills `out` without the page cache. Returns false if the file system cannot.
+fn read_direct(path: &Path, out: &mut [u8], offset: u64) -> io::Result<bool> {
+    // Direct I/O needs an aligned offset, length and buffer.
+    let skipped = (offset % PAGE_BYTES as u64) as usize;
+    let aligned_bytes = (skipped + out.len()).next_multiple_of(PAGE_BYTES);
+    let mut buffer = vec![0; aligned_bytes + PAGE_BYTES];
+    let start = buffer.as_ptr().align_offset(PAGE_BYTES);
+    let pages = &mut buffer[start..start + aligned_bytes];
+    let file = OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(path);
+    match file.and_then(|file| file.read_at(pages, offset - skipped as u64)) {
+        Ok(bytes) if bytes >= skipped + out.len() => {
+            out.copy_from_slice(&pages[skipped..skipped + out.len()]);
+            Ok(true)
+        }
+        Err(error) if !matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Err(error),
+        _ => Ok(false),
     }
 }
 
@@ -225,9 +260,19 @@ fn link(from: &Path, to: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
-
     use super::*;
+
+    #[test]
+    fn a_file_with_another_link_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = SystemFiles::open(dir.path().join("shard")).unwrap();
+        let (other, bytes) = (dir.path().join("other"), vec![1; 2 << 20]);
+        fs::write(&other, &bytes).unwrap();
+        assert!(files.link_in(&other, "1.pack").unwrap());
+        files.remove("1.pack").unwrap();
+        files.create("new.tmp").and_then(|()| files.sync("new.tmp")).unwrap();
+        assert!(fs::read(other).unwrap() == bytes);
+    }
 
     #[test]
     fn the_next_long_file_takes_the_blocks_of_one_that_was_deleted() {

@@ -298,6 +298,8 @@ pub(crate) struct Decoder<R> {
     ended: bool,
     /// The length of the file's verified prefix.
     intact: u64,
+    /// The error that has ended [`Read`].
+    failure: Option<FormatError>,
 }
 
 impl<R: Read> Decoder<R> {
@@ -312,12 +314,26 @@ impl<R: Read> Decoder<R> {
         }
         let intact = head.encode().len() as u64;
         let (chunk, totals) = (Vec::new(), Totals::default());
-        Ok(Self { input, head, header_crc, chunk, taken: 0, totals, ended: false, intact })
+        Ok(Self { input, head, header_crc, chunk, taken: 0, totals, ended: false, intact, failure: None })
     }
 
     /// The length of the file's verified prefix.
     pub(crate) fn intact(&self) -> u64 {
         self.intact
+    }
+
+    /// Why a read has failed, whatever the reader has made of the error.
+    pub(super) fn into_failure(self) -> Option<FormatError> {
+        self.failure
+    }
+
+    /// Verifies at least `bytes` more, or the rest of the file. Returns whether the file has ended.
+    pub(super) fn check_more(&mut self, bytes: u64) -> Result<bool, FormatError> {
+        let end = self.intact.saturating_add(bytes);
+        while !self.ended && self.intact < end {
+            self.next_chunk()?;
+        }
+        Ok(self.ended)
     }
 
     /// Reads the next chunk, or the trailer.
@@ -379,8 +395,11 @@ impl<R: Read> Decoder<R> {
 
 impl<R: Read> Read for Decoder<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.taken == self.chunk.len() && !self.ended {
-            self.next_chunk().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
+        while self.taken == self.chunk.len() && !self.ended && self.failure.is_none() {
+            self.failure = self.next_chunk().err();
+        }
+        if let Some(error) = &self.failure {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, error.to_string()));
         }
         let bytes = out.len().min(self.chunk.len() - self.taken);
         out[..bytes].copy_from_slice(&self.chunk[self.taken..self.taken + bytes]);

@@ -52,7 +52,7 @@ pub(crate) fn append(pack: &mut Vec<u8>, uid: u128, slot: u64, checkpoint: &[u8]
 }
 
 /// Decodes a member's header, which ends at `offset`.
-fn member(header: &[u8], offset: u64) -> Option<Member> {
+pub(super) fn member(header: &[u8], offset: u64) -> Option<Member> {
     let mut header: [u8; HEADER_BYTES] = header.try_into().ok()?;
     let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
     let known = header[..8] == MAGIC && header[8..12] == VERSION.to_le_bytes();
@@ -83,6 +83,12 @@ pub(crate) fn members(len: u64, mut read: impl FnMut(u64, usize) -> io::Result<V
         }
     }
     Ok(found)
+}
+
+/// Whether a pack of `len` bytes consists of these members. Any other bytes are a checkpoint of an unknown group.
+pub(super) fn is_complete(len: u64, members: &[Member]) -> bool {
+    let stored = |member: &Member| HEADER_BYTES as u64 + member.bytes.next_multiple_of(HEADER_BYTES as u64);
+    !members.is_empty() && members.iter().map(stored).sum::<u64>() == len
 }
 
 #[cfg(test)]

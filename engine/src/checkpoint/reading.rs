@@ -2,19 +2,19 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::ops::Range;
+use std::ops::{DerefMut, Range};
 use std::path::Path;
 
 use super::files::Files;
-use super::format::Decoder;
+use super::format::{Decoder, FormatError};
 use super::manifest::{Manifest, at};
 use super::sets::{Sets, member_name};
 use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::machine::StateMachine;
 
 /// A buffered, sequential reader of a checkpoint's bytes.
-pub(crate) struct CheckpointReader<'a> {
-    files: &'a mut dyn Files,
+pub(crate) struct FileReader<F> {
+    files: F,
     name: String,
     offset: u64,
     /// The end offset; `u64::MAX` for a checkpoint in its own file.
@@ -23,15 +23,17 @@ pub(crate) struct CheckpointReader<'a> {
     taken: usize,
 }
 
+pub(crate) type CheckpointReader<'a> = FileReader<&'a mut dyn Files>;
+
 const PIECE_BYTES: usize = 256 << 10;
 
-impl<'a> CheckpointReader<'a> {
-    pub(super) fn new(files: &'a mut dyn Files, (name, range): (String, Range<u64>)) -> Self {
+impl<F> FileReader<F> {
+    pub(super) fn new(files: F, (name, range): (String, Range<u64>)) -> Self {
         Self { files, name, offset: range.start, end: range.end, piece: Vec::new(), taken: 0 }
     }
 }
 
-impl Read for CheckpointReader<'_> {
+impl<F: DerefMut<Target: Files>> Read for FileReader<F> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.taken == self.piece.len() {
             let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
@@ -46,17 +48,41 @@ impl Read for CheckpointReader<'_> {
     }
 }
 
+/// Why a state machine was not restored.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    /// The checkpoint cannot be read. If the restore `has_begun`, the state machine may hold a part of it.
+    #[error("{error}")]
+    Checkpoint { slot: u64, error: FormatError, has_begun: bool },
+    #[error("{0}")]
+    Machine(String),
+}
+
+/// Like [`restore`], for a checkpoint that may have been damaged since it was stored. A state machine need not survive
+/// a failed read, and gets the files of a set unread.
+pub(super) fn verify_and_restore(
+    files: &mut Sets,
+    location: (String, Range<u64>),
+    (cluster, uid, slot): (u128, u128, u64),
+    machine: &mut dyn StateMachine,
+) -> Result<u64, RestoreError> {
+    Decoder::open(CheckpointReader::new(files, location.clone()), cluster, uid)
+        .and_then(|mut decoder| decoder.check_rest())
+        .map_err(|error| RestoreError::Checkpoint { slot, error, has_begun: false })?;
+    restore(files, location, (cluster, uid, slot), machine)
+}
+
 /// Restores a state machine from a checkpoint, and returns the state machine's index.
 pub(super) fn restore(
     files: &mut Sets,
     location: (String, Range<u64>),
-    (cluster, uid): (u128, u128),
+    (cluster, uid, slot): (u128, u128, u64),
     machine: &mut dyn StateMachine,
-) -> Result<u64, String> {
+) -> Result<u64, RestoreError> {
     let name = location.0.clone();
     let mut members = files.has_members(&name).then(|| files.plain());
-    let mut decoder =
-        Decoder::open(CheckpointReader::new(files, location), cluster, uid).map_err(|error| error.to_string())?;
+    let mut decoder = Decoder::open(CheckpointReader::new(files, location), cluster, uid)
+        .map_err(|error| RestoreError::Checkpoint { slot, error, has_begun: false })?;
     let index = decoder.head.machine_index();
     let restored = match decoder.head.extension.files.clone() {
         None => machine.restore(index, &mut decoder),
@@ -70,7 +96,10 @@ pub(super) fn restore(
             machine.restore_files(index, ReceivedFiles::new(&mut install))
         }
     };
-    restored.map(|()| index).map_err(|error| error.to_string())
+    match decoder.into_failure() {
+        Some(error) => Err(RestoreError::Checkpoint { slot, error, has_begun: true }),
+        None => restored.map(|()| index).map_err(|error| RestoreError::Machine(error.to_string())),
+    }
 }
 
 /// Durably creates a directory with a manifest's files. `create` gets each file's number, size and path.

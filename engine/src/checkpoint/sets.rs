@@ -67,6 +67,15 @@ impl Sets {
         Self { sets: self.sets.clone(), ..Self::new(self.plain()) }
     }
 
+    /// Another handle, which reads the checkpoint `name` [from the disk itself](Files::uncached).
+    pub(super) fn uncached_for(&self, name: &str) -> Self {
+        let mut uncached = Self::new(self.files.uncached());
+        if let Some(set) = self.sets.get(name) {
+            uncached.add_set(name, set.members);
+        }
+        uncached
+    }
+
     /// Records a set that was written through another handle.
     pub(super) fn add_set(&mut self, name: &str, members: usize) {
         self.sets.insert(name.into(), Set { members, ..Set::default() });

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a file gets its final name only once it is complete, verified and durable. Names are derived from group,
 //! slot and id, and never come from outside. An incomplete file is either resumed or deleted. Small checkpoints that
-//! are written together share a pack, and thus a sync.
+//! are written together share a pack, and thus a sync. A damaged checkpoint is deleted only at the shard's request.
 
 use std::collections::HashMap;
 use std::io::{self, Read};
@@ -18,7 +18,8 @@ use super::contents::{Contents, Location, own_file_name};
 use super::files::{Files, TEMPORARY};
 use super::format::{Decoder, FormatError};
 use super::packs::{self, Member, pack_name};
-use super::reading::{self, CheckpointReader};
+use super::reading::{self, CheckpointReader, RestoreError};
+use super::scrub::{STEP_BYTES, ScrubCursor, ScrubStep};
 use super::sets::Sets;
 use super::writing::{Unnamed, Writer, Written};
 use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
@@ -31,6 +32,17 @@ pub(crate) struct Store {
     writer: Writer,
     /// The sizes of verified checkpoints that a peer is still reading, by uid and slot.
     checked: HashMap<(u128, u64), u64>,
+    scrub: ScrubCursor,
+    startup_damage: StartupDamage,
+}
+
+/// The damage that was found before the shard started.
+#[derive(Debug, Default)]
+pub(crate) struct StartupDamage {
+    /// The uid and slot of each damaged checkpoint that is newer than its group's intact ones.
+    pub(crate) checkpoints: Vec<(u128, Slot)>,
+    /// The names of the packs with a damaged header, which hides a checkpoint of an unknown group.
+    pub(crate) packs: Vec<String>,
 }
 
 /// The suffix of a checkpoint being fetched.
@@ -80,7 +92,9 @@ impl Store {
 
     fn of(mut files: Sets, cluster: u128) -> io::Result<Self> {
         let contents = Contents::find(&mut files)?;
-        Ok(Self { files, contents, writer: Writer::new(cluster), checked: HashMap::new() })
+        let packs = contents.damaged_packs().into_iter().map(pack_name).collect();
+        let (scrub, startup_damage) = (ScrubCursor::default(), StartupDamage { checkpoints: Vec::new(), packs });
+        Ok(Self { files, contents, scrub, startup_damage, writer: Writer::new(cluster), checked: HashMap::new() })
     }
 
     /// Packs only checkpoints of at most this many bytes.
@@ -122,10 +136,7 @@ impl Store {
 
     /// The name of the file that holds a checkpoint, and the checkpoint's byte range in it.
     pub(super) fn location(&self, uid: u128, slot: u64) -> (String, Range<u64>) {
-        match self.contents.location(uid, slot) {
-            Location::OwnFile => (own_file_name(uid, slot), 0..u64::MAX),
-            Location::Packed { pack, offset, bytes } => (pack_name(pack), offset..offset + bytes),
-        }
+        self.contents.file_range(uid, slot)
     }
 
     /// Opens a checkpoint, and reads its head.
@@ -140,17 +151,30 @@ impl Store {
         if info.slot() == Slot(slot) { Ok(info) } else { Err(FormatError::Slot) }
     }
 
-    /// Runs `read`. An I/O error counts as damage only if it recurs after a probe has shown that the disk works.
+    /// Runs `read` on a checkpoint. An I/O error counts as damage only if it recurs after a probe has shown that the
+    /// disk works.
     pub(super) fn confirm_loss<T>(
         &mut self,
-        read: impl Fn(&mut Self) -> Result<T, FormatError>,
+        uid: u128,
+        slot: u64,
+        mut read: impl FnMut(&mut Self) -> Result<T, FormatError>,
     ) -> Result<T, FormatError> {
-        match read(self) {
+        let result = match read(self) {
             Err(FormatError::Io(error)) if is_lost(&error) && self.disk_works() => match read(self) {
                 Err(FormatError::Io(error)) if is_lost(&error) => Err(FormatError::Lost(error)),
                 again => again,
             },
             first => first,
+        };
+        if result.as_ref().is_err_and(FormatError::is_damage) {
+            self.mark_pack_damaged(uid, slot);
+        }
+        result
+    }
+
+    fn mark_pack_damaged(&mut self, uid: u128, slot: u64) {
+        if let Location::Packed { pack, .. } = self.contents.location(uid, slot) {
+            self.contents.set_damaged(pack, true);
         }
     }
 
@@ -162,13 +186,13 @@ impl Store {
         synced.is_ok()
     }
 
-    /// Returns a group's newest intact checkpoint, and deletes its others. Fails if a checkpoint is unreadable but may
-    /// be intact.
+    /// Returns a group's newest intact checkpoint, and deletes the older ones. Fails if a checkpoint is unreadable but
+    /// may be intact.
     pub(crate) fn newest(&mut self, uid: u128) -> io::Result<Option<CheckpointInfo>> {
         let mut newest = None;
         for slot in self.slots(uid) {
             if newest.is_none() {
-                match self.confirm_loss(|store| store.check(uid, slot)) {
+                match self.confirm_loss(uid, slot, |store| store.check(uid, slot)) {
                     Ok(info) => {
                         newest = Some(info);
                         continue;
@@ -178,7 +202,11 @@ impl Store {
                         if !error.is_damage() {
                             return Err(io::Error::other(format!("{name} cannot be read: {error}")));
                         }
-                        tracing::error!(name, slot, %error, "a checkpoint cannot be used: an older one is taken");
+                        tracing::error!(name, slot, %error, "a checkpoint is damaged: it is kept until it is replaced");
+                        self.startup_damage.checkpoints.push((uid, Slot(slot)));
+                        if !is(Bug::DamagedCheckpointsAreDeleted) {
+                            continue;
+                        }
                     }
                 }
             }
@@ -187,10 +215,35 @@ impl Store {
         Ok(newest)
     }
 
-    /// Restores a state machine from a checkpoint, and returns its index.
+    pub(crate) fn take_startup_damage(&mut self) -> StartupDamage {
+        std::mem::take(&mut self.startup_damage)
+    }
+
+    /// Verifies the checkpoints of these groups, and changes nothing. Returns the number of intact checkpoints, and the
+    /// name of each unusable file with the reason.
+    pub(crate) fn inspect(&mut self, uids: impl Iterator<Item = u128>) -> (u64, Vec<(String, FormatError)>) {
+        let packs = self.take_startup_damage().packs;
+        let (mut intact, mut unusable) = (0, Vec::from_iter(packs.into_iter().map(|name| (name, FormatError::Header))));
+        for uid in uids {
+            let before = intact;
+            for slot in self.slots(uid) {
+                // A deleted member stays in its pack, and is never read again.
+                if intact == before || self.contents.has_own_file(uid, slot) {
+                    match self.check(uid, slot) {
+                        Ok(_) => intact += 1,
+                        Err(error) => unusable.push((self.location(uid, slot).0, error)),
+                    }
+                }
+            }
+        }
+        (intact, unusable)
+    }
+
+    /// Restores a state machine from a checkpoint that was just verified, and returns its index.
     pub(crate) fn restore(&mut self, uid: u128, slot: u64, machine: &mut dyn StateMachine) -> Result<u64, String> {
         let location = self.location(uid, slot);
-        reading::restore(&mut self.files, location, (self.writer.cluster, uid), machine)
+        reading::restore(&mut self.files, location, (self.writer.cluster, uid, slot), machine)
+            .map_err(|error| error.to_string())
     }
 
     /// Splits off the slow part of an operation to run on another thread, or returns the operation if it has none. A
@@ -207,7 +260,7 @@ impl Store {
                 let (mut files, location, cluster) =
                     (self.files.share(), self.location(uid, slot), self.writer.cluster);
                 ControlFlow::Break(Box::new(move || {
-                    let result = reading::restore(&mut files, location, (cluster, uid), &mut *machine);
+                    let result = reading::verify_and_restore(&mut files, location, (cluster, uid, slot), &mut *machine);
                     StoreOp::Forward(StoreDone::Restored { group, machine, result })
                 }))
             }
@@ -225,6 +278,7 @@ impl Store {
                 StoreOp::FinishWrite(written) => writes.push(written),
                 // A checkpoint is removed only after its replacement is durable, so it is not among `writes`.
                 StoreOp::Remove { uid, slot } => self.remove(uid, slot),
+                StoreOp::RewriteDamagedPacks => self.rewrite_damaged_packs(),
                 op => {
                     self.make_durable(std::mem::take(&mut writes), &mut done);
                     done(self.execute_one(op));
@@ -237,12 +291,13 @@ impl Store {
     fn execute_one(&mut self, op: StoreOp) -> StoreDone {
         let text = |error: io::Error| error.to_string();
         match op {
-            StoreOp::Write(_) | StoreOp::FinishWrite(_) | StoreOp::Remove { .. } => {
+            StoreOp::Write(_) | StoreOp::FinishWrite(_) | StoreOp::Remove { .. } | StoreOp::RewriteDamagedPacks => {
                 unreachable!("`execute` handles these")
             }
             StoreOp::Forward(done) => done,
+            StoreOp::Scrub => StoreDone::Scrubbed(self.scrub()),
             StoreOp::Read { request, uid, slot, offset, bytes } => {
-                let result = self.confirm_loss(|store| store.read(uid, slot, offset, bytes as usize));
+                let result = self.confirm_loss(uid, slot, |store| store.read(uid, slot, offset, bytes as usize));
                 StoreDone::Read { request, result }
             }
             StoreOp::Begin { group, part } => {
@@ -262,7 +317,12 @@ impl Store {
                 StoreDone::Finished { group, part, result }
             }
             StoreOp::Restore { group, uid, slot, mut machine } => {
-                let result = self.restore(uid, slot, &mut *machine);
+                let (location, cluster) = (self.location(uid, slot), self.writer.cluster);
+                let result =
+                    reading::verify_and_restore(&mut self.files, location, (cluster, uid, slot), &mut *machine);
+                if matches!(result, Err(RestoreError::Checkpoint { .. })) {
+                    self.mark_pack_damaged(uid, slot);
+                }
                 StoreDone::Restored { group, machine, result }
             }
             StoreOp::Export { group, uid, slot } => StoreDone::Exported { group, result: self.export(uid, slot) },
@@ -271,8 +331,39 @@ impl Store {
         }
     }
 
-    fn remove(&mut self, uid: u128, slot: u64) {
+    fn scrub(&mut self) -> ScrubStep {
+        let Some((uid, slot)) = self.scrub.advance(&self.contents) else { return ScrubStep::PassEnded };
+        // A second attempt starts over, and must get as far as the first.
+        let mut bytes = STEP_BYTES;
+        let verified = self.confirm_loss(uid, slot, |Self { scrub, files, contents, writer, .. }| {
+            scrub.verify(files, contents, writer.cluster, std::mem::replace(&mut bytes, u64::MAX))
+        });
+        verified.map_or_else(|error| ScrubStep::Failed { uid, slot, error }, |bytes| ScrubStep::Verified { bytes })
+    }
+
+    fn rewrite_damaged_packs(&mut self) {
+        let rewritten = self.contents.damaged_packs().into_iter().try_for_each(|damaged| {
+            if self.contents.members(damaged).next().is_some() {
+                let NewPack { number, bytes, members } = self.write_pack(&[], Some(damaged))?;
+                self.files.sync_names()?;
+                self.contents.add_pack(number, bytes, &members);
+            }
+            self.contents.set_damaged(damaged, false);
+            self.contents.remove_empty_packs(&mut self.files)
+        });
+        if let Err(error) = rewritten {
+            tracing::warn!(%error, "failed to rewrite a damaged checkpoint pack");
+        }
+    }
+
+    /// Forgets the verification of a checkpoint whose file is deleted or replaced.
+    fn forget(&mut self, uid: u128, slot: u64) {
         self.checked.remove(&(uid, slot));
+        self.scrub.forget(uid, slot);
+    }
+
+    fn remove(&mut self, uid: u128, slot: u64) {
+        self.forget(uid, slot);
         if let Err(error) = self.contents.remove(&mut self.files, uid, slot)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -310,12 +401,18 @@ impl Store {
         }
         let (mut small, mut written) = (Vec::new(), Vec::new());
         for Written { group, uid, result } in writes {
+            result.iter().for_each(|(info, _)| self.forget(uid, info.slot().0));
             let result = result.and_then(|(info, unnamed)| match unnamed {
                 Unnamed::OwnFile { temporary, members } => {
                     if members > 0 {
                         self.files.add_set(&temporary, members);
                     }
                     self.rename(&temporary, &own_file_name(uid, info.slot().0))?;
+                    Ok((info, true))
+                }
+                // A start would prefer the damaged file of this slot to a member of a pack.
+                Unnamed::Small(bytes) if self.contents.has_own_file(uid, info.slot().0) => {
+                    self.write_file(&own_file_name(uid, info.slot().0), &bytes)?;
                     Ok((info, true))
                 }
                 Unnamed::Small(bytes) => {
@@ -325,7 +422,8 @@ impl Store {
             });
             written.push((group, uid, result));
         }
-        let pack = if small.is_empty() { Ok(None) } else { self.write_pack(&small).map(Some) };
+        let pack =
+            if small.is_empty() { Ok(None) } else { self.write_pack(&small, self.contents.sparse_pack()).map(Some) };
         let named = self.files.sync_names().map_err(|error| error.to_string());
         let pack = pack.map_err(|error| error.to_string()).and_then(|pack| named.clone().map(|()| pack));
         for (group, uid, result) in written {
@@ -354,34 +452,43 @@ impl Store {
         self.files.rename(temporary, name).inspect_err(|_| drop(self.files.remove(temporary)))
     }
 
-    /// Writes a pack of checkpoints, and compacts the live members of one sparse pack into it.
-    fn write_pack(&mut self, small: &[(u128, u64, Vec<u8>)]) -> io::Result<NewPack> {
+    /// Writes a pack of checkpoints, and compacts the live members of the pack `old` into it.
+    fn write_pack(&mut self, small: &[(u128, u64, Vec<u8>)], old: Option<u64>) -> io::Result<NewPack> {
         let (mut pack, mut members) = (Vec::new(), Vec::new());
         for (uid, slot, bytes) in small {
             members.push(packs::append(&mut pack, *uid, *slot, bytes));
         }
-        if let Some(sparse) = self.contents.sparse_pack() {
-            for (uid, slot) in self.contents.members(sparse).collect::<Vec<_>>() {
+        if let Some(old) = old {
+            let is_replaced = |key: &(u128, u64)| small.iter().any(|(uid, slot, _)| (*uid, *slot) == *key);
+            for (uid, slot) in self.contents.members(old).filter(|key| !is_replaced(key)).collect::<Vec<_>>() {
                 let (name, Range { start, end }) = self.location(uid, slot);
                 match self.files.read(&name, start, (end - start) as usize) {
                     Ok(bytes) => members.push(packs::append(&mut pack, uid, slot, &bytes)),
                     Err(error) => {
                         tracing::warn!(name, %error, "failed to read a checkpoint pack; it will not be compacted");
-                        self.contents.mark_unreadable(sparse);
+                        self.contents.mark_unreadable(old);
                     }
                 }
             }
         }
+        if members.is_empty() {
+            return Err(io::Error::other("no member is readable"));
+        }
         let number = self.contents.next_pack();
-        let temporary = pack_name(number) + TEMPORARY;
+        self.write_file(&pack_name(number), &pack)?;
+        Ok(NewPack { number, bytes: pack.len() as u64, members })
+    }
+
+    /// Creates or replaces a file atomically. Does not sync the directory.
+    fn write_file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = format!("{name}{TEMPORARY}");
         let write = |files: &mut dyn Files| {
             files.create(&temporary)?;
-            files.append(&temporary, &pack)?;
+            files.append(&temporary, bytes)?;
             files.sync(&temporary)
         };
         write(&mut self.files).inspect_err(|_| drop(self.files.remove(&temporary)))?;
-        self.rename(&temporary, &pack_name(number))?;
-        Ok(NewPack { number, bytes: pack.len() as u64, members })
+        self.rename(&temporary, name)
     }
 
     /// Starts or resumes a fetch, and returns the length of its intact prefix. Deletes the group's other partial files.
@@ -445,6 +552,7 @@ impl Store {
         if (info.slot(), info.id) != (Slot(part.slot), part.id) && !is(Bug::ChunksAreNotChecked) {
             return Err("it is not the one that was offered".into());
         }
+        self.forget(part.uid, part.slot);
         let mut durable = || -> io::Result<()> {
             if !is(Bug::CheckpointsAreInstalledEarly) {
                 self.files.sync(&name)?;

@@ -182,7 +182,7 @@ pub(crate) struct Renewed {
 pub(crate) struct PastLog {
     pub(crate) log: u128,
     /// The node's shard count while this WAL was in use.
-    shards: u32,
+    pub(crate) shards: u32,
     shard: u32,
     /// The sequence number of the last WAL frame, or 0.
     pub(crate) end: u64,

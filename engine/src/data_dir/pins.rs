@@ -98,14 +98,10 @@ pub(crate) struct Pins {
 impl Pins {
     /// Loads the `pins` file. If it is damaged, readers lose their pins, but the node still starts.
     pub(crate) fn open(dir: &Path) -> Self {
-        let file = dir.join(PINS);
-        let pins = match sealed::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(|error| error.to_string()).and_then(|bytes| decode(&bytes)).unwrap_or_else(|reason| {
-                tracing::error!(file = %file.display(), reason, "readers' pins are lost: the log is no longer retained for them");
-                Vec::new()
-            }),
-        };
+        let pins = read(dir).unwrap_or_else(|reason| {
+            tracing::error!(reason, "readers' pins are lost: the log is no longer retained for them");
+            Vec::new()
+        });
         let now_ns = now_ns();
         let stored = pins.into_iter().map(|pin| (now_ns.saturating_add(pin.age_ns), pin)).map(|(at, pin)| (pin, at));
         let stored = Mutex::new(stored.collect());
@@ -224,6 +220,16 @@ impl Pins {
 pub(crate) fn encode(pins: Vec<StoredPin>) -> Vec<u8> {
     let archive = rkyv::to_bytes::<Failure>(&PinsV1 { pins }).expect("numbers and names always have an archive");
     sealed::seal(MAGIC, FORMAT, &archive)
+}
+
+/// Reads the `pins` file. A missing file means no pins.
+pub(crate) fn read(dir: &Path) -> Result<Vec<StoredPin>, String> {
+    let file = dir.join(PINS);
+    let pins = match sealed::read(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.map_err(|error| error.to_string()).and_then(|bytes| decode(&bytes)),
+    };
+    pins.map_err(|reason| format!("{}: {reason}", file.display()))
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<StoredPin>, String> {

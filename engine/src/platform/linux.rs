@@ -12,6 +12,9 @@ pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;
 /// Monotonic, and cheap to read.
 pub(crate) const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
 
+/// Opens a file for reads that bypass the page cache.
+pub(crate) const DIRECT_FLAG: i32 = rustix::fs::OFlags::DIRECT.bits() as i32;
+
 /// The CPUs to which this thread can be pinned.
 pub(crate) fn allowed_cpus() -> Vec<usize> {
     sched_getaffinity(None).map(|set| (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()).unwrap_or_default()

@@ -8,6 +8,8 @@ use rustix::time::ClockId;
 pub(crate) const BOOT_CLOCK: ClockId = ClockId::Monotonic;
 pub(crate) const COARSE_CLOCK: ClockId = ClockId::Monotonic;
 
+pub(crate) const DIRECT_FLAG: i32 = 0;
+
 pub(crate) fn allowed_cpus() -> Vec<usize> {
     Vec::new()
 }

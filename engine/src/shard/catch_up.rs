@@ -7,29 +7,41 @@
 //! - Requests, fetches, reads for peers and checkpoint writes in flight are all bounded.
 
 pub(crate) mod checkpoints;
+mod damage;
 pub(crate) mod divergence;
 pub(crate) mod fetch;
 pub(crate) mod install;
 pub(crate) mod learners;
 pub(crate) mod limit;
+mod missing_state;
 pub(crate) mod on_demand;
+mod scrub;
 pub(crate) mod serve;
 pub(crate) mod steps;
 
 use crate::checkpoint::StoreOp;
 use checkpoints::{CheckpointPolicy, Checkpoints};
+use damage::CheckpointDamage;
 use limit::{CatchUpLimit, RateLimit};
+use scrub::CheckpointScrub;
 
 /// A shard's checkpoint scheduler and catch-up throttle.
 pub(crate) struct CatchUp {
     checkpoints: Checkpoints,
     limit: CatchUpLimit,
+    damage: CheckpointDamage,
+    scrub: CheckpointScrub,
 }
 
 impl CatchUp {
     /// Without a `rate`, chosen values are fetched as fast as they arrive.
     pub(crate) fn new(policy: CheckpointPolicy, rate: Option<RateLimit>) -> Self {
-        Self { checkpoints: Checkpoints::new(policy), limit: CatchUpLimit::new(rate) }
+        Self {
+            checkpoints: Checkpoints::new(policy),
+            limit: CatchUpLimit::new(rate),
+            damage: CheckpointDamage::default(),
+            scrub: CheckpointScrub::default(),
+        }
     }
 
     /// The operations on checkpoint files that the driver must carry out, in order.

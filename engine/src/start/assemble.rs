@@ -267,6 +267,7 @@ pub(crate) fn assemble(
         placement: Arc::clone(&place.placement),
         migrated: &place.moved,
     });
+    shard.set_checkpoint_damage(store.take_startup_damage());
     for (first_shard, genesis) in &place.initial_members {
         shard.set_initial_members(*first_shard, genesis);
     }

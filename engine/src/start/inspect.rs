@@ -2,6 +2,7 @@
 //!
 //! WALs are read by the recovery code, so the verdict is the one that a starting node would reach.
 
+mod files;
 mod record;
 
 use std::collections::{BTreeMap, HashMap};

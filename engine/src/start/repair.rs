@@ -47,6 +47,7 @@ pub(crate) use copy::ShardWriter;
 use plan::{Plan, ReplicaState, plan};
 use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
+pub(super) use survey::open_peers;
 use survey::{SourceGroup, Survivor};
 
 /// A marker file in a data directory that a repair is still creating. Its content identifies the repair.

@@ -272,9 +272,15 @@ impl<'a> Resharding<'a> {
                     fs::hard_link(dir.join(name), &to).map_err(at(&to))?;
                 }
             }
+            let damaged = contents.damaged_packs();
             for number in contents.packs() {
                 // A checkpoint file (pack) holds several groups; each shard ignores those of other shards.
-                let shards: BTreeSet<usize> = contents.members(number).filter_map(|(uid, _)| shard_of(&uid)).collect();
+                let mut shards: BTreeSet<usize> =
+                    contents.members(number).filter_map(|(uid, _)| shard_of(&uid)).collect();
+                if damaged.contains(&number) {
+                    // The damage may hide the only checkpoint of any group.
+                    shards.extend(0..self.config.shards);
+                }
                 for shard in shards {
                     let to = dir_of(&new, shard).join(pack_name(next_packs[shard]));
                     next_packs[shard] += 1;

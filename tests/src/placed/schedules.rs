@@ -6,6 +6,7 @@ use super::admin::{
     a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
     one_of_two_creates_wins_whenever_the_leader_dies,
 };
+use super::sources::a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint;
 use super::{DIRECTORIES, World};
 use crate::disk::Dice;
 use crate::schedules::embedding::submit;
@@ -27,6 +28,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     one_of_two_creates_wins_whenever_the_leader_dies shows RivalGroupsCountAsOwn,
     drains_in_one_turn_take_turns shows DrainsInFlightAreIgnored,
     a_fenced_node_gets_no_vote shows FencedNodesGetVotes,
+    a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint shows LearnersAskOnlyTheLeader,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     a_node_that_has_just_connected_is_not_taken_for_an_older_release,

@@ -1,7 +1,7 @@
 //! Checkpoint transfer to lagging replicas, and the trimming that depends on checkpoints.
 
 use super::{Schedule, schedules};
-use synod::Config;
+use synod::{Config, Consistency, Overload, ProposeError, ReadError, Rejection};
 
 use crate::disk::Dice;
 use crate::shards::{Setup, Shards};
@@ -237,6 +237,58 @@ fn all_groups_that_keep_the_log_take_checkpoints_together() {
     }
 }
 
+fn a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again() {
+    for apply_threads in [false, true] {
+        let mut world = far_behind(Setup { apply_threads, ..Setup::default() });
+        let is_fetched = (0..5000).any(|_| {
+            step(&mut world);
+            world.info(2).checkpoint_index > 0
+        });
+        assert!(is_fetched && world.machine_index(2) == 0);
+        world.rot_checkpoints(2);
+        world.held.clear();
+        world.run_until(5000, |world| world.machine_index(2) == ENTRIES);
+        assert_eq!(world.machine_state(1, 2), world.machine_state(1, 0));
+    }
+}
+
+/// Rots the checkpoints of nodes 1 and 2, the only ones that have the state. A second call flips the same bits back.
+fn rot_all_copies(world: &mut Shards) {
+    (0..2).for_each(|at| world.rot_checkpoints(at));
+}
+
+fn restart_both(world: &mut Shards) {
+    (0..2).for_each(|at| world.kill(at));
+    (0..2).for_each(|at| world.start(at));
+    world.run(2000);
+}
+
+fn the_last_copies_of_a_state_are_kept_and_callers_hear_of_their_damage() {
+    let mut world = with_one_far_behind(1);
+    world.kill(2);
+    restart_both(&mut world);
+    rot_all_copies(&mut world);
+    (0..2).for_each(|_| restart_both(&mut world));
+    let (proposal, read) = (world.propose(0), world.read(0, Consistency::Stale, 10));
+    world.run(200);
+    let (proposal, read) = (proposal.lock().unwrap().unwrap(), read.lock().unwrap().take().unwrap());
+    assert!(matches!(proposal, Err(ProposeError::Rejected(Rejection::Overloaded { what: Overload::Machine, .. }))));
+    assert!(matches!(&read, Err(ReadError::Disk(why)) if why.contains("no intact checkpoint")), "{read:?}");
+    rot_all_copies(&mut world);
+    restart_both(&mut world);
+    assert_eq!([0, 1].map(|at| world.machine_index(at)), [ENTRIES; 2]);
+}
+
+fn the_scrub_replaces_the_rotten_checkpoints_of_an_idle_group() {
+    let mut world = with_one_far_behind(1);
+    world.kill(2);
+    world.run(2000);
+    rot_all_copies(&mut world);
+    world.run(12_000);
+    restart_both(&mut world);
+    assert_eq!([0, 1].map(|at| world.machine_index(at)), [ENTRIES; 2]);
+}
+
 /// The schedules of this module.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     what_the_log_counts_on_a_checkpoint_for_is_in_it shows CheckpointsAreInstalledEarly,
@@ -244,5 +296,8 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     who_fetches_a_checkpoint_under_load_catches_up,
     checkpoint_and_log_join_after_a_restart,
     who_lacks_a_state_lets_others_lead,
+    a_fetched_checkpoint_that_rots_before_its_restore_is_fetched_again shows DamagedRestoresStopTheNode,
+    the_last_copies_of_a_state_are_kept_and_callers_hear_of_their_damage shows DamagedCheckpointsAreDeleted,
+    the_scrub_replaces_the_rotten_checkpoints_of_an_idle_group shows CheckpointsAreNotScrubbed,
     all_groups_that_keep_the_log_take_checkpoints_together shows CheckpointsWaitInLine,
 };

@@ -146,7 +146,7 @@ impl Reads {
             let read = self.in_flight.swap_remove(at);
             let ReadPoint { index, epoch } = match answer {
                 Ok(point) => point,
-                Err(ReadError::TimedOut | ReadError::NotLeader { .. } | ReadError::Moving) => {
+                Err(ReadError::TimedOut | ReadError::NotLeader { .. } | ReadError::Moving | ReadError::Disk(_)) => {
                     names.push("read timed out");
                     continue;
                 }

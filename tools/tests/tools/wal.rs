@@ -4,6 +4,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use synod::Entries;
+use synod_sim::sums::Sums;
+use synod_sim::{Cluster, PATIENCE};
 
 use crate::cluster::TestCluster;
 use crate::process::{arg, check, output, run};
@@ -65,4 +67,26 @@ fn a_log_that_is_being_written_and_trimmed_is_not_taken_for_damaged() {
         runs
     });
     runs.into_iter().for_each(|run| drop(run.success()));
+}
+
+#[test]
+fn verify_covers_checkpoints_and_the_nodes_own_files() {
+    // In a pack's header, in a pack's member, and in a file of its own.
+    for (filling, at) in [(1000, 20), (1000, 900), (1 << 20, 500_000)] {
+        let mut cluster = Cluster::prepare(1, |_| {});
+        cluster.start_summing(1, &Sums::with_filling(filling));
+        cluster.commit(1, 1, 1, &Entries::one(b"entry").unwrap());
+        cluster.node(1).checkpoint(1).wait().unwrap();
+        cluster.node(1).pin(1, "reader", 1, PATIENCE).unwrap();
+        cluster.stop_node(1);
+        let dir = &cluster.configs[0].dir;
+        assert!(output(&["wal", "verify", arg(dir)]).contains("1 intact checkpoint"));
+        let checkpoint = std::fs::read_dir(dir.join("shard-0/checkpoints")).unwrap().next().unwrap().unwrap().path();
+        for (file, at) in [(checkpoint, at), (dir.join("peers"), 20), (dir.join("pins"), 20)] {
+            let mut bytes = std::fs::read(&file).unwrap();
+            bytes[at] ^= 1;
+            std::fs::write(&file, bytes).unwrap();
+            check(&["wal", "verify", arg(dir)], &[arg(&file), "damaged"]);
+        }
+    }
 }

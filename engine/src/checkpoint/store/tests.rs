@@ -10,6 +10,7 @@ use crate::api::machine::{Checkpoint, CommittedBatch, MachineError};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
+mod damage;
 mod sets;
 
 const CLUSTER: u128 = 3;
@@ -159,7 +160,7 @@ fn an_older_checkpoint_is_taken_when_the_newest_is_damaged_or_foreign() {
         let name = |uid, slot| dir.path().join(own_file_name(uid, slot));
         spoil(&name(UID, 9), &name(UID + 1, 9));
         assert_eq!(store.newest(UID).unwrap(), Some(older));
-        assert_eq!(files(dir.path()), [name(UID, 5), name(UID + 1, 9)]);
+        assert_eq!(files(dir.path()), [name(UID, 5), name(UID, 9), name(UID + 1, 9)]);
     }
 }
 

@@ -47,6 +47,8 @@ impl Applier {
                      requesting one from the other nodes"
                 );
                 group.checkpoints.needs_fetch = true;
+            } else if group.checkpoints.supported {
+                cx.fail(group.describe_missing_state());
             } else {
                 cx.fail(format!(
                     "the state machine of group {id} needs index {next}, but the log begins at {first}: restore its \

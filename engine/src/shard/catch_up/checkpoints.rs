@@ -17,7 +17,6 @@ use super::on_demand::{may_checkpoint_ahead, offer_demanded_checkpoint};
 use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
-use crate::checkpoint::format::FormatError;
 use crate::checkpoint::writing::WriteRequest;
 use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
@@ -282,26 +281,6 @@ impl CatchUp {
         }
     }
 
-    /// Replaces an unreadable checkpoint. A damaged one is deleted first, or an idle group would never take another.
-    pub(crate) fn replace_checkpoint(
-        &mut self,
-        idx: GroupIdx,
-        slot: Slot,
-        error: &FormatError,
-        cx: &Context,
-        groups: &mut Groups,
-    ) {
-        let group = &mut groups[idx];
-        tracing::error!(group = group.ids.id, %slot, %error, "cannot read a checkpoint");
-        // Several reads can fail, and a later failure must not delete the replacement that is being written.
-        let position = group.checkpoints.retained.iter().position(|kept| kept.slot() == slot);
-        if let Some(position) = position.filter(|_| error.is_damage() && !is(Bug::DamagedCheckpointsStay)) {
-            group.checkpoints.retained.remove(position);
-            self.checkpoints.ops.push(StoreOp::Remove { uid: group.ids.uid, slot: slot.0 });
-        }
-        self.schedule_checkpoint(idx, cx, groups);
-    }
-
     /// Takes a checkpoint at a caller's request.
     pub(crate) fn request_checkpoint(
         &mut self,
@@ -344,7 +323,9 @@ impl CatchUp {
                 self.drop_old_checkpoints(&mut groups[idx], cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
             }
+            self.repair_checkpoints(cx, groups);
         }
+        self.scrub_checkpoints(cx);
         self.take_due_checkpoints(cx, groups, peers, storage, applier);
     }
 
@@ -535,6 +516,7 @@ impl CatchUp {
         if kept.slot() <= group.checkpoints.slot() {
             return;
         }
+        self.delete_damaged_checkpoints(group.ids.uid, kept.slot());
         group.checkpoints.retained.push_back(kept);
         group.checkpoints.durable_ns = cx.now_ns;
         self.drop_old_checkpoints(group, cx);
@@ -559,6 +541,7 @@ impl CatchUp {
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
         let removals = checkpoints.retained.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
         self.checkpoints.ops.extend(removals);
+        self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
         checkpoints.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
     }
 
@@ -576,7 +559,9 @@ impl CatchUp {
                 machine.dropped();
                 None
             }
-            StoreDone::Read { .. } | StoreDone::Begun { .. } | StoreDone::Appended { .. } => None,
+            StoreDone::Read { .. } | StoreDone::Begun { .. } | StoreDone::Appended { .. } | StoreDone::Scrubbed(_) => {
+                None
+            }
             StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::MigrationPersisted { .. } => None,
         };
         if let Some(kept) = kept {

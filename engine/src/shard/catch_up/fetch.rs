@@ -12,6 +12,7 @@
 use std::collections::HashMap;
 
 use super::CatchUp;
+use super::learners::sources;
 use super::limit::RateLimit;
 use crate::checkpoint::{CheckpointInfo, FetchId, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
@@ -62,14 +63,14 @@ pub(crate) struct CheckpointTransfers {
     /// Groups that are fetching a checkpoint.
     fetching: Vec<GroupIdx>,
     rate: RateLimit,
-    /// When to next request checkpoints for state machines that need one, and from which node (round-robin).
+    /// When to next request checkpoints for state machines that need one, and from which replica (round-robin).
     want_ns: u64,
-    want_node: usize,
+    want_turn: usize,
 }
 
 impl CheckpointTransfers {
     pub(crate) fn new(rate: RateLimit) -> Self {
-        Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_node: 0 }
+        Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_turn: 0 }
     }
 }
 
@@ -100,7 +101,7 @@ impl CatchUp {
                 // Resume from another peer that has the same checkpoint.
                 mark(Mark::FetchGoesOnElsewhere);
                 (fetch.peer, fetch.requested, fetch.progress_ns, fetch.retries) = (peer, fetch.appended, now_ns, 0);
-            } else if is_stalled && fetch.retries >= RETRIES_MAX {
+            } else if is_stalled && !is_same && fetch.retries >= RETRIES_MAX {
                 mark(Mark::FetchGivenUp);
                 let stalled_peer = fetch.peer;
                 group.checkpoints.fetch = None;
@@ -271,12 +272,12 @@ impl CatchUp {
         transfers.fetching.append(&mut fetching);
         if now_ns >= transfers.want_ns && !peers.is_empty() {
             transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
-            let node = transfers.want_node % peers.nodes().len();
-            transfers.want_node = node + 1;
+            transfers.want_turn += 1;
             for group in groups.iter().filter(|group| group.checkpoints.needs_fetch) {
-                if let Some(peer) = peers.counterpart(group, node).filter(|peer| peers.peer_has_replica(group, *peer)) {
+                let sources = sources(group, peers);
+                if let Some(turn) = transfers.want_turn.checked_rem(sources.len()) {
                     let index = group.first_index() - 1;
-                    send_checkpoint(group, peer, &CheckpointMessage::Want { index }, peers);
+                    send_checkpoint(group, sources[turn], &CheckpointMessage::Want { index }, peers);
                 }
             }
         }

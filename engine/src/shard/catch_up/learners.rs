@@ -6,11 +6,51 @@
 //!
 //! Invariant: notifications are only an optimization. A learner that misses one catches up at its next poll.
 
+use synod_core::planted::{Bug, is};
 use synod_core::replica::VOTERS_MAX;
+use synod_core::{MemberId, Message, Slot};
 
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
+
+/// A redirected learner asks another replica after this long without progress.
+const STALLED_NS: u64 = 1_000_000_000;
+
+/// Whether a learner's redirected catch-up requests have any effect.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Redirects {
+    /// The first slot of the last request.
+    from: Slot,
+    /// When to ask another replica for that slot.
+    due_ns: u64,
+    /// Selects that replica, round-robin.
+    turn: usize,
+}
+
+/// Sends a learner's request to another replica too, if `source` has not helped: its checkpoints may fail or hang.
+pub(super) fn ask_elsewhere_if_stalled(group: &mut Group, source: MemberId, cx: &Context, peers: &mut Peers) {
+    let (from, redirects) = (group.replica.log().chosen().next(), &mut group.catch_up.redirects);
+    if group.replica.votes() || redirects.from == from && cx.now_ns < redirects.due_ns {
+        return;
+    }
+    redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);
+    if std::mem::replace(&mut redirects.from, from) == from && !is(Bug::LearnersAskOnlyTheLeader) {
+        redirects.turn += 1;
+        let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
+        let others = Vec::from_iter(others.filter(|other| *other != source));
+        if let Some(turn) = group.catch_up.redirects.turn.checked_rem(others.len()) {
+            peers.send_message(group, others[turn], &Message::LearnRequest { from, bytes: 0 });
+        }
+    }
+}
+
+/// The connected peers that may have a group's entries and checkpoints.
+pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<usize> {
+    let mut sources = peers.replica_peers(group);
+    sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
+    sources
+}
 
 /// Whether a learner should poll rarely: no peer had newer slots, and nobody is waiting for it.
 pub(crate) fn polls_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {

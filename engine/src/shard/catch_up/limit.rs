@@ -18,6 +18,7 @@ use synod_core::{MemberId, Message, RecordSeq, Slot, Timer};
 use synod_wal::record::RecordHeader;
 
 use super::CatchUp;
+use super::learners::Redirects;
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
@@ -107,6 +108,7 @@ pub(crate) struct LearnState {
     pub(super) known_chosen: Slot,
     /// Consecutive timeouts of catch-up requests.
     pub(super) timeouts: u8,
+    pub(super) redirects: Redirects,
 }
 
 impl LearnState {

@@ -8,11 +8,13 @@ use synod_wal::ops::RecordPlace;
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
 use super::fetch::fetch_failed;
 use super::install::{ENTRY_FETCH_TIMEOUT_NS, MissingEntries};
-use super::learners::polls_rarely;
+use super::learners::{ask_elsewhere_if_stalled, polls_rarely};
 use super::limit::{CatchUpProgress, Pacing};
 use super::serve::{offer_checkpoint, offer_newest, send_state, value_bytes};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
+use crate::checkpoint::reading::RestoreError;
+use crate::checkpoint::store::StartupDamage;
 use crate::checkpoint::{CheckpointInfo, FetchId, StoreDone};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
@@ -124,6 +126,11 @@ impl Shard {
         }
     }
 
+    /// At startup: takes over the damage that the checkpoint store has found.
+    pub(crate) fn set_checkpoint_damage(&mut self, damage: StartupDamage) {
+        self.catch_up.on_startup_damage(damage);
+    }
+
     /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
     pub(crate) fn install_local_checkpoints(&mut self) {
         for idx in self.groups.indexes() {
@@ -138,12 +145,13 @@ impl Shard {
         }
     }
 
-    fn on_restored(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
+    fn on_restored(&mut self, idx: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, RestoreError>) {
         let group = &mut self.groups[idx];
         let id = group.ids.id;
         debug_assert!(group.checkpoints.restoring, "the store held the state machine");
         group.checkpoints.restoring = false;
         group.delivery.return_machine(machine, result.as_ref().ok().copied());
+        let needs_trimmed_entries = group.delivery.machine_next() < group.first_index();
         match result {
             Ok(index) => {
                 mark(Mark::MachineRestored);
@@ -152,6 +160,14 @@ impl Shard {
                 self.storage.require_formats_of_state(group, &mut self.cx);
                 group.on_machine_progress();
                 self.cx.emit_event(Event::CheckpointInstalled { group: id, index });
+                self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+            }
+            // A half-restored state machine may wait for another checkpoint, but must not continue from the log.
+            Err(RestoreError::Checkpoint { slot, error, has_begun })
+                if (!has_begun || needs_trimmed_entries) && !is(Bug::DamagedRestoresStopTheNode) =>
+            {
+                self.catch_up.retire_checkpoint(group, Slot(slot), &error);
+                group.checkpoints.needs_fetch = needs_trimmed_entries;
                 self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             }
             Err(reason) => {
@@ -226,6 +242,7 @@ impl Shard {
             StoreDone::Appended { group, part, result } => {
                 catch_up.on_fetch_appended(group, part, result, cx, groups, peers)
             }
+            StoreDone::Scrubbed(step) => catch_up.on_scrubbed(step, cx, groups),
             StoreDone::Finished { group, part, result } => self.on_fetch_finished(group, part, result),
             StoreDone::Restored { group, machine, result } => self.on_restored(group, machine, result),
         }
@@ -350,8 +367,15 @@ impl Shard {
             || group.kind == GroupKind::Catalog && group.catch_up.known_chosen <= group.replica.log().chosen()
         {
             self.groups[idx].catch_up.timeouts = 0;
-            self.step_replica(idx, &[], |r, out| r.learn_now(from, out));
+            self.redirect_learner(idx, from);
         }
+    }
+
+    /// Makes a learner catch up from `source`, which is ahead. That restarts the timer by which the learner would turn
+    /// to the next peer, so a learner that makes no progress asks another replica as well.
+    pub(crate) fn redirect_learner(&mut self, idx: GroupIdx, source: MemberId) {
+        self.step_replica(idx, &[], |r, out| r.learn_now(source, out));
+        ask_elsewhere_if_stalled(&mut self.groups[idx], source, &self.cx, &mut self.peers);
     }
 
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.

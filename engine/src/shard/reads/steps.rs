@@ -95,12 +95,12 @@ impl Shard {
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
-        let is_restoring = group.checkpoints.restoring;
+        let is_restoring = group.checkpoints.restoring || group.lacks_state();
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
             // The follower waits for its own state machine.
             (IndexReadReply::Peer(..), _) => read.read_index.map(|(index, ballot)| point(index, Some(ballot))),
-            // A checkpoint is being restored, so the state machine's data is unreadable, even in external storage.
+            // A checkpoint is awaited or restored, so the state machine's data is unreadable, even in external storage.
             _ if is_restoring => None,
             (IndexReadReply::Query(_), _) if defers_queries => None,
             (_, Consistency::Stale) => Some(point(ready, None)),
@@ -126,7 +126,9 @@ impl Shard {
             mark(Mark::PointReadExpired);
             let has_leader = self.groups[idx].leader_node().is_some()
                 || !possible_leaders(&self.groups[idx], &self.peers).is_empty();
-            let error = if has_leader || read.consistency == Consistency::Stale {
+            let error = if self.groups[idx].is_stranded(&self.cx, &self.peers) {
+                ReadError::Disk(self.groups[idx].describe_missing_state())
+            } else if has_leader || read.consistency == Consistency::Stale {
                 ReadError::TimedOut
             } else {
                 ReadError::NotLeader { leader: None }
@@ -172,7 +174,7 @@ impl Shard {
             if self.groups[idx].apply.next_index <= entry.number {
                 // A voter receives the missing entries anyway, but a non-voter would not fetch them until later.
                 let leader = self.peers.member_id_of(&self.groups[idx], peer);
-                self.step_replica(idx, &[], |replica, out| replica.learn_now(leader, out));
+                self.redirect_learner(idx, leader);
             }
         }
     }

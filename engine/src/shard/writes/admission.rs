@@ -70,7 +70,7 @@ impl Writes {
         } else if group.dropping {
             Err(Rejection::GroupDropped)
         } else if group.replica.epoch().is_none() {
-            Err(Rejection::NotLeader { leader: group.leader_node() })
+            Err(group.follower_rejection(cx, peers))
         } else if self.admission.has_timed_out(submitted_ns, cx.now_ns) {
             Err(self.overloaded(Overload::Wait))
         } else {

@@ -13,8 +13,9 @@ impl Group {
         if !self.proposals.rewrites_proposals {
             return Ok(Cow::Borrowed(entry));
         }
-        let Some(machine) = self.delivery.machine_mut() else {
-            // The state machine is restoring a checkpoint, or is on an apply thread.
+        let has_state = !self.lacks_state();
+        let Some(machine) = self.delivery.machine_mut().filter(|_| has_state) else {
+            // The state machine awaits or restores a checkpoint, or is on an apply thread.
             return Err(Overload::Machine.rejection());
         };
         match machine.before_propose(entry) {

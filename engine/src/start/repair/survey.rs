@@ -322,7 +322,7 @@ impl ShardLog {
 }
 
 /// Opens the `peers` file of the data directory at `path`.
-pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairError> {
+pub(crate) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairError> {
     let owner = Owner {
         node: meta.node,
         incarnation: meta.incarnation,

@@ -199,3 +199,14 @@ fn a_set_passes_to_another_shard_and_restores_when_it_is_stored_whole() {
     fs::write(dir.path().join("repaired").join(own_file_name(UID, 4)), whole).unwrap();
     check_installed(&mut store(&dir.path().join("repaired")), dir.path().join("copied"));
 }
+
+#[test]
+fn a_damaged_file_is_found_by_the_scrub_and_never_installed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, _) = sender(dir.path());
+    assert_eq!(damage::scrub(&mut store), []);
+    damage::flip(&dir.path().join("live/z"), 9);
+    assert_eq!(damage::scrub(&mut store), [(UID, 4)]);
+    let result = damage::try_restore(&mut store, 4, Installs(dir.path().join("installed")));
+    assert!(matches!(result, Err(RestoreError::Checkpoint { has_begun: false, .. })), "{result:?}");
+}

@@ -329,6 +329,9 @@ impl Shard {
             if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
                 let group = &self.groups[idx];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
+                    _ if self.catch_up.has_damaged_checkpoint(group.ids.uid) => {
+                        self.abort_departure(id, number, "its damaged checkpoint is not replaced yet")
+                    }
                     Some(kept) => {
                         let (uid, slot) = (group.ids.uid, kept.slot());
                         self.catch_up.store_ops().push(StoreOp::Export { group: idx, uid, slot: slot.0 });

@@ -562,7 +562,7 @@ impl Shard {
         if group.catch_up.known_chosen() <= chosen && !group.checkpoints.is_fetching() && group.missing.since_ns() == 0
         {
             let leader = self.peers.member_id_of(&self.groups[idx], peer);
-            self.step_replica(idx, &[], |r, out| r.learn_now(leader, out));
+            self.redirect_learner(idx, leader);
         }
         self.groups[idx].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
         if has_cursors {

@@ -82,8 +82,8 @@ impl IdempotentRequests {
         }
     }
 
-    pub(super) fn on_no_route(&mut self) {
-        self.timeout_error = Some(Rejection::NotLeader { leader: None }.into());
+    pub(super) fn on_no_route(&mut self, reason: Rejection) {
+        self.timeout_error = Some(reason.into());
     }
 
     /// Like [`Submitter::next_attempt`](super::submitter::Submitter::next_attempt).

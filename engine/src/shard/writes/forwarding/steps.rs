@@ -83,7 +83,10 @@ impl Shard {
         let route = match route(group, submitter, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
             Some(Err(error)) => return submitter.fail_queue(error),
-            None => return submitter.on_no_route(),
+            None => {
+                let is_stranded = local.is_some_and(|local| local.is_stranded(&self.cx, &self.peers));
+                return submitter.on_no_route(is_stranded);
+            }
         };
         // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)

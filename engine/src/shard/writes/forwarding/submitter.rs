@@ -173,10 +173,11 @@ impl Submitter {
         self.idempotent.on_migrated();
     }
 
-    /// Records that no leader is reachable.
-    pub(super) fn on_no_route(&mut self) {
-        self.timeout_error = Some(Rejection::NotLeader { leader: None }.into());
-        self.idempotent.on_no_route();
+    /// Records that no leader is reachable, perhaps because the group `lacks_state`.
+    pub(super) fn on_no_route(&mut self, lacks_state: bool) {
+        let reason = if lacks_state { Overload::Machine.rejection() } else { Rejection::NotLeader { leader: None } };
+        self.timeout_error = Some(reason.into());
+        self.idempotent.on_no_route(reason);
     }
 
     /// The next batch to send to the leader. A batch without a reply is resent after `timeout_ns`.

@@ -1,0 +1,111 @@
+//! Replaces damaged checkpoints, whether a start, a restore, a read for a peer or the scrub has found them.
+//!
+//! A replica that has its state takes a new checkpoint, and any other fetches one.
+//!
+//! Invariant: a damaged checkpoint is never used, and stays on disk until an intact one of its slot or a later slot is
+//! durable, or its group is removed. Until then it may be the last copy of the state, and mostly readable.
+
+use std::collections::BTreeSet;
+
+use synod_core::Slot;
+use synod_core::planted::{Bug, is};
+
+use super::CatchUp;
+use crate::checkpoint::StoreOp;
+use crate::checkpoint::format::FormatError;
+use crate::checkpoint::store::StartupDamage;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+
+/// The damage in a shard's checkpoints.
+#[derive(Default)]
+pub(super) struct CheckpointDamage {
+    /// The uid and slot of each checkpoint that awaits its replacement.
+    checkpoints: BTreeSet<(u128, Slot)>,
+    /// The packs that hide a checkpoint of an unknown group.
+    packs: usize,
+    /// The findings so far.
+    found: usize,
+    /// The value of `found` when the damaged packs were last rewritten.
+    rewritten: usize,
+}
+
+impl CatchUp {
+    pub(crate) fn on_startup_damage(&mut self, StartupDamage { checkpoints, packs }: StartupDamage) {
+        for name in &packs {
+            tracing::error!(name, "a checkpoint pack is damaged: it is kept until every group has its state");
+        }
+        (self.damage.packs, self.damage.found) = (packs.len(), packs.len() + checkpoints.len());
+        self.damage.checkpoints.extend(checkpoints);
+    }
+
+    /// Whether a checkpoint of the group awaits its replacement.
+    pub(crate) fn has_damaged_checkpoint(&self, uid: u128) -> bool {
+        self.damage.checkpoints.range((uid, Slot::ZERO)..).next().is_some_and(|(next, _)| *next == uid)
+    }
+
+    /// Replaces an unreadable checkpoint.
+    pub(crate) fn replace_checkpoint(
+        &mut self,
+        idx: GroupIdx,
+        slot: Slot,
+        error: &FormatError,
+        cx: &Context,
+        groups: &mut Groups,
+    ) {
+        let group = &mut groups[idx];
+        // Several reads can fail. A pending restore must not fall back to an older checkpoint, and verifies its own.
+        if group.checkpoints.retained.iter().all(|kept| kept.slot() != slot) || group.checkpoints.restore.is_some() {
+            return;
+        }
+        if error.is_damage() && !is(Bug::DamagedCheckpointsStay) {
+            self.retire_checkpoint(group, slot, error);
+        } else {
+            tracing::error!(group = group.ids.id, %slot, %error, "cannot read a checkpoint");
+        }
+        if group.checkpoints.slot() <= slot {
+            self.schedule_checkpoint(idx, cx, groups);
+        }
+    }
+
+    /// Stops using a damaged checkpoint.
+    pub(super) fn retire_checkpoint(&mut self, group: &mut Group, slot: Slot, error: &FormatError) {
+        tracing::error!(group = group.ids.id, %slot, %error, "a checkpoint is damaged: it is kept until it is replaced");
+        group.checkpoints.retained.retain(|kept| kept.slot() != slot);
+        self.damage.found += usize::from(self.damage.checkpoints.insert((group.ids.uid, slot)));
+        self.delete_damaged_checkpoints(group.ids.uid, group.checkpoints.slot());
+    }
+
+    /// Deletes the damaged checkpoints that the durable one at `intact` makes obsolete.
+    pub(super) fn delete_damaged_checkpoints(&mut self, uid: u128, intact: Slot) {
+        for (_, slot) in Vec::from_iter(self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, intact)).copied()) {
+            tracing::info!(uid = format_args!("{uid:032x}"), %slot, "a damaged checkpoint is no longer needed");
+            self.damage.checkpoints.remove(&(uid, slot));
+            // A checkpoint of the same slot has taken the damaged one's place.
+            if slot < intact {
+                self.checkpoints.ops.push(StoreOp::Remove { uid, slot: slot.0 });
+            }
+        }
+    }
+
+    /// Retries the replacements, and updates the counters. Called about once a second.
+    pub(super) fn repair_checkpoints(&mut self, cx: &mut Context, groups: &mut Groups) {
+        for (uid, slot) in self.damage.checkpoints.clone() {
+            if let Some(idx) = groups.find_uid(uid).filter(|idx| groups[*idx].apply.entry_boundary() >= slot) {
+                self.schedule_checkpoint(idx, cx, groups);
+            }
+        }
+        let damage = &mut self.damage;
+        let survives_restart =
+            |group: &Group| !group.checkpoints.supported || group.restored_index() + 1 >= group.first_index();
+        if damage.rewritten < damage.found && damage.checkpoints.is_empty() && groups.iter().all(survives_restart) {
+            (damage.packs, damage.rewritten) = (0, damage.found);
+            self.checkpoints.ops.push(StoreOp::RewriteDamagedPacks);
+        }
+        let counters = &mut cx.counters.damage.checkpoint;
+        counters.found = damage.found as u64;
+        counters.repaired = (damage.found - damage.checkpoints.len() - damage.packs) as u64;
+    }
+}
