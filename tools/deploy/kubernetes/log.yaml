@@ -28,9 +28,11 @@ metadata:
 spec:
   serviceName: synod
   replicas: 3
-  # The first pod cannot become ready alone. Updates still replace one pod at a time.
+  # The first pod cannot become ready alone.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # A rolling update would stop the highest pod while a lower one is down, despite the disruption budget.
+  # Apply changes with restart.sh. The null removes the defaults of an earlier RollingUpdate.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: synod}
   template:

@@ -56,6 +56,9 @@ pub(super) fn kubernetes(file: &str) -> Vec<Container> {
     // The test relies on these: all pods start at once, and have names before they are ready.
     assert_eq!([&spec["podManagementPolicy"], &service["spec"]["clusterIP"]].map(text), ["Parallel", "None"]);
     assert_eq!(service["spec"]["publishNotReadyAddresses"].as_bool(), Some(true));
+    // Only evictions, which respect the budget, may stop a pod.
+    assert_eq!(spec["updateStrategy"]["type"].as_str(), Some("OnDelete"));
+    assert_eq!(budget["spec"]["maxUnavailable"].as_i64(), Some(1));
     assert_eq!(service["metadata"]["name"], spec["serviceName"]);
     for selector in
         [&service["spec"]["selector"], &budget["spec"]["selector"]["matchLabels"], &spec["selector"]["matchLabels"]]
