@@ -309,6 +309,7 @@ mod tests {
                 seen_replica: 0,
                 wal_sequence_seen: 0,
                 text: String::new(),
+                registrations: Vec::new(),
             };
             reply(&socket, &welcome).unwrap();
             if let Socket::Tcp(stream) = &mut socket {

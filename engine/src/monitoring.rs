@@ -59,7 +59,7 @@ pub struct Metrics {
     pub disk: Option<(u64, u64)>,
     /// The node's certificate, if it uses TLS.
     pub certificate: Option<CertificateMetrics>,
-    /// Connections rejected because of the peer's identity or type.
+    /// Connections rejected because of the peer's identity or type, or for lack of file descriptors.
     pub refused_connections: u64,
     /// The problems and metrics that the application has [reported](crate::Handle::report).
     pub report: Report,
@@ -270,6 +270,7 @@ impl Metrics {
         if self.certificate.as_ref().is_some_and(|certificate| certificate.seconds_left < 0) {
             why.push("no client can connect: the node's certificate has expired".into());
         }
+        why.extend_from_slice(&self.report.obstacles);
         why
     }
 

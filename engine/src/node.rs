@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use synod_transport::hello::{Extension, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge};
-use synod_transport::net::listen::{HandshakeLimits, Listener, ServingListener, reply};
+use synod_transport::net::listen::{Listener, ServingListener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
 use synod_transport::tls::Tls;
@@ -21,7 +21,7 @@ use crate::api::shard_map::{Placement, ReplicaIds};
 use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, IoDriver, Member};
-use crate::data_dir::bootstrap::Origin;
+use crate::data_dir::bootstrap::{Origin, attach_registrations};
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::introductions::IntroductionsFile;
 use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
@@ -52,6 +52,7 @@ mod certificates;
 mod checkpoint_thread;
 mod clone_check;
 mod data_dir_watch;
+mod descriptors;
 pub(crate) mod dialers;
 mod dialing;
 mod event_log;
@@ -418,12 +419,23 @@ impl Node {
                 tracing::warn!(from, reason, "a connection is refused");
             }
         });
-        let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream| {
+        let reserve = Arc::clone(&node.handle.descriptors);
+        reserve.set_aside(shared.config.shards, shared.members().len() - 1);
+        let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream: Socket| {
+            if hello.role == Role::Client
+                && let Some(Err(error)) = stream.tcp().map(|socket| reserve.check(socket))
+            {
+                shared.refused.fetch_add(1, Ordering::Relaxed);
+                return drop(reply(
+                    &stream,
+                    &HelloReply::bare(HelloStatus::Busy, shared.config.node, &error.to_string()),
+                ));
+            }
             if shared.welcome(&hello, target, stream, &senders, &calls) && !from.is_empty() {
                 dialers.notify(hello.node, DialerEvent::Advertised(from.to_owned()));
             }
         };
-        let serving = listener.serve_with(HandshakeLimits::default(), welcome).map_err(failed)?;
+        let serving = listener.serve_with(descriptors::handshake_limits(), welcome).map_err(failed)?;
         node.listener = Some(serving);
         node.start_balancer();
         node.shared.started.store(true, Ordering::Relaxed);
@@ -700,8 +712,12 @@ impl Shared {
                 if !is_question && !hello.is_inquiry() && self.count_rejection(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
+                let mut answer = self.answer(pair, hello.node, 0, refusal);
+                if hello.is_inquiry() && hello.cluster == self.cluster {
+                    attach_registrations(&mut answer, &self.introduced.now(), &self.config);
+                }
                 // Best effort: the connection is closed in any case.
-                let _ = reply(&stream, &self.answer(pair, hello.node, 0, refusal));
+                let _ = reply(&stream, &answer);
                 return false;
             }
         };
@@ -787,6 +803,7 @@ impl Shared {
             seen_replica,
             wal_sequence_seen,
             text: verdict.text,
+            registrations: Vec::new(),
         }
     }
 

@@ -22,6 +22,7 @@ mod local;
 mod lock;
 mod member;
 mod meta;
+mod output;
 mod placement;
 mod platform;
 mod read;
@@ -126,13 +127,15 @@ pub fn main() -> ExitCode {
         Command::Certs(args) => certs::run(&args),
         Command::Generate(args) => generate::run(&args, Cli::command()),
     };
-    match result {
+    let status = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             terminal::complain(&error);
             ExitCode::from(error.exit_status())
         }
-    }
+    };
+    output::flush();
+    status
 }
 
 #[cfg(test)]

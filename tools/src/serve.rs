@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustix::process::{Pid, Signal, getppid};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
 use synod::hosts::show;
@@ -14,6 +14,7 @@ use synod::{Config, MetricsConfig, Node, Options};
 use tracing_subscriber::EnvFilter;
 
 use crate::error::ToolError;
+use crate::output::{self, LogWriter};
 use crate::platform::signal_on_parent_exit;
 use crate::terminal::say;
 
@@ -51,7 +52,7 @@ impl Args {
         if let Some(parent) = self.parent {
             die_with(parent)?;
         }
-        log_to_stderr()?;
+        set_up_process()?;
         Config::read(&self.config).map(with_default_metrics).map_err(|error| ToolError::in_file(&self.config, error))
     }
 }
@@ -102,13 +103,18 @@ pub(crate) fn run_node<T>(
     Ok(())
 }
 
-pub(crate) fn log_to_stderr() -> Result<(), ToolError> {
+/// Raises the open-file limit, and starts logging to stderr.
+pub(crate) fn set_up_process() -> Result<(), ToolError> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // On failure, the node admits fewer clients.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let wanted = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty());
     let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or("info"))
         .map_err(|error| ToolError::Usage(format!("the environment variable RUST_LOG is malformed: {error}")))?;
     let colours = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(colours);
-    // Otherwise logging to a closed stderr would panic the logging thread.
+    output::detach().map_err(|error| ToolError::Io { what: "cannot start a thread".into(), error })?;
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter::default()).with_ansi(colours);
+    // Internal errors would bypass the queue.
     log.log_internal_errors(false).init();
     Ok(())
 }

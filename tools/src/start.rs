@@ -7,7 +7,7 @@ use signal_hook::iterator::Signals;
 use synod::{Bootstrap, Config, Options, Origin};
 
 use crate::error::ToolError;
-use crate::serve::{log_to_stderr, run_node, stop_signals, with_default_metrics};
+use crate::serve::{run_node, set_up_process, stop_signals, with_default_metrics};
 use crate::terminal::say;
 
 /// How often an unchanged reason for waiting is logged again.
@@ -51,7 +51,7 @@ pub(crate) struct Args {
 impl Args {
     /// Sets up the process, and reads the config.
     pub(crate) fn config(&self) -> Result<Config, ToolError> {
-        log_to_stderr()?;
+        set_up_process()?;
         Config::from_env(self.config.as_deref()).map(with_default_metrics).map_err(ToolError::Config)
     }
 
@@ -63,6 +63,7 @@ impl Args {
             Bootstrap::default().existing_cluster(self.existing_cluster).allow_root_disk(self.allow_root_disk);
         let origin = bootstrap.run(config, |why| {
             if signals.pending().next().is_some() {
+                crate::output::flush();
                 std::process::exit(0);
             }
             if logged.0 != why || logged.1.elapsed() > REMINDER_INTERVAL {

@@ -4,15 +4,16 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use crate::output::{STDERR, STDOUT};
+
 /// Prints a line on stderr, prefixed with the command's name.
 pub(crate) fn complain(text: impl Display) {
-    let _ = writeln!(std::io::stderr(), "synod: {text}");
+    STDERR.print(format!("synod: {text}\n").as_bytes());
 }
 
 /// Prints text on stdout, and flushes it.
 pub(crate) fn say(text: impl Display) {
-    let mut out = std::io::stdout();
-    let _ = write!(out, "{text}").and_then(|()| out.flush());
+    STDOUT.print(text.to_string().as_bytes());
 }
 
 /// A progress line on stderr, updated in place. Prints nothing if stderr is not a terminal.

@@ -24,6 +24,8 @@ pub const REPLICA_RULES_MAX: usize = 128;
 pub const HELLO_BYTES_MAX: usize = 4096 - crate::frame::FRAME_HEADER_BYTES;
 /// The longest text in a reply, in bytes.
 pub const REPLY_TEXT_BYTES_MAX: usize = 512;
+/// The size limit of [`HelloReply::registrations`]. They share this space with the replica rules.
+pub const REPLY_REGISTRATIONS_BYTES_MAX: usize = RULES_BYTES_MAX;
 
 /// The longest address that a hello carries, in bytes: the longest host name, and a port.
 pub const ADDRESS_BYTES_MAX: usize = 259;
@@ -72,6 +74,7 @@ const REPLY_AT_FLAGS: usize = 96;
 const REPLY_AT_RULES: usize = 98;
 const REPLY_AT_FOUNDING: usize = 100;
 const REPLY_AT_FIRST_SHARDS: usize = 104;
+const REPLY_AT_REGISTRATIONS_LEN: usize = 108;
 const REPLY_AT_TEXT: usize = 112;
 
 /// The encoded size of a [`ReplicaRule`]: shards, shard, replica.
@@ -444,6 +447,8 @@ pub struct HelloReply {
     pub seen_replica: u128,
     /// The highest sequence number of `seen_replica`'s WAL on which a received vote depended; 0 for none.
     pub wal_sequence_seen: u64,
+    /// In a reply to an [inquiry](Hello::is_inquiry): the registered and forgotten nodes, in the engine's encoding.
+    pub registrations: Vec<u8>,
     /// The human-readable reason and remedy. Truncated to [`REPLY_TEXT_BYTES_MAX`] bytes.
     pub text: String,
 }
@@ -467,6 +472,7 @@ impl HelloReply {
             target_replica: 0,
             seen_replica: 0,
             wal_sequence_seen: 0,
+            registrations: Vec::new(),
             text: text.into(),
         }
     }
@@ -493,8 +499,10 @@ impl HelloReply {
         put_u32(&mut bytes, REPLY_AT_FOUNDING, self.founding);
         put_u16(&mut bytes, REPLY_AT_RULES, self.rules.len() as u16);
         put_u32(&mut bytes, REPLY_AT_FIRST_SHARDS, self.first_shards);
+        put_u16(&mut bytes, REPLY_AT_REGISTRATIONS_LEN, self.registrations.len() as u16);
         bytes.extend_from_slice(text.as_bytes());
         put_rules(&mut bytes, &self.rules);
+        bytes.extend_from_slice(&self.registrations);
         bytes
     }
 
@@ -511,6 +519,11 @@ impl HelloReply {
         let Some(text) = text.filter(|text| text.len() <= REPLY_TEXT_BYTES_MAX) else {
             return Err(HelloError::Length(bytes.len()));
         };
+        let rules = get_rules(bytes, REPLY_AT_TEXT + text.len(), get_u16(bytes, REPLY_AT_RULES))?;
+        let start = rules.len() * RULE_BYTES;
+        let end = start + usize::from(get_u16(bytes, REPLY_AT_REGISTRATIONS_LEN));
+        let registrations =
+            bytes[REPLY_AT_TEXT + text.len()..].get(start..end).filter(|_| end <= REPLY_REGISTRATIONS_BYTES_MAX);
         Ok(Self {
             status: HelloStatus::of_code(get_u16(bytes, REPLY_AT_STATUS))?,
             node: get_u64(bytes, REPLY_AT_NODE),
@@ -525,7 +538,8 @@ impl HelloReply {
             seen_replica: get_u128(bytes, REPLY_AT_SEEN_REPLICA),
             wal_sequence_seen: get_u64(bytes, REPLY_AT_WAL_SEQUENCE_SEEN),
             first_shards: get_u32(bytes, REPLY_AT_FIRST_SHARDS),
-            rules: get_rules(bytes, REPLY_AT_TEXT + text.len(), get_u16(bytes, REPLY_AT_RULES))?,
+            rules,
+            registrations: registrations.ok_or(HelloError::Length(bytes.len()))?.to_vec(),
             text: String::from_utf8_lossy(text).into_owned(),
         })
     }

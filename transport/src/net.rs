@@ -3,6 +3,7 @@
 pub mod connection;
 pub mod datagrams;
 pub mod encrypted;
+pub mod keepalive;
 pub mod listen;
 pub mod messages;
 mod opening;

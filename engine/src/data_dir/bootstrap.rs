@@ -5,11 +5,13 @@
 //! node that never becomes a voter, or retire a data directory that is still needed. `peers/tests/bootstrap.rs`
 //! model-checks three nodes.
 
-use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, Role, judge};
+use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, REPLY_REGISTRATIONS_BYTES_MAX, Role, judge};
 
 use super::peers::digest;
 use crate::api::outcome::NodeId;
+use crate::codec::wire::registrations;
 use crate::config::Config;
+use crate::config::introductions::Introductions;
 
 /// How a data directory enters its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +60,27 @@ pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     } else {
         Ok(Origin::Founder)
     }
+}
+
+/// Adds a running node's registrations to its reply to an inquiry: the inquirer's config may be out of date.
+pub(crate) fn attach_registrations(reply: &mut HelloReply, known: &Introductions, config: &Config) {
+    let (mut list, configured) = (known.list().to_vec(), config.nodes());
+    // If not all fit, the inquirer most needs the forgotten nodes that configs still name, and then live nodes.
+    list.sort_by_key(|entry| match entry.is_tombstone() {
+        true if configured.contains(&entry.node) => 0,
+        false => 1,
+        true => 2,
+    });
+    list.truncate(REPLY_REGISTRATIONS_BYTES_MAX / registrations::ENTRY_BYTES);
+    list.sort_by_key(|entry| entry.node);
+    (reply.rules, reply.registrations) = (Vec::new(), registrations::encode(&list));
+}
+
+/// Merges the registrations in the replies to an inquiry. One reply suffices to forget a node, since that is final.
+pub(crate) fn registrations_in<'a>(replies: impl Iterator<Item = &'a HelloReply>) -> Introductions {
+    let mut known = Introductions::default();
+    replies.flat_map(|reply| registrations::decode(&reply.registrations)).for_each(|list| known.merge(&list));
+    known
 }
 
 /// Builds and answers handshakes for a node that has no data directory yet.

@@ -9,7 +9,12 @@ use super::Metrics;
 pub(crate) enum Server {}
 
 impl Server {
-    pub(crate) fn start(_: SocketAddr, _: Arc<OnceLock<SocketAddr>>, _: impl Fn(bool) -> Metrics) -> io::Result<Self> {
+    pub(crate) fn start(
+        _: SocketAddr,
+        _: usize,
+        _: Arc<OnceLock<SocketAddr>>,
+        _: impl Fn(bool) -> Metrics,
+    ) -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

@@ -10,6 +10,7 @@ use super::families::{Family, Value, family, plain};
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub(crate) problems: Vec<String>,
+    pub(crate) obstacles: Vec<String>,
     pub(crate) families: Vec<Family>,
 }
 
@@ -18,6 +19,13 @@ impl Report {
     #[must_use]
     pub fn problem(mut self, text: impl Into<String>) -> Self {
         self.problems.push(text.into());
+        self
+    }
+
+    /// Adds a problem that keeps clients from being served: the node is not ready, even for reads.
+    #[must_use]
+    pub fn unready(mut self, text: impl Into<String>) -> Self {
+        self.obstacles.push(text.into());
         self
     }
 
@@ -55,6 +63,7 @@ impl Reports {
         let mut all = Report::default();
         for report in self.0.lock().unwrap_or_else(PoisonError::into_inner).values() {
             all.problems.extend_from_slice(&report.problems);
+            all.obstacles.extend_from_slice(&report.obstacles);
             all.families.extend_from_slice(&report.families);
         }
         all

@@ -11,17 +11,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use synod_transport::net::keepalive;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::{self, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use super::history::{History, STEP};
 use super::{Metrics, exposition, page, process};
 use crate::config::hosts;
 
-/// Beyond this limit the oldest connection is closed, so that idle connections cannot block health checks.
-const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Threads that query the shards and build responses.
@@ -39,9 +38,11 @@ struct Site {
 }
 
 impl Server {
-    /// Sets `bound` to the address once the port is bound.
+    /// Sets `bound` to the address once the port is bound. Beyond `connections_max` the oldest connection is closed, so
+    /// that idle connections cannot block health checks.
     pub(crate) fn start(
         address: SocketAddr,
+        connections_max: usize,
         bound: Arc<OnceLock<SocketAddr>>,
         measure: impl Fn(bool) -> Metrics + Send + Sync + 'static,
     ) -> io::Result<Self> {
@@ -53,7 +54,7 @@ impl Server {
             let address = bound.get_or_init(|| listener.local_addr().unwrap_or(address));
             tracing::info!("metrics and the status page are at http://{address}/");
             tokio::spawn(Arc::clone(&site).keep_history());
-            site.accept(listener).await;
+            site.accept(listener, connections_max).await;
         });
         let (stop, stopped) = oneshot::channel();
         let thread =
@@ -100,17 +101,22 @@ impl Site {
         }
     }
 
-    async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let mut open: Vec<AbortHandle> = Vec::new();
+    async fn accept(self: Arc<Self>, listener: TcpListener, connections_max: usize) {
+        let mut open: Vec<task::JoinHandle<_>> = Vec::new();
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 // Most likely the process is out of file descriptors.
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+            // A broken socket fails again when it is read.
+            let _ = keepalive::enable(&stream);
             open.retain(|task| !task.is_finished());
-            if open.len() == CONNECTIONS_MAX {
-                open.remove(0).abort();
+            if open.len() == connections_max {
+                let oldest = open.remove(0);
+                oldest.abort();
+                // The socket closes only when the task has ended.
+                let _ = oldest.await;
             }
             let site = Arc::clone(&self);
             let service = service_fn(move |request| Arc::clone(&site).respond(request.map(drop)));
@@ -120,7 +126,7 @@ impl Site {
                 .half_close(true)
                 .max_buf_size(REQUEST_BYTES_MAX)
                 .serve_connection(TokioIo::new(stream), service);
-            open.push(tokio::spawn(timeout(CONNECTION_TIME_MAX, served)).abort_handle());
+            open.push(tokio::spawn(timeout(CONNECTION_TIME_MAX, served)));
         }
     }
 

@@ -8,9 +8,9 @@ use synod_transport::hello::{Extension, HelloReply, HelloStatus};
 use synod_transport::net::listen::{DialError, ServingListener, dial_from, dial_tls, reply};
 use synod_transport::tls::Tls;
 
-use super::{Node, StartError, listen};
+use super::{Node, StartError, descriptors, listen};
 use crate::config::{Config, ConfigError, Member, hosts};
-use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide};
+use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide, registrations_in};
 use crate::data_dir::volume::EmptyVolume;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, Report};
@@ -96,7 +96,7 @@ fn serve_health(config: &Config, reason: Arc<Mutex<String>>) -> Option<Server> {
         report: Report::default().problem(&*reason.lock().expect("no holder panics")),
         ..starting.clone()
     };
-    Server::start(listen, Arc::default(), measure).ok()
+    Server::start(listen, descriptors::metrics_connections_max(), Arc::default(), measure).ok()
 }
 
 /// Queries the other members, and responds to their queries meanwhile.
@@ -117,7 +117,9 @@ impl<'a> Survey<'a> {
         let listener = listen(config, None)
             .map_err(failed)?
             .guarded(tls.clone(), |from, reason| tracing::debug!(from, reason, "a connection is refused"))
-            .serve(move |hello, socket| drop(reply(&socket, &responder.reply_to(&hello))))
+            .serve_with(descriptors::handshake_limits(), move |hello, _, socket| {
+                drop(reply(&socket, &responder.reply_to(&hello)))
+            })
             .map_err(failed)?;
         Ok(Self { config, inquirer, tls, _listener: listener })
     }
@@ -136,18 +138,40 @@ impl<'a> Survey<'a> {
         }
     }
 
+    fn inquire_all(&self, members: impl Iterator<Item = Member>) -> Vec<(Member, Result<HelloReply, String>)> {
+        std::thread::scope(|scope| {
+            let inquiries: Vec<_> =
+                members.map(|member| scope.spawn(move || (member, self.inquire(&member)))).collect();
+            inquiries.into_iter().map(|inquiry| inquiry.join().expect("an inquiry does not panic")).collect()
+        })
+    }
+
     /// Queries all members once. Returns the decision and a running cluster's original shard count, or the reason to
     /// wait.
     fn round(&self) -> Result<(Origin, Option<usize>), String> {
         // The certificate may be renewed during a long wait.
         self.tls.as_deref().map(Tls::reload);
         let Config { node, members, .. } = self.config;
-        let replies: Vec<_> = std::thread::scope(|scope| {
-            let inquiries: Vec<_> = members.iter().map(|member| scope.spawn(|| self.inquire(member))).collect();
-            inquiries.into_iter().map(|inquiry| inquiry.join().expect("an inquiry does not panic")).collect()
-        });
+        let mut replies = self.inquire_all(members.iter().copied());
+        let known = registrations_in(replies.iter().flat_map(|(_, reply)| reply));
+        if known.is_forgotten(*node) {
+            return Err(format!("the cluster has forgotten node {node}: give this node a new id"));
+        }
+        replies.retain(|(member, _)| !known.is_forgotten(member.node));
+        let forgotten = members.len() - replies.len();
+        if forgotten > 0 {
+            // Registered nodes have probably taken over the votes of the forgotten members.
+            let registered =
+                known.members(self.config).filter(|of| members.iter().all(|member| member.node != of.node));
+            let is_running = |reply: &HelloReply| self.inquirer.interpret(reply).is_some_and(|of| of != Answer::Empty);
+            let successors = self.inquire_all(registered).into_iter();
+            replies.extend(successors.filter(|(_, reply)| reply.as_ref().is_ok_and(is_running)).take(forgotten));
+        }
+        if forgotten > 0 && replies.len() == 1 {
+            return Err("the cluster has forgotten all other `members`: list its current nodes".into());
+        }
         let (mut answers, mut silent, mut empty, mut first_shards) = (Vec::new(), Vec::new(), Vec::new(), None);
-        for (member, reply) in members.iter().zip(replies) {
+        for (member, reply) in replies {
             let name = format!("node {} at {}", member.node, hosts::show(member.address));
             if member.node == *node {
                 // A replacement data directory would evict the process that still runs as this node.

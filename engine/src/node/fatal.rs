@@ -2,11 +2,14 @@
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use super::OnFatal;
 
 /// The exit status after a fatal error.
 const EXIT_STATUS: i32 = 1;
+/// How long the exit waits for the reason to be written.
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a node cannot continue.
 pub(super) enum Fatal {
@@ -22,13 +25,19 @@ pub(super) fn end(fatal: Fatal, on_fatal: Option<&OnFatal>) {
     if let Some(on_fatal) = on_fatal {
         return on_fatal(reason);
     }
-    // A failure to log must not prevent the exit: the reader of the output may be gone.
-    let _ = catch_unwind(AssertUnwindSafe(|| tracing::error!("{reason}")));
+    let terminate: fn() -> ! = match fatal {
+        Fatal::Reason(_) => exit,
+        Fatal::Bug(_) => std::process::abort,
+    };
+    // Logging must not prevent the exit: the reader of the output may be stalled or gone.
+    let _ = std::thread::Builder::new().name("synod-exit".into()).spawn(move || {
+        std::thread::sleep(LOG_TIMEOUT);
+        terminate();
+    });
+    // A subscriber that queues its output flushes on this target.
+    let _ = catch_unwind(AssertUnwindSafe(|| tracing::error!(target: "synod::node::fatal", "{reason}")));
     let _ = writeln!(std::io::stderr(), "synod: {reason}");
-    match fatal {
-        Fatal::Reason(_) => exit(),
-        Fatal::Bug(_) => std::process::abort(),
-    }
+    terminate()
 }
 
 /// Exits at once, without exit handlers: they must not run while other threads do.

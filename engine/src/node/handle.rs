@@ -15,17 +15,22 @@ mod submit;
 mod subscription;
 
 use std::future::Future;
+use std::io;
 use std::net::TcpStream;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_transport::net::keepalive;
+
 use crate::api::oneshot::Completer;
-use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
+use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::ReadError;
 use crate::api::shard_map::{Placement, Target};
 use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
+use crate::node::descriptors::DescriptorReserve;
 use crate::node::mailbox::{Mail, MailSender};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::request::{Callback, ShardRequest};
@@ -52,6 +57,7 @@ pub struct Handle {
     placement: Arc<Placement>,
     pins: Arc<Pins>,
     pub(super) reports: Arc<Reports>,
+    pub(super) descriptors: Arc<DescriptorReserve>,
     pub(super) calls: Arc<Calls>,
 }
 
@@ -76,11 +82,20 @@ impl Handle {
         large: LargeBudget,
         pins: Arc<Pins>,
     ) -> Self {
-        Self { senders: senders.into(), node, placement, large, pins, reports: Arc::default(), calls: Arc::default() }
+        Self {
+            senders: senders.into(),
+            node,
+            placement,
+            large,
+            pins,
+            reports: Arc::default(),
+            descriptors: Arc::default(),
+            calls: Arc::default(),
+        }
     }
 
     /// Publishes the embedding program's problems and gauges alongside the node's own, replacing the last report from
-    /// this `source`. They do not affect the node's readiness.
+    /// this `source`. Only [`Report::unready`] affects the node's readiness.
     pub fn report(&self, source: &'static str, report: Report) {
         self.reports.set(source, report);
     }
@@ -163,6 +178,16 @@ impl Handle {
         pending.served_by(sender.shard()).wait().ok_or(Rejection::Stopping)
     }
 
+    /// Admits a TCP connection that your own server has just accepted, and enables keepalive on it.
+    ///
+    /// # Errors
+    /// [`QuotaExceeded`](io::ErrorKind::QuotaExceeded) if the node needs the process's remaining file descriptors for
+    /// its WALs, checkpoints and peers; or a socket error. Close the connection before you accept the next one.
+    pub fn admit_client(&self, socket: &impl AsFd) -> io::Result<()> {
+        self.descriptors.check(socket)?;
+        keepalive::enable(socket)
+    }
+
     /// Serves your own connection on a shard's thread. `shard` is taken modulo [`Handle::shards`], so a counter spreads
     /// connections over all shards. Requests for that shard's groups then wake no other thread.
     ///
@@ -170,13 +195,15 @@ impl Handle {
     /// such as [`Handle::info`] panic. The task is dropped when the node stops; a panic ends only the task.
     ///
     /// # Errors
-    /// When the shard's mailbox is full or the node is stopping. The connection is closed then.
+    /// When the shard's mailbox is full, the node is stopping, or the connection is not
+    /// [admitted](Self::admit_client). The connection is closed then.
     pub fn serve_on_shard<F: Future<Output = ()> + 'static>(
         &self,
         shard: usize,
         stream: TcpStream,
         serve: impl FnOnce(ShardStream) -> F + Send + 'static,
     ) -> Result<(), Rejection> {
+        self.admit_client(&stream).map_err(|_| Overload::Shard.rejection())?;
         let serve: Serve = Box::new(|stream| Box::pin(serve(stream)));
         self.senders[shard % self.shards()].deliver(Mail::Serve { stream, serve })
     }

@@ -5,9 +5,10 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{Node, Shared, certificates};
+use super::{Node, Shared, certificates, descriptors};
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{NodeHealth, PeerInfo};
+use crate::monitoring::reports::Reports;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
 use crate::node::mailbox::{Mail, MailSender};
@@ -37,8 +38,9 @@ impl Node {
         let (shared, senders, bound) =
             (Arc::clone(&self.shared), self.senders.clone(), Arc::clone(&self.shared.metrics_address));
         let reports = Arc::clone(&self.handle.reports);
-        let server =
-            Server::start(config.listen, bound, move |each_group| shared.metrics(&senders, each_group).with(&reports));
+        let server = Server::start(config.listen, descriptors::metrics_connections_max(), bound, move |each_group| {
+            shared.metrics(&senders, each_group).with(&reports)
+        });
         self.server = server.inspect_err(|error| tracing::warn!(%error, "the metrics server cannot start")).ok();
     }
 }
@@ -121,8 +123,8 @@ impl Shared {
         (answers, stuck)
     }
 
-    pub(super) fn health(&self, senders: &[MailSender], lone_write: &str) -> NodeHealth {
-        let metrics = self.metrics(senders, false);
+    pub(super) fn health(&self, senders: &[MailSender], reports: &Reports, lone_write: &str) -> NodeHealth {
+        let metrics = self.metrics(senders, false).with(reports);
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),
@@ -138,6 +140,8 @@ impl Shared {
                 .chain(metrics.slow_disks())
                 .chain(metrics.unrepaired_damage())
                 .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
+                .chain(metrics.report.obstacles)
+                .chain(metrics.report.problems)
                 .collect(),
         }
     }

@@ -91,9 +91,7 @@ impl Node {
                     RegistrarMessage::Query(query, reply) => reply(match query {
                         StatusQuery::Peers => LogReply::Peers { peers: shared.peer_infos() },
                         StatusQuery::Health { lone_write } => {
-                            let mut health = shared.health(&senders, lone_write);
-                            health.problems.extend(reports.merged().problems);
-                            LogReply::Health { health }
+                            LogReply::Health { health: shared.health(&senders, &reports, lone_write) }
                         }
                     }),
                     RegistrarMessage::Stop => return,

@@ -120,6 +120,7 @@ static REPLIES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
         seen_replica: 33,
         wal_sequence_seen: 7,
         text: text.into(),
+        registrations: Vec::new(),
     };
     vec![
         reply(HelloStatus::Ok, "").encode(),

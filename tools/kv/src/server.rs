@@ -22,7 +22,7 @@ mod view;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,6 @@ use std::time::{Duration, Instant};
 
 use rustls::ServerConnection;
 use synod::{Handle, NodeId};
-use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -58,6 +57,7 @@ use wire::Wire;
 /// How long dropping the server waits for commands in progress.
 const DRAIN: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// The required settings of a [`Server`].
 #[derive(Clone, Debug)]
@@ -73,7 +73,7 @@ pub struct Settings {
     /// Serves every key by forwarding commands to the group's leader, instead of redirecting the client with `MOVED`.
     /// For clients that are not cluster-aware.
     pub forwards: bool,
-    /// The maximum number of connected clients.
+    /// The maximum number of connected clients. The process's open-file limit may [admit](Handle::admit_client) fewer.
     pub clients_max: usize,
     /// The number of threads that serve clients. With 0, the shards' threads do, which saves a wake-up. `None` means 0,
     /// unless the shards leave two or more cores idle; then one per idle core, up to half of all cores and at most 8.
@@ -104,8 +104,13 @@ async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool)
                 let (service, counted) = (Arc::clone(&service), service.stats.clients.count());
                 let has_room = service.stats.clients.get() <= service.settings.clients_max;
                 let id = 1 + service.stats.connections.fetch_add(1, Ordering::Relaxed);
+                if !has_room || service.cluster.handle.admit_client(&stream).is_err() {
+                    // Not in a task: rejected sockets must not pile up.
+                    let _ = stream.into_std().and_then(|mut stream| stream.write_all(TOO_MANY_CLIENTS));
+                    continue;
+                }
                 tokio::spawn(async move {
-                    if let Err(error) = admit(service, id, stream, has_room, is_on_shards).await {
+                    if let Err(error) = admit(service, id, stream, is_on_shards).await {
                         tracing::debug!(client = id, %error, "client connection setup failed");
                     }
                     drop(counted);
@@ -121,20 +126,13 @@ async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool)
 }
 
 /// Serves a client until it disconnects. Dropping the future closes the connection.
-async fn admit(
-    service: Arc<Service>,
-    id: u64,
-    mut stream: TcpStream,
-    has_room: bool,
-    is_on_shards: bool,
-) -> io::Result<()> {
-    if !has_room {
-        return stream.write_all(b"-ERR max number of clients reached\r\n").await;
-    }
+async fn admit(service: Arc<Service>, id: u64, mut stream: TcpStream, is_on_shards: bool) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Handshake here, to keep that CPU cost off the shards.
     let tls = match &service.tls {
-        Some(config) => Some(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(&mut stream, config.get())).await??),
+        Some(config) => {
+            Some(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(&mut stream, config.get().config())).await??)
+        }
         None => None,
     };
     if !is_on_shards {

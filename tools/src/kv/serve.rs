@@ -239,8 +239,7 @@ fn run(
             )));
         }
         let (forwards, clients_max, threads) = (serving.forward, serving.clients_max, threads.map(usize::from));
-        let settings =
-            Settings { listen, nodes, groups, forwards, clients_max: within_file_limit(clients_max), threads };
+        let settings = Settings { listen, nodes, groups, forwards, clients_max, threads };
         let options = synod_kv::Options { announce: Some(hosts::show(announced)), users: serving.users.clone(), tls };
         let server = Server::start_with(node.handle(), settings, options)
             .map_err(|error| ToolError::Failed(error.to_string()))?;
@@ -248,18 +247,4 @@ fn run(
         say(format_args!("clients are served at {}\n", server.address()));
         Ok(server)
     })
-}
-
-/// Raises the open-file limit to its maximum, and caps the client count so that the WAL keeps enough descriptors.
-fn within_file_limit(clients_max: usize) -> usize {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // On failure, the current open-file limit applies.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-    let room = files - (files / 4).min(1024);
-    if room < clients_max {
-        tracing::warn!(files, clients_max = room, "the limit of open files (ulimit -n) lowers --clients-max");
-    }
-    room.min(clients_max)
 }

@@ -31,6 +31,8 @@ mod reader;
 mod rejoin;
 mod released;
 mod repair;
+mod resources;
+mod rolling_restart;
 mod seccomp;
 mod shards;
 mod start;

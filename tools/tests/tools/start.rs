@@ -120,3 +120,34 @@ fn more_shards_than_cpus_run_with_a_warning() {
     node.wait_stderr("Raise the CPU limit, or set `shards = 1`");
     node.wait_stdout("is ready");
 }
+
+#[test]
+fn an_empty_volume_does_not_wait_for_forgotten_members() {
+    let mut cluster = TestCluster::start(3, 1, 1);
+    cluster.append_all(1, b"kept\n").success();
+    cluster.join(4, |_| ());
+    for voters in ["--group 1", "--directory 0"] {
+        cluster.run(&format!("member add {voters} --node 4")).success();
+        cluster.run(&format!("member remove {voters} --node 3")).success();
+    }
+    cluster.run("member forget --node 3").success();
+    cluster.kill(3);
+    empty_volume(&cluster, 3);
+    start(&cluster, 3, &[]).wait_stderr("has forgotten node 3");
+
+    // These configs name node 3, and not its successor.
+    let mut config = Config { node: 5, dir: cluster.node_dir(5), ..Config::read(&cluster.config_file(1)).unwrap() };
+    config.members.push(Member { node: 5, address: free_addresses(1)[0] });
+    fs::create_dir(&config.dir).unwrap();
+    fs::write(cluster.config_file(5), toml::to_string(&config).unwrap()).unwrap();
+    start(&cluster, 5, &[]).wait_stdout("joins the cluster");
+
+    [1, 4].into_iter().for_each(|node| cluster.kill(node));
+    empty_volume(&cluster, 1);
+    let mut replacement = start(&cluster, 1, &[]);
+    replacement.wait_stderr("takes a majority");
+    cluster.serve(4);
+    replacement.wait_stdout("replaces its lost data directory");
+    cluster.wait_whole();
+    cluster.check_tails_at(&[1], 1, b"kept\n");
+}

@@ -100,6 +100,7 @@ fn golden_bytes_of_a_reply() {
         seen_replica: 0x66,
         wal_sequence_seen: 77,
         text: "no".into(),
+        registrations: Vec::new(),
     };
     let mut golden = [0; 138];
     for (at, value) in [
@@ -199,6 +200,7 @@ fn reply_of(status: HelloStatus, text: String) -> HelloReply {
         seen_replica: 7,
         wal_sequence_seen: 8,
         text,
+        registrations: Vec::new(),
     }
 }
 
@@ -283,6 +285,7 @@ proptest! {
             seen_replica: replicas.2,
             wal_sequence_seen: ids.4,
             text,
+            registrations: Vec::new(),
         };
         prop_assert_eq!(HelloReply::decode(&reply.encode()), Ok(reply));
     }
@@ -302,4 +305,15 @@ proptest! {
             prop_assert!(reply.text.len() <= 3 * REPLY_TEXT_BYTES_MAX);
         }
     }
+}
+
+#[test]
+fn registrations_follow_everything_that_earlier_releases_read() {
+    let plain = reply_of(HelloStatus::OtherIncarnation, "text".into());
+    let reply = HelloReply { registrations: vec![7, 8, 9], ..plain.clone() };
+    let mut golden = [plain.encode(), vec![7, 8, 9]].concat();
+    golden[108] = 3;
+    assert_eq!(reply.encode(), golden);
+    assert_eq!(HelloReply::decode(&golden), Ok(reply));
+    assert!(HelloReply::decode(&golden[..golden.len() - 1]).is_err());
 }

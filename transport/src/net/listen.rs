@@ -361,7 +361,7 @@ impl Handshake {
     fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
         let (deadline, tls) =
             (Instant::now() + self.handshakes.limits.timeout, self.handshakes.admission.tls.as_deref());
-        plain.set_nodelay()?;
+        plain.configure()?;
         let mut encrypted = opening::accept(plain, tls, deadline)?;
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
         let hello = Hello::decode(&body)?;
@@ -545,7 +545,7 @@ fn deadline_after(timeout: Duration) -> Instant {
 
 /// The dialer's side of the handshake.
 fn exchange_hello(stream: &Socket, hello: &[u8], deadline: Instant) -> Result<HelloReply, HandshakeError> {
-    stream.set_nodelay()?;
+    stream.configure()?;
     stream.write_all_by(&encode_frame(KIND_HELLO, 0, hello), deadline)?;
     let body = read_frame(stream, KIND_HELLO_REPLY, deadline)?;
     let reply = HelloReply::decode(&body)?;

@@ -9,6 +9,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use super::encrypted::TlsStream;
+use super::keepalive;
 use super::transport::ByteStream;
 use crate::tls::Proof;
 
@@ -52,7 +53,8 @@ impl Socket {
         if let Self::Tls(stream) = self { stream.proof() } else { None }
     }
 
-    fn tcp(&self) -> Option<&TcpStream> {
+    /// The system's socket; `None` for a custom transport.
+    pub fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Self::Tcp(stream) => Some(stream),
             Self::Tls(stream) => Some(stream.socket()),
@@ -60,8 +62,9 @@ impl Socket {
         }
     }
 
-    pub(super) fn set_nodelay(&self) -> io::Result<()> {
-        self.tcp().map_or(Ok(()), |stream| stream.set_nodelay(true))
+    /// Sets the TCP options of every connection.
+    pub(super) fn configure(&self) -> io::Result<()> {
+        self.tcp().map_or(Ok(()), |stream| stream.set_nodelay(true).and_then(|()| keepalive::enable(stream)))
     }
 
     /// Reads some bytes before the deadline; 0 at the end.

@@ -50,6 +50,7 @@ fn answer(status: HelloStatus, text: &str) -> HelloReply {
         seen_replica: 12,
         wal_sequence_seen: 9,
         text: text.into(),
+        registrations: Vec::new(),
     }
 }
 

@@ -13,7 +13,7 @@ pub(crate) const REGISTRATIONS: u8 = 50;
 
 /// The encoded size of a node: its id, address and witness flag.
 pub(crate) const NODE_BYTES: usize = 32;
-const ENTRY_BYTES: usize = NODE_BYTES + 8;
+pub(crate) const ENTRY_BYTES: usize = NODE_BYTES + 8;
 const WITNESS: u16 = 1;
 
 pub(crate) fn append_node(out: &mut Vec<u8>, member: Member, witness: bool) {

@@ -281,6 +281,7 @@ impl Directory {
             seen_replica: 0,
             wal_sequence_seen: 0,
             text: String::new(),
+            registrations: Vec::new(),
         };
         Ok((table, answer))
     }

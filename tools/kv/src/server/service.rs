@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustls::ServerConfig;
 use synod::monitoring::Report;
 
 use super::Settings;
 use super::files::Watched;
+use super::tls::Credentials;
 use super::users::{Login, Users};
 use crate::cluster::Cluster;
 use crate::script::cache::Scripts;
@@ -64,7 +64,7 @@ pub(super) struct Service {
     pub(super) scripts: Scripts,
     /// The total size of the replies queued for all clients.
     pub(super) unsent_bytes: AtomicUsize,
-    pub(super) tls: Option<Watched<ServerConfig>>,
+    pub(super) tls: Option<Watched<Credentials>>,
     users: Option<Watched<Users>>,
     /// Incremented whenever the users file changes.
     users_version: AtomicU64,
@@ -77,7 +77,7 @@ impl Service {
         cluster: Arc<Cluster>,
         settings: Settings,
         users: Option<Watched<Users>>,
-        tls: Option<Watched<ServerConfig>>,
+        tls: Option<Watched<Credentials>>,
     ) -> Self {
         Self {
             cluster,
@@ -175,9 +175,12 @@ impl Service {
         let report = gauges
             .into_iter()
             .fold(Report::default(), |report, (name, help, value)| report.gauge(name, help, value as f64));
-        let report = counters
+        let mut report = counters
             .into_iter()
             .fold(report, |report, (name, help, value)| report.counter(name, help, value.load(Ordering::Relaxed)));
+        if self.tls.as_ref().is_some_and(|tls| tls.get().has_expired()) {
+            report = report.unready("the certificate of the store's client port has expired: renew it");
+        }
         match usage.is_full {
             true => report
                 .problem("the store's memory is full, so it rejects new data: delete keys, or raise `--memory-mib`"),

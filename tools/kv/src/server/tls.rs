@@ -4,10 +4,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig, ServerConnection};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, RootCertStore, ServerConfig, ServerConnection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -35,12 +36,32 @@ impl TlsFiles {
         Self { certificate: certificate.into(), key: key.into(), client_ca: None }
     }
 
-    pub(super) fn load(self) -> io::Result<Watched<ServerConfig>> {
+    pub(super) fn load(self) -> io::Result<Watched<Credentials>> {
         Watched::new([self.certificate, self.key].into_iter().chain(self.client_ca).collect(), parse)
     }
 }
 
-fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
+/// The loaded [`TlsFiles`].
+pub(super) struct Credentials {
+    config: Arc<ServerConfig>,
+    certificate: CertificateDer<'static>,
+}
+
+impl Credentials {
+    pub(super) fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config)
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        // rustls checks the dates before it looks for an issuer, so no CA is needed.
+        let verdict = ParsedCertificate::try_from(&self.certificate).and_then(|certificate| {
+            verify_server_cert_signed_by_trust_anchor(&certificate, &RootCertStore::empty(), &[], UnixTime::now(), &[])
+        });
+        matches!(verdict, Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })))
+    }
+}
+
+fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<Credentials> {
     let certificates =
         |at: usize| match CertificateDer::pem_slice_iter(texts[at].as_bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(found) if found.is_empty() => {
@@ -63,8 +84,9 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
     };
     let (chain, key) = (certificates(0)?, PrivateKeyDer::from_pem_slice(texts[1].as_bytes()));
     let key = key.map_err(|_| invalid_file(&files[1], "no private key found: expected unencrypted PEM"))?;
+    let certificate = chain[0].clone();
     let config = builder.map_err(io::Error::other)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
-    config.map_err(|error| {
+    config.map(|config| Credentials { config: Arc::new(config), certificate }).map_err(|error| {
         invalid_file(&files[1], format_args!("this key does not work with {}: {error}", files[0].display()))
     })
 }

@@ -143,3 +143,18 @@ fn tls_takes_only_its_clients_and_follows_its_files() {
         wait_until("the new certificates", || back_up(&store).is_ok());
     }
 }
+
+#[test]
+fn a_store_whose_certificate_has_expired_is_not_ready() {
+    let mut cluster = Cluster::stopped(1, 1, false);
+    let (dir, key) = (cluster.dir.path().to_owned(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    fs::write(dir.join("server.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(dir.join("server.key"), key.serialize_pem()).unwrap();
+    cluster.options.tls = Some(TlsFiles::new(dir.join("server.pem"), dir.join("server.key")));
+    cluster.run(1);
+    wait_until("the reason", || cluster.node(1).metrics().unready_for_reads().concat().contains("has expired"));
+    certify(&dir, "localhost");
+    wait_until("readiness", || cluster.node(1).metrics().unready().is_empty());
+}

@@ -140,6 +140,7 @@ fn an_answer_is_judged_like_a_hello() {
         seen_replica: 0,
         wal_sequence_seen: 0,
         text: String::new(),
+        registrations: Vec::new(),
     };
     let status = |change: fn(&mut HelloReply), known: Option<&KnownPeer>| {
         let mut answer = answer.clone();
