@@ -392,7 +392,7 @@ impl Appender {
 
     /// When the appender times out, unless a batch is acknowledged first.
     fn deadline(&self) -> Deadline {
-        Deadline::after(self.timeout.saturating_sub(self.clock.now() - self.progress))
+        Deadline::after(self.timeout.saturating_sub(self.clock.now().saturating_sub(self.progress)))
     }
 
     fn connect(&mut self) -> Result<(), ClientError> {
