@@ -46,6 +46,9 @@ The new cluster keeps all entries that the node knows to be chosen, followed by 
 or not. If a leader's disk was lost, a state machine with its own storage may be ahead of the log: check that it has \
 applied nothing beyond the index shown in step 1, or restore it.
 
+The repair copies logs and checkpoints, but not a state machine's own storage. Step 1 names each group whose data you \
+must copy from another node.
+
 DIR/repairs.jsonl records the repair, and the repaired node logs a warning at every start.
 
 LOGS SET ASIDE BY A ROLLBACK
@@ -78,7 +81,7 @@ pub(crate) struct Args {
     /// Do not ask for confirmation, for scripts
     #[arg(long, requires = "accept_data_loss")]
     yes: bool,
-    /// Use the intact part of a damaged WAL
+    /// Merge the intact parts of damaged WALs, and of those that were set aside
     #[arg(long)]
     damaged_too: bool,
     /// Also repair groups in which this node is not a voter
@@ -101,11 +104,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Err(RepairError::Io { .. }) => Vec::new(),
         examined => examined?.findings().to_vec(),
     };
-    if set_aside.iter().any(|finding| finding.entries.is_ok()) {
+    if !args.damaged_too && set_aside.iter().any(|finding| finding.entries.is_ok()) {
         set_aside.iter().for_each(|finding| say(describe_set_aside(finding, "can be brought back")));
         let advice = format!(
             "If the node set them aside because \"the file was cut short\", run `synod repair --config {} --bring-back`. \
-             If it gave another reason, move the shard-N.damaged-ID directories elsewhere, and run this command again",
+             If it gave another reason, run this command again with --damaged-too",
             args.config.display()
         );
         if into.is_some() {
@@ -127,9 +130,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             config.groups
         )));
     }
-    repair.warnings().iter().for_each(|warning| say(format_args!("WARNING: {warning}\n")));
+    repair.warnings().iter().for_each(|warning| say(format_args!("WARNING: {}\n", flags(warning))));
     let shown = repair.findings().iter().filter(|finding| args.group.is_none_or(|group| finding.group == group));
-    shown.for_each(|finding| say(GroupReport { node: config.node, finding }));
+    shown.for_each(|finding| {
+        say(GroupReport { node: config.node, finding, lacks_state: repair.missing_state(finding.group).is_some() })
+    });
     match into {
         Some(into) if args.accept_data_loss => {
             repair.check(&into)?;
@@ -247,6 +252,7 @@ impl std::fmt::Display for DataLossWarning {
 struct GroupReport<'a> {
     node: NodeId,
     finding: &'a GroupFinding,
+    lacks_state: bool,
 }
 
 impl std::fmt::Display for GroupReport<'_> {
@@ -259,7 +265,9 @@ impl std::fmt::Display for GroupReport<'_> {
         if !of.votes {
             writeln!(f, "  node {} has no vote in it", self.node)?;
         }
-        if of.quorum {
+        if self.lacks_state {
+            writeln!(f, "  incomplete without its state machine's own data: see the warning above")?;
+        } else if of.quorum {
             writeln!(f, "  these replicas are a quorum of its voters: no entry is lost")?;
         } else if of.whole {
             let why = "enough to have all acknowledged entries, though too few to make progress";

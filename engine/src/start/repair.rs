@@ -3,7 +3,7 @@
 //! If a majority of a group's voters lose their data, nobody can know what the group acknowledged, so it stops
 //! permanently. A repair reads the *survivors*, the remaining data directories of stopped nodes, and reports what may
 //! be lost. It never changes their WALs. It writes a *new* data directory, for a *new cluster*, with as much of each
-//! group's log as the survivors hold (see `plan`). This node's new replica is the only voter; other nodes then join as
+//! group's log as the survivors hold (see `merge` and `plan`). This node's new replica is the only voter; other nodes then join as
 //! usual and are added as voters.
 //!
 //! Why a new cluster: the lost data directories may reappear, form a quorum, and continue a history that the survivors
@@ -18,9 +18,12 @@
 //!   directory is unchanged; after it, the new one is complete.
 
 mod copy;
+mod fragments;
+mod merge;
 mod plan;
 pub(crate) mod record;
 mod set_aside;
+mod sources;
 mod survey;
 
 use std::collections::btree_map::Entry;
@@ -29,7 +32,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use synod_core::{ReplicaId, Slot};
+use synod_core::Slot;
 
 use crate::api::groups::{catalog_number, directory_group, name_of};
 use crate::api::limits::MIB;
@@ -44,11 +47,13 @@ use crate::data_dir::sealed;
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::payload::Payload;
 pub(crate) use copy::ShardWriter;
-use plan::{Plan, ReplicaState, plan};
+use fragments::Fragments;
+use plan::{Plan, ReplicaState};
 use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
+use sources::{Planned, Sources};
 pub(super) use survey::open_peers;
-use survey::{SourceGroup, Survivor};
+use survey::{FoundCheckpoint, RecordReader, SourceGroup, Survivor, look_at_checkpoints};
 
 /// A marker file in a data directory that a repair is still creating. Its content identifies the repair.
 const UNFINISHED: &str = "repairing";
@@ -63,7 +68,7 @@ pub enum RepairError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// A WAL is damaged, or must not vote for another reason.
-    #[error("{0}. Prefer an undamaged survivor; if there is none, `damaged_too` uses the data before the damage")]
+    #[error("{0}. Pass all surviving data directories: `damaged_too` merges the intact parts of their WALs")]
     Damaged(String),
     /// The surviving data directories cannot be used for a repair.
     #[error("{0}")]
@@ -83,7 +88,7 @@ pub enum RepairError {
 pub struct RepairOptions {
     /// The data directories of other surviving nodes, or copies of them, to use as additional sources.
     pub with: Vec<PathBuf>,
-    /// Use the intact part of damaged WALs.
+    /// Use the intact parts of damaged WALs, and of those that were set aside.
     pub damaged_too: bool,
     /// Include groups in which this node is not a voter.
     pub without_vote_too: bool,
@@ -116,7 +121,7 @@ pub struct GroupFinding {
     pub quorum: bool,
     /// Whether the surviving nodes form a phase-1 quorum, so that together they hold every acknowledged entry.
     pub whole: bool,
-    /// The node whose log is used.
+    /// The node whose log is used; if several logs are merged, the one with the last slot.
     pub from: NodeId,
     /// The last slot trimmed from the log that is used. Only the effects of trimmed slots are known.
     pub gone: u64,
@@ -149,9 +154,6 @@ impl GroupFinding {
     }
 }
 
-/// A group and its repair plan.
-type Planned = (SourceGroup, Plan<Payload>);
-
 /// A planned repair. It keeps the survivors' data directories locked.
 pub struct Repair {
     config: Config,
@@ -160,6 +162,8 @@ pub struct Repair {
     /// All groups and their plans, in the order of `findings`.
     groups: Vec<Planned>,
     options: RepairOptions,
+    fragments: Fragments,
+    warnings: Vec<String>,
     /// The new data directory's `meta`, except for the cluster id.
     meta: MetaV8,
 }
@@ -216,11 +220,12 @@ impl Repair {
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
+        let mut sources = Sources::read(&survivors, &config, options.damaged_too)?;
         // The catalogs list the dynamic groups.
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
-                plan_group(&survivors, &config, &meta, SourceGroup::of(directory_group(number)));
+                sources.plan_group(&survivors, &config, &meta, SourceGroup::of(directory_group(number)))?;
             made.extend(SourceGroup::all_of(&after.catalog));
             let placed = after.catalog.placements().into_iter().flat_map(|all| all.groups.keys());
             dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
@@ -229,13 +234,14 @@ impl Repair {
         for survivor in &mut survivors {
             made.iter().for_each(|made| survivor.meet(&config, made));
         }
-        let others =
-            (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made).map(|subject| {
-                let (planned, finding, _) = plan_group(&survivors, &config, &meta, subject);
-                (planned, finding)
-            });
-        let (groups, findings) = others.chain(directories).unzip();
-        Ok(Self { config, survivors, findings, groups, options: options.clone(), meta })
+        let mut others = Vec::new();
+        for subject in (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made) {
+            let (planned, finding, _) = sources.plan_group(&survivors, &config, &meta, subject)?;
+            others.push((planned, finding));
+        }
+        let (groups, findings) = others.into_iter().chain(directories).unzip();
+        let Sources { fragments, warnings, .. } = sources;
+        Ok(Self { config, survivors, findings, groups, options: options.clone(), fragments, warnings, meta })
     }
 
     /// The finding for each group, in order.
@@ -243,12 +249,19 @@ impl Repair {
         &self.findings
     }
 
-    /// Non-fatal problems in the survivors' WALs.
+    /// The data that the operator must supply for a group's state machine, if any. A repair copies logs and
+    /// checkpoints, but not a state machine's own storage. The text is also among the [warnings](Self::warnings).
+    pub fn missing_state(&self, group: GroupId) -> Option<&str> {
+        self.groups.iter().find(|of| of.subject.id == group)?.missing_state.as_deref()
+    }
+
+    /// Non-fatal problems in the survivors' data.
     pub fn warnings(&self) -> Vec<String> {
         let shards = self.survivors.iter().flat_map(|survivor| &survivor.shards);
         let nowhere = self.findings.iter().filter(|of| !of.ending && !of.votes && of.accepted == 0);
         let nowhere = nowhere.map(|of| format!("none of these directories has {}: it would begin empty", of.name()));
-        shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn).cloned()).chain(nowhere).collect()
+        let damage = shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn)).chain(&self.warnings);
+        damage.chain(self.groups.iter().flat_map(|of| &of.missing_state)).cloned().chain(nowhere).collect()
     }
 
     /// The reason why the repair must not proceed, if any.
@@ -375,10 +388,17 @@ impl Repair {
             fs::create_dir(&dir).map_err(at(&dir))?;
             let log = self.meta.logs[shard].log;
             let mut writer = ShardWriter::create(&dir, shard, log, into.segment_mib * MIB)?;
-            for (subject, plan) in self.groups_on(shard, into) {
-                let old = subject.uid(&self.config);
-                let source = self.survivors[plan.base].log_of(old);
-                writer.copy((subject.id, subject.uid(into)), source.group(old), source, plan)?;
+            for Planned { subject, plan, merged, .. } in self.groups_on(shard, into) {
+                let (old, ids) = (subject.uid(&self.config), (subject.id, subject.uid(into)));
+                if let Some(merged) = merged {
+                    let (fragments, mut read) = (self.fragments.groups.get(&old), self.fragments.reader());
+                    writer.copy(ids, merged, |slot| Some(read(fragments?.value(slot)?.0)), plan)?;
+                } else {
+                    let source = self.survivors[plan.base].log_of(old);
+                    let mut reader = RecordReader::new(&source.dir);
+                    let read = |slot: Slot| Some(reader.read(source.index.get(old, slot.0)?.record()));
+                    writer.copy(ids, source.group(old), read, plan)?;
+                }
             }
             writer.finish()?;
         }
@@ -388,7 +408,7 @@ impl Repair {
     /// The groups whose default shard is `shard`.
     fn groups_on(&self, shard: usize, into: &Config) -> impl Iterator<Item = &Planned> {
         let shard_map = into.shard_map();
-        self.groups.iter().filter(move |(subject, _)| shard_map.shard(subject.id) == shard)
+        self.groups.iter().filter(move |of| shard_map.shard(of.subject.id) == shard)
     }
 
     /// Copies the checkpoints under the groups' new uids.
@@ -398,19 +418,16 @@ impl Repair {
             let dir = meta::log_dir(&into.dir, shard).join("checkpoints");
             fs::create_dir(&dir).map_err(at(&dir))?;
             let mut stores = BTreeMap::new();
-            for (subject, plan) in self.groups_on(shard, into) {
-                let number = plan.base;
-                let base = &self.survivors[number];
+            for Planned { subject, checkpoint, .. } in self.groups_on(shard, into) {
                 let (old, uid) = (subject.uid(&self.config), subject.uid(into));
-                let source = base.log_of(old);
-                let found = source.group(old);
-                for slot in &found.checkpoints {
-                    let store = match stores.entry(number) {
+                if let Some(FoundCheckpoint { log_dir, state: ApplyState { slot, .. }, .. }) = checkpoint {
+                    let store = match stores.entry(log_dir) {
                         Entry::Occupied(open) => open.into_mut(),
-                        Entry::Vacant(vacant) => vacant.insert(source.checkpoints(base.meta.cluster)?),
+                        Entry::Vacant(vacant) => {
+                            vacant.insert(look_at_checkpoints(log_dir, self.survivors[0].meta.cluster)?)
+                        }
                     };
-                    let mut decoder =
-                        store.decoder(found.uid, slot.0).map_err(io::Error::other).map_err(at(&source.dir))?;
+                    let mut decoder = store.decoder(old, slot.0).map_err(io::Error::other).map_err(at(log_dir))?;
                     let head = Head { cluster, uid, ..decoder.head.clone() };
                     let path = dir.join(own_file_name(uid, slot.0));
                     let mut file = File::create(&path).map_err(at(&path))?;
@@ -519,26 +536,6 @@ fn real(path: &Path) -> PathBuf {
         Ok(rest) if !rest.as_os_str().is_empty() => real.join(rest),
         _ => real,
     })
-}
-
-/// A group's repair plan, its report, and its apply state after the slots that the plan treats as chosen.
-fn plan_group(
-    survivors: &[Survivor],
-    config: &Config,
-    meta: &MetaV8,
-    subject: SourceGroup,
-) -> (Planned, GroupFinding, ApplyState) {
-    let (uid, home) = (subject.uid(config), subject.home(config));
-    let evidence: Vec<ReplicaState<Payload>> = survivors.iter().map(|of| of.group(uid).evidence.clone()).collect();
-    let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
-    let base = &survivors[plan.base];
-    let (mut finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
-    // With replica placement, no single node has all groups.
-    let directory = config.catalog_uid(config.shard_map().catalog(home));
-    if survivors.iter().any(|of| of.group(directory).apply.catalog.placements().is_some()) {
-        finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
-    }
-    ((subject, plan), finding, after)
 }
 
 fn finding(

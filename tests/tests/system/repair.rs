@@ -1,5 +1,7 @@
 //! Repair after the permanent loss of a quorum.
 
+mod machines;
+
 use std::time::{Duration, Instant};
 
 use synod::repair::{Repair, RepairNote, RepairOptions};

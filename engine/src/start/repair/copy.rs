@@ -11,12 +11,11 @@ use synod_wal::record::{RecordHeader, body_crc};
 
 use super::RepairError;
 use super::plan::Plan;
-use super::survey::{FoundGroup, RecordReader, ShardLog};
+use super::survey::{FoundGroup, value_in};
 use crate::api::batch::Entries;
 use crate::api::groups::name_of;
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, readable_record, record_header};
-use crate::codec::wire::{kind, value_with};
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
@@ -93,26 +92,20 @@ impl ShardWriter {
         }
     }
 
-    /// Writes a group under its new uid: the chosen prefix from `source`, then the values that the plan adds.
+    /// Writes a group under its new uid: the chosen prefix, whose records `read` finds, then the values that the plan
+    /// adds.
     pub(crate) fn copy(
         &mut self,
         (id, uid): (GroupId, u128),
         found: &FoundGroup,
-        source: &ShardLog,
+        mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
         plan: &Plan<Payload>,
     ) -> Result<ApplyState, RepairError> {
-        let mut reader = RecordReader::new(&source.dir);
         self.groups.push(Written { uid, promised: Ballot::ZERO, state: ApplyState::default() });
-        let lacks = |slot: Slot| {
-            RepairError::Refused(format!("{}: slot {slot} of {} is missing", source.dir.display(), name_of(id)))
-        };
         let mut value_of = |slot: u64| {
-            let place = source.index.get(found.uid, slot).ok_or_else(|| lacks(Slot(slot)))?;
-            let (header, body) = reader.read(place.record())?;
-            let holds_value =
-                matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot;
-            let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into()));
-            value.ok().filter(|_| holds_value).ok_or_else(|| lacks(Slot(slot)))
+            let record =
+                read(Slot(slot)).ok_or_else(|| failed(format!("slot {slot} of {} is missing", name_of(id))))?;
+            value_in(record?, Slot(slot))
         };
         let (gone, base) = (found.evidence.gone, &found.base);
         if base.slot > gone {
@@ -140,8 +133,7 @@ impl ShardWriter {
         }
         if self.group().state != found.apply {
             return Err(RepairError::Refused(format!(
-                "{}: replaying the slots of {} gives a different state than recovery did",
-                source.dir.display(),
+                "replaying the slots of {} gives a different state than recovery did",
                 name_of(id)
             )));
         }
@@ -159,6 +151,12 @@ impl ShardWriter {
         let group = self.group();
         group.promised = plan.ballot;
         Ok(group.state.clone())
+    }
+
+    /// Ends the open WAL frame.
+    #[cfg(test)]
+    pub(super) fn end_frame(&mut self) {
+        self.log.flush().expect("the disk works");
     }
 
     /// Makes everything durable.

@@ -14,6 +14,9 @@ use synod_core::{Ballot, Body, Configuration, MemberId, ReplicaId, Slot, Value, 
 /// know, and users identify epochs by their ballots.
 const ROUNDS_SKIPPED: u64 = 1 << 20;
 
+/// The replica id of the log that is [merged](super::merge) from all survivors' WALs.
+pub(crate) const MERGED: ReplicaId = ReplicaId(u128::MAX);
+
 /// One surviving node's Paxos state for a group.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaState<P> {
@@ -47,7 +50,7 @@ impl<P> ReplicaState<P> {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan<P> {
-    /// The surviving node whose log is used up to its chosen prefix.
+    /// The position in the evidence of the log that is used up to its chosen prefix.
     pub(crate) base: usize,
     /// The Paxos values after the chosen prefix of `base` that are treated as chosen, one per slot.
     pub(crate) kept: Vec<Value<P>>,
@@ -90,8 +93,8 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let before = newest(&mut evidence.iter().map(|of| &of.configuration));
     let votes = |of: &ReplicaState<P>| before.member_of(of.replica).is_some();
 
-    // Only the votes of current voters count.
-    let voters: Vec<&ReplicaState<P>> = evidence.iter().filter(|of| votes(of)).collect();
+    // Only the votes of current voters count. The merged log has those that damage hides.
+    let voters: Vec<&ReplicaState<P>> = evidence.iter().filter(|of| votes(of) || of.replica == MERGED).collect();
     let first = evidence[base].chosen.next();
     let mut kept: Vec<Value<P>> = Vec::new();
     let (mut slot, mut stopped) = (first, false);
@@ -104,7 +107,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let is_kept = |slot: Slot, value: &Value<P>| {
         slot.0.checked_sub(first.0).and_then(|at| kept.get(at as usize)).is_some_and(|kept| kept.origin == value.origin)
     };
-    let dropped = voters.iter().flat_map(|of| (of.chosen.0 + 1..).map(Slot).zip(&of.accepted));
+    let dropped = voters.iter().filter(|of| votes(of)).flat_map(|of| (of.chosen.0 + 1..).map(Slot).zip(&of.accepted));
     let dropped = dropped.filter(|(slot, (_, value))| *slot >= first && !is_kept(*slot, value)).count();
     let lost = evidence.iter().map(|of| of.told).max().unwrap_or_default().0.saturating_sub(last.0);
 

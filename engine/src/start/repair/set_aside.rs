@@ -60,9 +60,9 @@ struct Returning {
 }
 
 /// One of a shard's WALs, active or quarantined.
-struct LogFiles {
+pub(super) struct LogFiles {
     path: PathBuf,
-    log: u128,
+    pub(super) log: u128,
     has_truncated_segment: bool,
 }
 
@@ -155,7 +155,7 @@ fn examine_shard(
     shard: usize,
 ) -> Result<Result<(Returning, u64), String>, RepairError> {
     let (logs, replacement) = (meta::era_dir(&config.dir, meta.era), meta.logs[shard].log);
-    let all = log_files(&config.dir, &logs, shard).map_err(at(&config.dir))?;
+    let all = all_log_files(&config.dir, &logs, shard).map_err(at(&config.dir))?;
     let is_accounted_for = all.iter().any(|files| files.log == replacement)
         || meta::aside_dir(&config.dir, shard, replacement).is_dir()
         || !meta::was_opened(&logs, shard).map_err(at(&logs))?;
@@ -229,25 +229,26 @@ fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &
 type Replicas = (Option<u128>, Vec<(u128, u128)>);
 
 /// A shard's active and quarantined WALs that have segments.
-fn log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFiles>> {
+fn all_log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFiles>> {
     let mut paths = meta::aside_dirs(dir, shard)?;
     paths.extend(Some(meta::log_dir(logs, shard)).filter(|place| place.is_dir()));
-    let mut all = Vec::new();
-    for path in paths {
-        let (mut log, mut has_truncated_segment) = (None, false);
-        for generation in FileSource::new(&path).generations()? {
-            let mut file = File::open(path.join(segment_name(generation)))?;
-            let mut page = [0; PAGE_BYTES];
-            match file.read_exact(&mut page) {
-                Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
-                read => read?,
-            }
-            if let Ok(header) = SegmentHeader::decode(&page) {
-                log = Some(header.incarnation);
-                has_truncated_segment |= file.metadata()?.len() < header.segment_bytes;
-            }
+    paths.into_iter().filter_map(|path| log_files(path).transpose()).collect()
+}
+
+/// The WAL in a directory, if a segment's header is intact.
+pub(super) fn log_files(path: PathBuf) -> io::Result<Option<LogFiles>> {
+    let (mut log, mut has_truncated_segment) = (None, false);
+    for generation in FileSource::new(&path).generations()? {
+        let mut file = File::open(path.join(segment_name(generation)))?;
+        let mut page = [0; PAGE_BYTES];
+        match file.read_exact(&mut page) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
+            read => read?,
         }
-        all.extend(log.map(|log| LogFiles { path, log, has_truncated_segment }));
+        if let Ok(header) = SegmentHeader::decode(&page) {
+            log = Some(header.incarnation);
+            has_truncated_segment |= file.metadata()?.len() < header.segment_bytes;
+        }
     }
-    Ok(all)
+    Ok(log.map(|log| LogFiles { path, log, has_truncated_segment }))
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use synod_core::{Ballot, Configuration, ReplicaId, Slot};
+use synod_core::{Ballot, Configuration, ReplicaId, Slot, Value};
 use synod_wal::disk::FileSource;
 use synod_wal::index::Index;
 use synod_wal::ops::RecordPlace;
@@ -22,14 +22,14 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::persist::{Summary, base_of};
-use crate::codec::wire::kind;
+use crate::codec::wire::{kind, value_with};
 use crate::config::Config;
 use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogState, DynamicGroup, InitialConfig};
-use crate::state::payload::Payload;
+use crate::state::payload::{Payload, PayloadLocation};
 use crate::state::placements::replica_in;
 
 /// The data directory of a stopped node, locked for as long as this value lives.
@@ -113,8 +113,14 @@ pub(crate) struct FoundGroup {
     pub(crate) readable: Vec<(Slot, u64, u64)>,
     /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
-    /// The slots of the group's intact checkpoints, newest first.
-    pub(crate) checkpoints: Vec<Slot>,
+}
+
+/// An intact checkpoint.
+pub(crate) struct FoundCheckpoint {
+    pub(crate) node: NodeId,
+    /// The directory of the WAL that it belongs to.
+    pub(crate) log_dir: PathBuf,
+    pub(crate) state: ApplyState,
 }
 
 impl Survivor {
@@ -205,7 +211,6 @@ impl ShardLog {
     ) -> Result<Self, RepairError> {
         let expect = Expect { shard: shard as u32, incarnation: log, segment_bytes: config.segment_mib * MIB };
         let at = |error: io::Error| RepairError::Io { path: dir.to_owned(), error };
-        let mut checkpoints = look_at_checkpoints(dir, meta.cluster)?;
         let mut recoverer = Recoverer::default();
         let mut bases: HashMap<u128, ApplyState> = HashMap::new();
         // The initial apply states of group logs that start with records copied by compaction.
@@ -240,7 +245,7 @@ impl ShardLog {
                         torn = Some(format!("{file} ends with a torn tail at byte {offset}, which is left out"));
                     }
                 }
-                Err(error @ RecoverError::Damaged { .. }) if !empty => damage = Some(error.to_string()),
+                Err(error @ RecoverError::Damaged { .. }) => (empty, damage) = (false, Some(error.to_string())),
                 Err(error) => return Err(RepairError::Refused(error.to_string())),
             }
         }
@@ -295,17 +300,7 @@ impl ShardLog {
             };
             let came = found.indexes.iter().take_while(|(slot, _)| *slot <= base.slot);
             let readable = came.map(|(slot, index)| (*slot, found.indexes.slots(*slot), *index)).collect();
-            let mut group = FoundGroup {
-                id,
-                uid,
-                stay: found.incarnation,
-                evidence,
-                base,
-                readable,
-                apply: found.apply,
-                checkpoints: Vec::new(),
-            };
-            group.find_checkpoints(&mut checkpoints);
+            let group = FoundGroup { id, uid, stay: found.incarnation, evidence, base, readable, apply: found.apply };
             groups.insert(uid, group);
         }
         Ok(Self { dir: dir.to_owned(), is_empty: empty, damage, torn, index: recoverer.index, groups, founders })
@@ -313,11 +308,6 @@ impl ShardLog {
 
     pub(crate) fn group(&self, uid: u128) -> &FoundGroup {
         &self.groups[&uid]
-    }
-
-    /// The shard's checkpoint store.
-    pub(crate) fn checkpoints(&self, cluster: u128) -> Result<Store, RepairError> {
-        look_at_checkpoints(&self.dir, cluster)
     }
 }
 
@@ -356,43 +346,26 @@ impl FoundGroup {
             accepted: Vec::new(),
         };
         let (base, apply) = (ApplyState::default(), ApplyState::default());
-        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, checkpoints: Vec::new() }
+        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply }
     }
 
-    /// Finds the intact checkpoints. After a crash, one may be ahead of the log, and then determines the chosen prefix.
-    fn find_checkpoints(&mut self, store: &mut Store) {
-        for slot in store.slots(self.uid) {
-            match store.check(self.uid, slot) {
-                Ok(kept) => {
-                    self.checkpoints.push(Slot(slot));
-                    self.adopt(kept.state);
-                }
-                Err(error) => {
-                    let uid = format_args!("{:032x}", self.uid);
-                    tracing::warn!(%uid, slot, %error, "skipping an unusable checkpoint")
-                }
-            }
-        }
-    }
-
-    fn adopt(&mut self, state: ApplyState) {
-        let evidence = &mut self.evidence;
-        if state.slot <= evidence.chosen {
-            return;
-        }
-        let held = (state.slot.0 - evidence.chosen.0).min(evidence.accepted.len() as u64);
-        evidence.accepted.drain(..held as usize);
-        (evidence.gone, evidence.chosen) = (state.slot, state.slot);
-        evidence.told = evidence.told.max(state.slot);
-        if let Some(configuration) = &state.configuration {
-            evidence.configuration = configuration.clone();
-        }
-        self.base = state.clone();
-        self.apply = state;
+    /// The first index in the log.
+    pub(super) fn first_index(&self) -> u64 {
+        self.readable.first().map_or(self.base.next_index, |(_, _, index)| *index)
     }
 }
 
-fn look_at_checkpoints(log: &Path, cluster: u128) -> Result<Store, RepairError> {
+/// The value in a record of `slot`.
+pub(super) fn value_in((header, body): (RecordHeader, Vec<u8>), slot: Slot) -> Result<Value<Payload>, RepairError> {
+    let holds_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT) && header.numbers[0] == slot.0;
+    let value = value_with(&header, &body, PayloadLocation::Owned(body.clone().into())).ok().filter(|_| holds_value);
+    value.ok_or_else(|| {
+        RepairError::Refused(format!("the record of slot {slot} with the uid {:032x} is malformed", header.uid))
+    })
+}
+
+/// The checkpoint store beside the WAL in `log`.
+pub(super) fn look_at_checkpoints(log: &Path, cluster: u128) -> Result<Store, RepairError> {
     let path = log.join("checkpoints");
     let files = SystemFiles::read_only(path.clone());
     Store::read_only(Box::new(files), cluster).map_err(|error| RepairError::Io { path, error })

@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use synod_core::{Ballot, Body, Configuration, MemberId, Record, Value};
+use synod_core::{Ballot, Body, Configuration, MemberId, Record, ReplicaId, Value};
 use synod_wal::record::body_crc;
 
 use super::*;
@@ -10,6 +10,8 @@ use crate::config::Member;
 use crate::data_dir::meta::{DataDir, DataDirLock};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity, Peers};
 use crate::state::payload::{BatchHeader, PayloadLocation};
+
+mod merging;
 
 const CLUSTER: u128 = 5;
 const NEW_CLUSTER: u128 = 6;
@@ -302,8 +304,8 @@ fn what_only_a_checkpoint_says_comes_over() {
     assert_eq!((finding.gone, finding.chosen, finding.index, finding.kept), (6, 6, 5, 0));
     room.carry_out(repair, 7, 5);
     let survivor = room.repaired();
-    assert_eq!(survivor.shards[0].group(room.into.group_uid(1)).checkpoints, [Slot(6)]);
-    let mut store = survivor.shards[0].checkpoints(NEW_CLUSTER).unwrap();
+    let mut store = look_at_checkpoints(&survivor.shards[0].dir, NEW_CLUSTER).unwrap();
+    assert_eq!(store.slots(room.into.group_uid(1)), [6]);
     let mut decoder = store.decoder(room.into.group_uid(1), 6).unwrap();
     let mut data = Vec::new();
     io::Read::read_to_end(&mut decoder, &mut data).unwrap();

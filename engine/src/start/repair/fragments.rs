@@ -1,0 +1,176 @@
+//! Collects the intact records of several WALs, also those after damage, by group and slot.
+//!
+//! Invariant: a vote counts as chosen only if its WAL is readable from the vote up to a commit index that covers it.
+//! Otherwise an unreadable record may have replaced the vote.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+
+use synod_core::{Ballot, Slot};
+use synod_wal::disk::FileSource;
+use synod_wal::ops::RecordPlace;
+use synod_wal::record::RecordHeader;
+use synod_wal::recover::Expect;
+use synod_wal::{Salvaged, salvage};
+
+use super::RepairError;
+use super::survey::RecordReader;
+use crate::api::outcome::NodeId;
+use crate::codec::persist::base_of;
+use crate::codec::wire::kind;
+
+/// A readable record.
+#[derive(Clone)]
+pub(super) struct Fragment {
+    /// The position of its WAL in [`Fragments::logs`].
+    pub(super) log: usize,
+    place: RecordPlace,
+    /// The record itself, if its body is intact but its other bytes are not.
+    corrected: Option<Box<(RecordHeader, Vec<u8>)>>,
+}
+
+/// A value in a slot. The slot and the origin identify the value.
+struct Vote {
+    ballot: Ballot,
+    origin: u64,
+    /// `None` if the body is damaged.
+    fragment: Option<Fragment>,
+}
+
+/// The records of one group in all WALs.
+#[derive(Default)]
+pub(super) struct GroupFragments {
+    chosen: BTreeMap<Slot, Vote>,
+    /// The votes that are not known to be chosen.
+    votes: BTreeMap<Slot, Vec<Vote>>,
+    /// The records with an apply state, and its chained checksum.
+    pub(super) states: BTreeMap<Slot, (u32, Fragment)>,
+    pub(super) promised: Ballot,
+    /// The highest commit index.
+    pub(super) commit: Slot,
+    /// Some WAL holds none of the slots up to this one.
+    pub(super) trimmed: Slot,
+}
+
+/// A group's state while one WAL is read.
+#[derive(Default)]
+struct GroupScan {
+    commit: Slot,
+    /// The votes above `commit`.
+    pending: BTreeMap<Slot, Vote>,
+    /// The slot before the lowest that the WAL holds or continues with.
+    trimmed: Option<Slot>,
+}
+
+impl GroupScan {
+    fn continues_from(&mut self, slot: Slot) {
+        self.trimmed = Some(self.trimmed.map_or(slot, |trimmed| trimmed.min(slot)));
+    }
+}
+
+impl GroupFragments {
+    /// The value that is known to be chosen in a slot, or else the one with the highest ballot, if a copy is intact.
+    /// Also returns whether it is known to be chosen.
+    pub(super) fn value(&self, slot: Slot) -> Option<(&Fragment, bool)> {
+        let (chosen, votes) = (self.chosen.get(&slot), self.votes.get(&slot).into_iter().flatten());
+        let origin = chosen.or(votes.clone().max_by_key(|vote| vote.ballot))?.origin;
+        let mut copies = chosen.into_iter().chain(votes).filter(|vote| vote.origin == origin);
+        Some((copies.find_map(|vote| vote.fragment.as_ref())?, chosen.is_some()))
+    }
+
+    fn add(&mut self, scan: &mut GroupScan, header: &RecordHeader, body: &[u8], fragment: Option<Fragment>) {
+        let [slot, ballot, origin, _, commit, ..] = header.numbers;
+        let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+        match header.kind {
+            kind::ACCEPT | kind::LEARNED | kind::KEPT => {
+                scan.continues_from(Slot(slot.0.saturating_sub(1)));
+                let vote = Vote { ballot, origin, fragment };
+                let replaced = if header.kind == kind::ACCEPT {
+                    scan.pending.insert(slot, vote)
+                } else {
+                    self.choose(slot, vote);
+                    scan.pending.remove(&slot)
+                };
+                // The replaced vote may be the only intact copy of the same value.
+                self.keep_votes(replaced.map(|vote| (slot, vote)));
+            }
+            kind::SUMMARY | kind::BASE => {
+                let state = fragment.and_then(|fragment| Some((base_of(header, body)?, fragment)));
+                // The state may be a peer's, which was installed over votes that were never chosen.
+                let later = state.as_ref().map(|((state, _), _)| scan.pending.split_off(&state.slot.next()));
+                self.keep_votes(std::mem::replace(&mut scan.pending, later.unwrap_or_default()));
+                if let Some(((state, true), fragment)) = state {
+                    scan.continues_from(state.slot);
+                    self.states.entry(state.slot).or_insert((state.chain, fragment));
+                }
+            }
+            kind::ARRIVAL => return self.keep_votes(std::mem::take(scan).pending),
+            kind::PROMISE | kind::CHOSEN => {}
+            _ => return,
+        }
+        scan.commit = scan.commit.max(Slot(commit));
+        (self.promised, self.commit) = (self.promised.max(ballot), self.commit.max(scan.commit));
+        while let Some(first) = scan.pending.first_entry().filter(|first| *first.key() <= scan.commit) {
+            let (slot, vote) = first.remove_entry();
+            self.choose(slot, vote);
+        }
+    }
+
+    fn choose(&mut self, slot: Slot, vote: Vote) {
+        self.commit = self.commit.max(slot);
+        if self.chosen.get(&slot).is_none_or(|known| known.fragment.is_none()) {
+            self.chosen.insert(slot, vote);
+        }
+    }
+
+    fn keep_votes(&mut self, votes: impl IntoIterator<Item = (Slot, Vote)>) {
+        votes.into_iter().for_each(|(slot, vote)| self.votes.entry(slot).or_default().push(vote));
+    }
+}
+
+/// The records of all groups in all WALs.
+#[derive(Default)]
+pub(super) struct Fragments {
+    /// Each WAL's node and directory.
+    pub(super) logs: Vec<(NodeId, PathBuf)>,
+    /// By uid.
+    pub(super) groups: HashMap<u128, GroupFragments>,
+}
+
+impl Fragments {
+    /// Adds the records of a node's WAL.
+    pub(super) fn add_log(&mut self, node: NodeId, dir: &Path, expect: Expect) -> Result<(), RepairError> {
+        let (log, groups, mut scans) = (self.logs.len(), &mut self.groups, HashMap::<u128, GroupScan>::new());
+        self.logs.push((node, dir.to_owned()));
+        let salvaged = salvage(&mut FileSource::new(dir), expect, &mut |found| match found {
+            Salvaged::Record { place, header, body, is_intact, .. } => {
+                let corrected = (!is_intact).then(|| Box::new((*header, body.to_vec())));
+                let fragment =
+                    (is_intact || header.check_body(body).is_ok()).then_some(Fragment { log, place, corrected });
+                groups.entry(header.uid).or_default().add(scans.entry(header.uid).or_default(), header, body, fragment);
+            }
+            Salvaged::Gap { .. } => {
+                for (uid, scan) in &mut scans {
+                    // The replica may have been replaced by an empty one, so the commit index is void too.
+                    scan.commit = Slot::ZERO;
+                    groups.entry(*uid).or_default().keep_votes(std::mem::take(&mut scan.pending));
+                }
+            }
+            Salvaged::Damage { .. } => {}
+        });
+        for (uid, scan) in scans {
+            let group = groups.entry(uid).or_default();
+            group.trimmed = group.trimmed.max(scan.trimmed.unwrap_or_default());
+            group.keep_votes(scan.pending);
+        }
+        salvaged.map(drop).map_err(|error| RepairError::Refused(format!("{}: {error}", dir.display())))
+    }
+
+    /// A function that returns a fragment's header and body.
+    pub(super) fn reader(&self) -> impl FnMut(&Fragment) -> Result<(RecordHeader, Vec<u8>), RepairError> {
+        let mut readers = Vec::from_iter(self.logs.iter().map(|(_, dir)| RecordReader::new(dir)));
+        move |fragment| {
+            fragment.corrected.as_deref().cloned().map_or_else(|| readers[fragment.log].read(fragment.place), Ok)
+        }
+    }
+}

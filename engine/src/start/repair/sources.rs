@@ -1,0 +1,160 @@
+//! Plans each group's repair from all sources: the survivors' WALs, those that they have set aside, and checkpoints.
+
+use std::path::PathBuf;
+
+use synod_core::ReplicaId;
+use synod_wal::recover::Expect;
+
+use super::fragments::Fragments;
+use super::merge::merge;
+use super::plan::{Plan, plan};
+use super::set_aside::log_files;
+use super::survey::{FoundCheckpoint, FoundGroup, SourceGroup, Survivor, look_at_checkpoints};
+use super::{GroupFinding, RepairError, at, finding};
+use crate::api::groups::{catalog_number, name_of};
+use crate::api::limits::MIB;
+use crate::api::outcome::NodeId;
+use crate::checkpoint::store::Store;
+use crate::config::Config;
+use crate::data_dir::meta::{self, MetaV8};
+use crate::state::apply::ApplyState;
+use crate::state::payload::Payload;
+
+/// A group and its repair plan.
+pub(super) struct Planned {
+    pub(super) subject: SourceGroup,
+    pub(super) plan: Plan<Payload>,
+    /// The merged log, if it holds more than any survivor's.
+    pub(super) merged: Option<FoundGroup>,
+    /// The newest intact checkpoint.
+    pub(super) checkpoint: Option<FoundCheckpoint>,
+    /// See [`Repair::missing_state`](super::Repair::missing_state).
+    pub(super) missing_state: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Sources {
+    pub(super) fragments: Fragments,
+    pub(super) warnings: Vec<String>,
+    /// Each checkpoint store, with its node and its WAL's directory.
+    stores: Vec<(NodeId, PathBuf, Store)>,
+    /// The nodes of which a damaged or set-aside WAL is used.
+    damaged: Vec<NodeId>,
+}
+
+impl Sources {
+    pub(super) fn read(survivors: &[Survivor], config: &Config, damaged_too: bool) -> Result<Self, RepairError> {
+        let mut sources = Self::default();
+        for Survivor { path, meta, shards, .. } in survivors {
+            let expect = |shard: usize, incarnation| Expect {
+                shard: shard as u32,
+                incarnation,
+                segment_bytes: config.segment_mib * MIB,
+            };
+            for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
+                sources.add(meta, log.dir.clone(), Some(expect(shard, meta.logs[shard].log)))?;
+                sources.damaged.extend(log.damage.as_ref().map(|_| meta.node));
+            }
+            // The node may have had more shards when it set a WAL aside.
+            for shard in 0..meta.past.iter().map(|past| past.shards as usize).fold(shards.len(), usize::max) {
+                for dir in meta::aside_dirs(path, shard).map_err(at(path))? {
+                    let verdict = if damaged_too {
+                        sources.damaged.push(meta.node);
+                        let files = log_files(dir.clone()).map_err(at(&dir))?;
+                        // Without an intact segment header, the directory's name has half of the WAL's id.
+                        let mut known = meta.first.iter().copied().chain(meta.past.iter().map(|past| past.log));
+                        let log = files
+                            .map(|files| files.log)
+                            .or_else(|| known.find(|log| meta::aside_dir(path, shard, *log) == dir));
+                        sources.add(meta, dir.clone(), log.map(|log| expect(shard, log)))?;
+                        if log.is_some() { "its intact parts are used" } else { "none of its segments is readable" }
+                    } else {
+                        "it may hold more entries, and only `damaged_too` uses it"
+                    };
+                    sources.warnings.push(format!("{} is a WAL that was set aside: {verdict}", dir.display()));
+                }
+            }
+        }
+        Ok(sources)
+    }
+
+    fn add(&mut self, meta: &MetaV8, dir: PathBuf, log: Option<Expect>) -> Result<(), RepairError> {
+        log.into_iter().try_for_each(|expect| self.fragments.add_log(meta.node, &dir, expect))?;
+        let store = look_at_checkpoints(&dir, meta.cluster)?;
+        self.stores.push((meta.node, dir, store));
+        Ok(())
+    }
+
+    /// The newest intact checkpoint of a group in each store, and whether any newer one is unusable.
+    fn checkpoints(&mut self, subject: &SourceGroup, uid: u128) -> (Vec<FoundCheckpoint>, bool) {
+        let (mut intact, warnings) = (Vec::new(), self.warnings.len());
+        for (node, dir, store) in &mut self.stores {
+            for slot in store.slots(uid) {
+                match store.check(uid, slot) {
+                    Ok(info) => {
+                        intact.push(FoundCheckpoint { node: *node, log_dir: dir.clone(), state: info.state });
+                        break;
+                    }
+                    Err(error) => self.warnings.push(format!(
+                        "{}: the checkpoint of {} at slot {slot} is left out: {error}",
+                        dir.display(),
+                        name_of(subject.id)
+                    )),
+                }
+            }
+        }
+        (intact, self.warnings.len() > warnings)
+    }
+
+    /// A group's repair plan, its report, and its apply state after the slots that the plan treats as chosen.
+    pub(super) fn plan_group(
+        &mut self,
+        survivors: &[Survivor],
+        config: &Config,
+        meta: &MetaV8,
+        subject: SourceGroup,
+    ) -> Result<(Planned, GroupFinding, ApplyState), RepairError> {
+        let (uid, home) = (subject.uid(config), subject.home(config));
+        let (checkpoints, has_lost_checkpoint) = self.checkpoints(&subject, uid);
+        let mut logs = Vec::from_iter(survivors.iter().map(|of| of.group(uid)));
+        let mut merged = merge(&self.fragments, (subject.id, uid), &logs, &checkpoints)?;
+        if self.damaged.is_empty() {
+            // The plan sees all votes, and knows which of them count.
+            merged.group.evidence.accepted.clear();
+        }
+        logs.push(&merged.group);
+        let evidence = Vec::from_iter(logs.iter().map(|log| log.evidence.clone()));
+        let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
+        let (base, survivor) = (logs[plan.base], survivors.get(plan.base));
+        let from = survivor.map(|of| of.meta.node).or(merged.from).unwrap_or(config.node);
+        let (mut finding, after) = finding(&subject, from, &evidence, &base.apply, &plan);
+        // With replica placement, no single node has all groups.
+        let directory = config.catalog_uid(config.shard_map().catalog(home));
+        if survivors.iter().any(|of| of.group(directory).apply.catalog.placements().is_some()) {
+            finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
+        }
+        // A voter's replica id is lost when its WAL is set aside.
+        finding.votes |= finding.accepted > 0 && self.damaged.iter().any(|node| plan.before.voter_on(*node).is_some());
+
+        let (name, first) = (name_of(subject.id), base.first_index());
+        let has_entries = catalog_number(subject.id).is_none() && !subject.ending;
+        if let Some(slot) = merged.skipped.filter(|_| has_entries && !self.damaged.is_empty() && first > 1) {
+            self.warnings
+                .push(format!("no WAL has an intact copy of slot {slot} of {name}: its log begins at index {first}"));
+        }
+        let checkpoint = checkpoints.into_iter().max_by_key(|of| of.state.slot);
+        let is_covered = checkpoint.as_ref().map_or(1, |of| of.state.next_index) >= first;
+        // This node has trimmed only the entries that its own state machine or checkpoint held.
+        let is_in_doubt = first > logs[0].first_index() || has_lost_checkpoint;
+        let missing_state = (has_entries && !is_covered && is_in_doubt).then(|| {
+            format!(
+                "the entries of {name} up to index {0} are in no log and no checkpoint. If the group has a state machine, it \
+                 cannot serve until its own data on the repaired node holds index {0} or later: take that data from node \
+                 {from} or from a backup",
+                first - 1
+            )
+        });
+        let merged = survivor.is_none().then_some(merged.group);
+        Ok((Planned { subject, plan, merged, checkpoint, missing_state }, finding, after))
+    }
+}

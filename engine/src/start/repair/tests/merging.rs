@@ -1,0 +1,113 @@
+//! Repairs from several damaged WALs.
+
+use synod_wal::{PAGE_BYTES, segment_name};
+
+use super::*;
+
+const SLOTS: u64 = 8;
+
+fn value(slot: u64) -> Value<Payload> {
+    if slot == 1 { epoch_start(3) } else { batch(3, format!("entry {slot}").as_bytes()) }
+}
+
+fn state_at(last: u64) -> ApplyState {
+    let mut state = ApplyState::default();
+    for slot in 1..=last {
+        state.apply(Slot(slot), &value(slot));
+    }
+    state
+}
+
+/// Writes each record into a page of its own, followed by frames that prove them durable.
+fn push_pages(writer: &mut ShardWriter, config: &Config, records: impl IntoIterator<Item = (u64, Record<Payload>)>) {
+    for record in records.into_iter().chain(vec![(0, Record::Chosen); 3]) {
+        push_all(writer, config, &[record]);
+        writer.end_frame();
+    }
+}
+
+fn chosen(slots: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = (u64, Record<Payload>)> {
+    let last = (*slots.end(), Record::Chosen);
+    slots.map(|slot| (slot - 1, accept(slot, 3, value(slot)).1)).chain([last])
+}
+
+fn add_node(room: &Room, node: u64, write: impl FnOnce(&mut ShardWriter, &Config)) -> Config {
+    let other = config(room.dir.path(), CLUSTER, node, &node.to_string());
+    write_log(&other, make(&other).0.log_id(0), |writer| write(writer, &other));
+    other
+}
+
+fn spoil(config: &Config, page: usize, spoil: fn(&mut [u8])) {
+    let file = meta::log_dir(&config.dir, 0).join(segment_name(1));
+    let mut bytes = fs::read(&file).unwrap();
+    spoil(&mut bytes[page * PAGE_BYTES..][..PAGE_BYTES]);
+    fs::write(file, bytes).unwrap();
+}
+
+fn erase(page: &mut [u8]) {
+    page.fill(0);
+}
+
+fn flip(page: &mut [u8]) {
+    *page.iter_mut().rfind(|byte| **byte != 0).unwrap() ^= 1;
+}
+
+fn examine(room: &Room, others: &[Config]) -> Repair {
+    let with = others.iter().map(|other| other.dir.clone()).collect();
+    Repair::examine(&room.config, &RepairOptions { with, damaged_too: true, without_vote_too: true }).unwrap()
+}
+
+#[test]
+fn three_damaged_logs_make_a_whole_one_also_after_they_were_set_aside() {
+    for (damage, is_set_aside) in [(erase as fn(&mut [u8]), false), (flip, false), (erase, true)] {
+        let write = |writer: &mut ShardWriter, config: &Config| push_pages(writer, config, chosen(1..=SLOTS));
+        let room = Room::with_log(write);
+        let others = [3, 4].map(|node| add_node(&room, node, write));
+        for (config, pages) in [(&room.config, [1, 6]), (&others[0], [3, 6]), (&others[1], [0, 4])] {
+            pages.into_iter().for_each(|page| spoil(config, page, damage));
+            if is_set_aside {
+                DataDir::open(&config.dir, CLUSTER, config.node, (GROUPS, 0, false))
+                    .unwrap()
+                    .0
+                    .renew_replica(0)
+                    .unwrap();
+            }
+        }
+        let repair = examine(&room, &others);
+        let finding = &repair.findings()[0];
+        assert_eq!((finding.gone, finding.chosen, finding.lost, finding.votes), (0, SLOTS, 0, true));
+        assert_eq!(repair.groups[0].merged.as_ref().unwrap().apply, state_at(SLOTS));
+        room.carry_out(repair, SLOTS + 1, SLOTS - 1);
+    }
+}
+
+#[test]
+fn a_vote_before_damage_is_chosen_only_if_a_checksum_confirms_it() {
+    for (vote, expected) in [(value(3), (SLOTS, 0)), (batch(2, b"never chosen"), (2, SLOTS - 2))] {
+        let room = Room::with_log(|writer, config| {
+            push_pages(writer, config, chosen(1..=2).chain([accept(3, 2, vote)]).chain(chosen(3..=SLOTS)));
+            push_summary(writer, config.group_uid(1), state_at(SLOTS));
+        });
+        // The record that has replaced the vote.
+        spoil(&room.config, 5, erase);
+        let repair = examine(&room, &[]);
+        let finding = &repair.findings()[0];
+        assert_eq!((finding.chosen, finding.lost + finding.kept as u64), expected);
+    }
+}
+
+#[test]
+fn a_trimmed_log_continues_this_nodes_or_its_state_is_reported_missing() {
+    for (own, gone) in [(5, 0), (3, 5)] {
+        let room = Room::with_log(|writer, config| push_pages(writer, config, chosen(1..=own)));
+        let other = add_node(&room, 3, |writer, config| {
+            push_summary(writer, config.group_uid(1), state_at(5));
+            push_pages(writer, config, chosen(6..=SLOTS));
+        });
+        let repair = examine(&room, &[other]);
+        assert_eq!(repair.findings()[0].gone, gone);
+        let advice = repair.missing_state(1).map(|text| text.contains("index 4") && text.contains("node 3"));
+        assert_eq!(advice, (gone > 0).then_some(true));
+        room.carry_out(repair, SLOTS + 1, SLOTS - 1);
+    }
+}
