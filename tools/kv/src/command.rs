@@ -19,7 +19,7 @@ mod hashes;
 mod keys;
 mod lists;
 mod locks;
-mod options;
+pub(crate) mod options;
 pub(crate) mod pattern;
 mod ranges;
 pub(crate) mod replay;

@@ -7,6 +7,7 @@ use redis::{Cmd, FromRedisValue, Value};
 use super::endpoint::Link;
 use super::loader::{Loader, MARKER};
 use super::{Endpoint, Error};
+use crate::command::options::TIME_MAX;
 use crate::machine::dump::Piece;
 use crate::resp::request::{ARG_BYTES_MAX, BYTES_MAX};
 use crate::resp::strings::Strings;
@@ -251,7 +252,7 @@ impl Source {
             false => ("pttl", self.link.query(&redis::cmd("time"))?),
         };
         let times: Vec<i64> = self.pipeline(names.iter().map(|name| on_key(command, name)))?;
-        let mut keys = VecDeque::new();
+        let (mut keys, now_ms) = (VecDeque::new(), seconds * 1000 + micros / 1000);
         for ((name, kind), time) in names.into_iter().zip(kinds).zip(times) {
             let bytes = if kind == Type::Text.name() { lengths.next().unwrap_or(0) } else { 0 };
             match Type::ALL.into_iter().find(|known| known.name() == kind) {
@@ -263,7 +264,8 @@ impl Source {
                 Some(kind) => keys.push_back(Key {
                     name,
                     kind,
-                    deadline_ms: u64::try_from(time).ok().map(|ms| ms + seconds * 1000 + micros / 1000),
+                    // Redis accepts later deadlines than the store, and programs use them for "never".
+                    deadline_ms: u64::try_from(time).ok().map(|ms| (ms + now_ms).min(TIME_MAX as u64)),
                     cursor: 0,
                     count: FIRST_ELEMENTS,
                     bytes,

@@ -7,7 +7,7 @@ use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The latest allowed deadline, so that sums of times cannot overflow.
-const TIME_MAX: i64 = i64::MAX / 2;
+pub(crate) const TIME_MAX: i64 = i64::MAX / 2;
 
 /// The unit of an expiry argument: `EX`, `PX`, `EXAT` or `PXAT`.
 #[derive(Clone, Copy)]

@@ -100,10 +100,11 @@ fn a_list_may_exceed_a_command_but_an_element_may_not() {
 }
 
 #[test]
-fn a_scan_may_repeat_keys_and_name_keys_that_are_gone() {
+fn keys_may_be_repeated_or_gone_and_have_any_deadline() {
     let (store, mut client) = store();
     let from = source(&["list", "none", "list", "string-gone", "list-expired"], |argv| match argv {
         ["pexpiretime", "string-gone"] => Some(":-2\r\n".into()),
+        ["pexpiretime", "list"] => Some(format!(":{}\r\n", i64::MAX)),
         ["pexpiretime", "list-expired"] => Some(":1000\r\n".into()),
         _ => range(argv, 600, "x"),
     });
