@@ -3,6 +3,7 @@
 //! `tests/released` has the directories, each named by the commit of its release: `tar cJ` of the nodes' files and
 //! directories. Tests that run an earlier release need `SYNOD_RELEASED`, the directory that `.ci/released` prints.
 
+mod embedded;
 mod placed;
 mod rollback;
 mod store;
@@ -22,6 +23,8 @@ use crate::shards::set_shards;
 struct Releases {
     bb8ef8d: PathBuf,
     /// 3b0b169.
+    second: PathBuf,
+    /// 4b983c3.
     previous: PathBuf,
 }
 
@@ -30,7 +33,9 @@ fn releases() -> Option<Releases> {
         eprintln!("skipped: SYNOD_RELEASED is not set; `.ci/released` builds the earlier releases");
         return None;
     };
-    Some(Releases { bb8ef8d: dir.join("synod-bb8ef8d"), previous: dir.join("synod-3b0b169") })
+    let [bb8ef8d, second, previous] =
+        ["bb8ef8d", "3b0b169", "4b983c3"].map(|commit| dir.join(format!("synod-{commit}")));
+    Some(Releases { bb8ef8d, second, previous })
 }
 
 fn this_release() -> &'static Path {
@@ -104,8 +109,8 @@ fn what_a_release_has_written_is_all_there() {
 
 #[test]
 fn the_async_client_reads_from_older_nodes_and_submits_once_all_are_upgraded() {
-    let Some(Releases { previous, .. }) = releases() else { return };
-    let mut cluster = TestCluster::unpack_as(&previous, "log-bb8ef8d.tar.xz");
+    let Some(Releases { second, .. }) = releases() else { return };
+    let mut cluster = TestCluster::unpack_as(&second, "log-bb8ef8d.tar.xz");
     cluster.wait_whole();
     let client = client_of(&cluster);
     let last_index = block_on(client.read_index(4, Consistency::Linearizable)).unwrap();
@@ -156,10 +161,10 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
 
 #[test]
 fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
-    let Some(Releases { bb8ef8d, previous }) = releases() else { return };
+    let Some(Releases { bb8ef8d, second, .. }) = releases() else { return };
     let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
     cluster.serve_as(&bb8ef8d, 1);
-    cluster.serve_as(&previous, 3);
+    cluster.serve_as(&second, 3);
     crate::start::empty_volume(&cluster, 2);
     cluster.serve_with(this_release(), &["start", "--allow-root-disk"], 2);
     cluster.wait_whole();

@@ -1,4 +1,4 @@
-//! Four killed nodes of release 3b0b169, with TLS and groups placed on three nodes each.
+//! Four killed nodes of release 3b0b169 or 4b983c3, with TLS and groups placed on three nodes each.
 //!
 //! Group 2 is trimmed, the logs are compacted, group 3 has a large entry, group 9 has moved and has a named reader, group 10
 //! is empty, and group 11 was dropped.
@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use super::rollback::check_none_set_aside;
 use super::{releases, serve_all, this_release};
 use crate::cluster::TestCluster;
 use crate::process::{arg, is_installed};
@@ -14,8 +15,8 @@ fn lines(numbers: RangeInclusive<u32>, width: usize) -> Vec<u8> {
     numbers.flat_map(|number| format!("{number:0width$}\n").into_bytes()).collect()
 }
 
-fn start(program: &Path) -> TestCluster {
-    let mut cluster = TestCluster::unpack_stopped("placed-3b0b169.tar.xz");
+fn start(commit: &str, program: &Path) -> TestCluster {
+    let mut cluster = TestCluster::unpack_stopped(&format!("placed-{commit}.tar.xz"));
     cluster.run(&format!("certs dev --dir {}", arg(&cluster.cluster_file().with_file_name("certs")))).success();
     serve_all(&mut cluster, program);
     cluster
@@ -40,7 +41,8 @@ fn logs_readers_and_exports_are_all_there() {
     if !is_installed("xz") {
         return;
     }
-    let cluster = start(this_release());
+    check_logs(&start("4b983c3", this_release()));
+    let cluster = start("3b0b169", this_release());
     check_logs(&cluster);
     assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
     let export = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/group-9-3b0b169.export");
@@ -50,17 +52,27 @@ fn logs_readers_and_exports_are_all_there() {
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
+fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
     let Some(releases) = releases() else { return };
-    let mut cluster = start(&releases.previous);
+    upgrade_and_roll_back("3b0b169", &releases.second);
+}
+
+#[test]
+fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
+    let Some(releases) = releases() else { return };
+    upgrade_and_roll_back("4b983c3", &releases.previous);
+}
+
+fn upgrade_and_roll_back(commit: &str, released: &Path) {
+    let mut cluster = start(commit, released);
     let mut expected = Vec::new();
-    for (program, group) in [(this_release(), 20), (&releases.previous, 21)] {
+    for (program, group) in [(this_release(), 20), (released, 21)] {
         for node in cluster.nodes() {
             cluster.stop(node);
             cluster.serve_as(program, node);
             cluster.wait_whole();
             // Each release's tool works with nodes of both.
-            for tool in [&releases.previous, this_release()] {
+            for tool in [released, this_release()] {
                 let entry = format!("entry {}\n", expected.len());
                 cluster.append_as(tool, 10, entry.as_bytes()).success();
                 expected.extend(entry.into_bytes());
@@ -73,6 +85,7 @@ fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
         cluster.append_all(group, b"new\n").success();
         cluster.run(&format!("group place --group {group} --nodes 2,3,4")).success();
     }
+    check_none_set_aside(&cluster);
     cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
     assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
 }

@@ -32,6 +32,11 @@ fn set_aside(cluster: &TestCluster, node: NodeId) -> Vec<PathBuf> {
     paths
 }
 
+/// A node that sets its WAL aside catches up from its peers, so the entries alone would not show it.
+pub(super) fn check_none_set_aside(cluster: &TestCluster) {
+    assert!(cluster.nodes().into_iter().all(|node| set_aside(cluster, node).is_empty()));
+}
+
 fn refusal(cluster: &TestCluster, program: &Path, node: NodeId) -> Finished {
     Running::start_as(program, &["serve", "--config", arg(&cluster.config_file(node))]).finish_refused()
 }
@@ -50,15 +55,15 @@ fn run_once(cluster: &mut TestCluster, program: &Path) -> [Vec<u8>; 5] {
 fn the_first_release_runs_again_after_an_upgrade() {
     let Some(releases) = releases() else { return };
     let mut cluster = TestCluster::unpack_stopped(FIRST);
-    // This release also repairs the segments that the previous one truncates.
-    run_once(&mut cluster, &releases.previous);
+    // This release also repairs the segments that 3b0b169 truncates.
+    run_once(&mut cluster, &releases.second);
     let logs = run_once(&mut cluster, this_release());
     for program in [&releases.bb8ef8d, this_release()] {
         serve_all(&mut cluster, program);
         check_logs(&cluster, &logs);
         stop_all(&mut cluster);
     }
-    assert!(cluster.nodes().into_iter().all(|node| set_aside(&cluster, node).is_empty()));
+    check_none_set_aside(&cluster);
 }
 
 #[test]
@@ -70,14 +75,14 @@ fn the_first_release_refuses_logs_with_commands_that_it_would_ignore() {
         let log = cluster.tail(1, 4, &[]);
         cluster.run(command).success();
         cluster.wait_whole();
-        // Once right after the command, and once after the previous release has begun a new segment.
+        // Once right after the command, and once after 3b0b169 has begun a new segment.
         for _ in 0..2 {
             stop_all(&mut cluster);
             for node in cluster.nodes() {
                 refusal(&cluster, &releases.bb8ef8d, node).check_failure(&["that this version cannot read"]);
                 assert!(set_aside(&cluster, node).is_empty(), "after `{command}`");
             }
-            serve_all(&mut cluster, &releases.previous);
+            serve_all(&mut cluster, &releases.second);
             cluster.check_tails_at(&[1, 2], 4, &log);
             stop_all(&mut cluster);
             serve_all(&mut cluster, this_release());
@@ -102,7 +107,7 @@ impl StateMachine for NewMachine {
 }
 
 #[test]
-fn both_releases_refuse_a_marked_directory_and_leave_it_untouched() {
+fn the_first_two_releases_refuse_a_marked_directory_and_leave_it_untouched() {
     let Some(releases) = releases() else { return };
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     [2, 3].into_iter().for_each(|node| cluster.serve(node));
@@ -116,7 +121,7 @@ fn both_releases_refuse_a_marked_directory_and_leave_it_untouched() {
     let shown = String::from_utf8(run(&["meta", "show", arg(&dir)]).success()).unwrap();
     assert!(shown.contains("uses          test version 1\n"), "{shown}");
     let before = bytes(&dir);
-    for program in [&releases.bb8ef8d, &releases.previous] {
+    for program in [&releases.bb8ef8d, &releases.second] {
         refusal(&cluster, program, 1).check_failure(&["has the format of another release"]);
         let repair = Running::start_as(program, &["repair", "--config", arg(&file)]).finish();
         repair.check_failure(&["has the format of another release"]);
@@ -128,7 +133,7 @@ fn repair(cluster: &TestCluster, node: NodeId, more: &[&str]) -> Finished {
     run(&[&["repair", "--config", arg(&cluster.config_file(node))], more].concat())
 }
 
-/// Starts and stops the first release on nodes that the previous one has run on: it sets their logs aside.
+/// Starts and stops the first release on nodes that 3b0b169 has run on: it sets their logs aside.
 fn lose_logs(cluster: &mut TestCluster, bb8ef8d: &Path, nodes: &[NodeId]) {
     for &node in nodes {
         cluster.serve_as(bb8ef8d, node);
@@ -141,7 +146,7 @@ fn lose_logs(cluster: &mut TestCluster, bb8ef8d: &Path, nodes: &[NodeId]) {
 fn repair_brings_back_the_logs_that_the_first_release_has_set_aside() {
     let Some(releases) = releases() else { return };
     let mut cluster = TestCluster::unpack_stopped(FIRST);
-    let logs = run_once(&mut cluster, &releases.previous);
+    let logs = run_once(&mut cluster, &releases.second);
     repair(&cluster, 1, &["--bring-back"]).check_failure(&["has no log that can be brought back"]);
     lose_logs(&mut cluster, &releases.bb8ef8d, &[1, 2, 3]);
     // Upgrading again does not help, and does no harm.
@@ -184,7 +189,7 @@ fn logs_come_back_as_the_replicas_that_they_were_but_never_over_newer_votes() {
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     // Logs of a second era, with a group away from its home shard.
     cluster.nodes().into_iter().for_each(|node| set_shards(&cluster, node, 3));
-    serve_all(&mut cluster, &releases.previous);
+    serve_all(&mut cluster, &releases.second);
     cluster.run("group move --group 1 --to-shard 0").success();
     for node in cluster.nodes() {
         let shown = || String::from_utf8(run(&["meta", "show", arg(&cluster.node_dir(node))]).success()).unwrap();
@@ -194,7 +199,7 @@ fn logs_come_back_as_the_replicas_that_they_were_but_never_over_newer_votes() {
 
     // Node 1 alone loses its logs, and the others give its new replicas a vote.
     lose_logs(&mut cluster, &releases.bb8ef8d, &[1]);
-    let logs = run_once(&mut cluster, &releases.previous);
+    let logs = run_once(&mut cluster, &releases.second);
     let refused = repair(&cluster, 1, &["--bring-back"]);
     refused.check_failure(&["has no log that can be brought back"]);
     assert!(String::from_utf8_lossy(&refused.stdout).contains("has voted since"));

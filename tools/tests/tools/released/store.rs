@@ -1,4 +1,4 @@
-//! Three killed nodes of `synod kv` of release 3b0b169: checkpoints, and then a log with every type of value, scripts,
+//! Three killed nodes of `synod kv` of a release: checkpoints, and then a log with every type of value, scripts,
 //! transactions across groups and a lock.
 
 use std::net::SocketAddr;
@@ -9,16 +9,29 @@ use synod::NodeId;
 use synod::client::protocol::GroupInfoV1;
 use synod_sim::free_addresses;
 
+use super::rollback::check_none_set_aside;
 use super::{releases, sha256, stop_all, this_release};
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, is_installed, wait_for};
+use crate::process::{PATIENCE, arg, is_installed, run_as, wait_for};
 
-/// The keys that the release stored: their number, and the beginning of the SHA-256 of [`Store::dump`].
-const STORED: (usize, &str) = (384, "c77b312983ea49fdfbb8e80fc98342f8");
-/// The token of the lock `nightly`, which `first` holds.
-const TOKEN: u64 = 419;
+struct Fixture {
+    archive: &'static str,
+    keys: usize,
+    /// The beginning of the SHA-256 of [`Store::dump`].
+    digest: &'static str,
+    /// The token of the lock `nightly`, which `first` holds.
+    token: u64,
+}
+
+const SECOND: Fixture =
+    Fixture { archive: "store-3b0b169.tar.xz", keys: 384, digest: "c77b312983ea49fdfbb8e80fc98342f8", token: 419 };
+/// The time of two groups was set back from 2093, which has marked the directories (`meta` 9). Group 1 has that time in a
+/// checkpoint of version 5, and group 2 in an entry of version 2. Each then got a key that expires in 2090.
+const PREVIOUS: Fixture =
+    Fixture { archive: "store-4b983c3.tar.xz", keys: 386, digest: "aa085c0a093cd067f91a49f6e82c5c28", token: 420 };
 
 struct Store {
+    fixture: Fixture,
     cluster: TestCluster,
     addresses: Vec<SocketAddr>,
 }
@@ -33,14 +46,14 @@ fn insist<T: FromRedisValue>(connection: &mut Connection, words: &[&str]) -> T {
 }
 
 impl Store {
-    fn start(program: &Path) -> Self {
-        let cluster = TestCluster::unpack_stopped("store-3b0b169.tar.xz");
+    fn start(fixture: Fixture, program: &Path) -> Self {
+        let cluster = TestCluster::unpack_stopped(fixture.archive);
         // Often enough that each release writes checkpoints for the other to restore.
         for file in [1, 2, 3].map(|node| cluster.config_file(node)) {
             let text = std::fs::read_to_string(&file).unwrap();
             std::fs::write(file, text.replace("checkpoint_entries = 400", "checkpoint_entries = 20")).unwrap();
         }
-        let mut store = Self { cluster, addresses: free_addresses(3) };
+        let mut store = Self { fixture, cluster, addresses: free_addresses(3) };
         store.serve_all(program);
         store
     }
@@ -74,25 +87,33 @@ impl Store {
         keys.retain(|key| key.starts_with("new") == added);
         keys.sort();
         call::<()>(connection, &["readonly"])?;
-        let line = |key: &String| {
-            let kind: String = call(connection, &["type", key])?;
-            let mut value: Vec<Vec<u8>> = match kind.as_str() {
-                "list" => call(connection, &["lrange", key, "0", "-1"])?,
-                "zset" => call(connection, &["zrange", key, "0", "-1", "withscores"])?,
-                "set" => call(connection, &["smembers", key])?,
-                "hash" => {
-                    let words: Vec<Vec<u8>> = call(connection, &["hgetall", key])?;
-                    words.chunks(2).map(|pair| pair.join(&b'=')).collect()
-                }
-                _ => vec![call(connection, &["get", key])?],
+        let mut all = redis::pipe();
+        keys.iter().for_each(|key| _ = all.cmd("type").arg(key));
+        let kinds: Vec<String> = all.query(connection)?;
+        all.clear();
+        for (key, kind) in keys.iter().zip(&kinds) {
+            let (command, args): (_, &[&str]) = match kind.as_str() {
+                "list" => ("lrange", &["0", "-1"]),
+                "zset" => ("zrange", &["0", "-1", "withscores"]),
+                "set" => ("smembers", &[]),
+                "hash" => ("hgetall", &[]),
+                _ => ("mget", &[]),
             };
+            all.cmd(command).arg(key).arg(args).cmd("pexpiretime").arg(key);
+        }
+        let replies: Vec<Value> = all.query(connection)?;
+        let line = |((key, kind), replies): ((&String, String), &[Value])| {
+            let mut value = Vec::<Vec<u8>>::from_redis_value_ref(&replies[0])?;
+            if kind == "hash" {
+                value = value.chunks(2).map(|pair| pair.join(&b'=')).collect();
+            }
             if kind == "set" || kind == "hash" {
                 value.sort();
             }
-            let deadline: i64 = call(connection, &["pexpiretime", key])?;
+            let deadline = i64::from_redis_value_ref(&replies[1])?;
             Ok(format!("{key} {kind} {deadline} {}\n", value.join(&b' ').escape_ascii()))
         };
-        keys.iter().map(line).collect()
+        keys.iter().zip(kinds).zip(replies.chunks(2)).map(line).collect()
     }
 
     fn check_stored(&self) {
@@ -106,12 +127,12 @@ impl Store {
                 if last.replace(sum.clone()).as_ref() != Some(&sum) {
                     eprintln!("node {node} has {} keys with the digest {sum}", lines.len());
                 }
-                (lines.len() == STORED.0 && sum.starts_with(STORED.1)).then_some(())
+                (lines.len() == self.fixture.keys && sum.starts_with(self.fixture.digest)).then_some(())
             });
         }
     }
 
-    /// Uses each feature of the previous release once, through a node.
+    /// Uses each feature of 3b0b169 once, through a node.
     fn write(&self, node: NodeId, round: u64) {
         let (connection, number) = (&mut self.connect(node), &round.to_string());
         let script = "redis.call('rpush', KEYS[1], ARGV[1]) return redis.call('llen', KEYS[1])";
@@ -136,6 +157,14 @@ impl Store {
         }
     }
 
+    /// Runs `synod kv backup` or `restore` of some release.
+    fn transfer(&self, program: &Path, command: &str, file: &Path) {
+        if command == "restore" {
+            insist::<()>(&mut self.connect(1), &["flushall"]);
+        }
+        run_as(program, &["kv", command, arg(file), "--store", &self.addresses[0].to_string()], b"").success();
+    }
+
     /// Waits until all replicas have the same added keys, and returns them.
     fn added(&self) -> Vec<String> {
         wait_for("equal replicas", || {
@@ -146,25 +175,44 @@ impl Store {
     }
 }
 
-#[test]
-fn keys_and_locks_are_all_there() {
-    if !is_installed("xz") {
-        return;
-    }
-    let store = Store::start(this_release());
+fn open(fixture: Fixture) -> Store {
+    let store = Store::start(fixture, this_release());
     store.check_stored();
     let connection = &mut store.connect(1);
     insist::<Value>(connection, &["lock.leave", "nightly", "first"]);
     let (token, _): (u64, i64) = insist(connection, &["lock.take", "nightly", "second", "5000"]);
-    assert!(token > TOKEN, "{token}");
+    assert!(token > store.fixture.token, "{token}");
+    store
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
+fn keys_locks_and_backups_are_all_there() {
+    if !is_installed("xz") {
+        return;
+    }
+    open(SECOND);
+    let store = open(PREVIOUS);
+    let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store-4b983c3.backup");
+    store.transfer(this_release(), "restore", &backup);
+    store.check_stored();
+}
+
+#[test]
+fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
     let Some(releases) = releases() else { return };
-    let mut store = Store::start(&releases.previous);
+    upgrade_and_roll_back(SECOND, &releases.second);
+}
+
+#[test]
+fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
+    let Some(releases) = releases() else { return };
+    upgrade_and_roll_back(PREVIOUS, &releases.previous);
+}
+
+fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
+    let mut store = Store::start(fixture, released);
     let mut round = 0;
-    for program in [this_release(), &releases.previous] {
+    for program in [this_release(), released] {
         for node in 1..=3 {
             store.cluster.stop(node);
             store.serve(program, node);
@@ -174,17 +222,36 @@ fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
                 store.write(through, round);
             }
         }
+        check_none_set_aside(&store.cluster);
         store.added();
         store.check_stored();
     }
 }
 
 #[test]
-fn the_previous_release_restores_the_checkpoints_of_this_one() {
+fn release_3b0b169_restores_the_checkpoints_of_this_one() {
     let Some(releases) = releases() else { return };
-    let mut store = Store::start(this_release());
+    roll_back_to_checkpoints(&mut Store::start(SECOND, this_release()), &releases.second);
+}
+
+#[test]
+fn release_4b983c3_restores_the_checkpoints_and_backups_of_this_one() {
+    let Some(releases) = releases() else { return };
+    let mut store = Store::start(PREVIOUS, this_release());
+    let backup = store.cluster.cluster_file().with_file_name("backup");
+    store.connect(1);
+    store.transfer(this_release(), "backup", &backup);
+    roll_back_to_checkpoints(&mut store, &releases.previous);
+    store.transfer(&releases.previous, "restore", &backup);
+    store.check_stored();
+}
+
+fn roll_back_to_checkpoints(store: &mut Store, released: &Path) {
     (1..=3).for_each(|node| store.write(node, node));
     let (connection, mut client) = (&mut store.connect(1), store.cluster.client());
+    // The checkpoints get a longer cached reply than those releases keep.
+    insist::<()>(connection, &["rpush", "new-queue", &"x".repeat(5000)]);
+    insist::<Value>(connection, &["blpop", "new-queue", "1"]);
     let written = [1, 2, 3].map(|group| store.cluster.leader(group).1);
     wait_for("a new checkpoint of each replica", || {
         for key in ["new-{a}", "new-{b}", "new-{c}"].repeat(5) {
@@ -195,7 +262,7 @@ fn the_previous_release_restores_the_checkpoints_of_this_one() {
     });
     let added = store.added();
     stop_all(&mut store.cluster);
-    store.serve_all(&releases.previous);
+    store.serve_all(released);
     assert_eq!(store.added(), added);
     store.check_stored();
     store.write(1, 4);
