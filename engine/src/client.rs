@@ -10,6 +10,7 @@ mod appender;
 mod async_client;
 mod connector;
 mod error;
+mod incarnation;
 mod leaders;
 pub mod log_requests;
 mod logs;
@@ -40,6 +41,7 @@ pub use connector::Connector;
 use connector::refusal_in;
 pub use error::{ClientError, ErrorKind};
 use error::{lost, unexpected};
+use incarnation::ReadEnd;
 use log_requests::{LogReply, LogRequest};
 use message::Response;
 pub use node_client::NodeClient;
@@ -68,6 +70,7 @@ pub struct Client {
     leaders: HashMap<GroupId, NodeId>,
     /// The node that last accepted a placement command or located a group; it is tried first.
     last_contact: Option<NodeId>,
+    read_ends: HashMap<GroupId, ReadEnd>,
     reads_ahead: bool,
     /// The read that was sent ahead, and its request id.
     sent_ahead: Option<(ReadStart, u64)>,
@@ -88,6 +91,7 @@ impl Client {
             connections: HashMap::new(),
             leaders: HashMap::new(),
             last_contact: None,
+            read_ends: HashMap::new(),
             reads_ahead: false,
             sent_ahead: None,
         }

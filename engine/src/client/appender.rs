@@ -519,7 +519,7 @@ impl Appender {
                 if matches!(rejection, RejectionV1::Overloaded { .. }) {
                     self.shrink_window();
                 }
-                return match self.search.rejected(&self.cluster, group, node, rejection, leader) {
+                return match self.search.rejected(&self.cluster, self.deadline(), group, node, rejection, leader) {
                     Ok(pause) => self.end_round(pause, None),
                     Err(error) => self.end_round(Duration::ZERO, Some(error)),
                 };

@@ -128,6 +128,7 @@ impl AsyncClient {
     /// Streams a group's committed entries from `from_index` on, in order and once each, in non-empty chunks.
     ///
     /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica responded in time.
+    /// The stream stays with the group that it reads first, and never continues in a later group with the same id.
     pub fn subscribe(
         &self,
         group: GroupId,

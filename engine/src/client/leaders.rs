@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::protocol::{GroupInfoV1, RejectionV1, ReplyV1};
-use super::retry::{Failure, PAUSE};
+use super::retry::{Deadline, Failure, PAUSE};
 use super::sessions::refused;
 use super::texts::TOO_LARGE;
-use super::{Client, ClientError, ErrorKind};
+use super::{Client, ClientError, Connector, ErrorKind};
 use crate::api::groups::name_of;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::config::Cluster;
@@ -42,6 +42,7 @@ impl Client {
                             }
                             // The group may be migrating between shards.
                             _ if missed < self.cluster.members.len() => missed += 1,
+                            _ if self.exists(group) => missed = 0,
                             _ => return Err(ClientError::Unknown(name_of(group)).into()),
                         }
                     }
@@ -88,7 +89,7 @@ impl Client {
                     );
                 }
                 Ok(ReplyV1::Rejected { rejection, leader }) => {
-                    pause = search.rejected(&self.cluster, group, node, rejection, leader)?;
+                    pause = search.rejected(&self.cluster, self.deadline(), group, node, rejection, leader)?;
                 }
                 // A retry would fail in the same way.
                 Err(error @ ClientError::Failed(_)) => return Err(error.into()),
@@ -145,7 +146,8 @@ impl Search {
     /// Records a rejection and returns the delay before the next attempt.
     pub(super) fn rejected(
         &mut self,
-        cluster: &Cluster,
+        cluster: &Connector,
+        deadline: Deadline,
         group: GroupId,
         node: NodeId,
         rejection: RejectionV1,
@@ -161,7 +163,12 @@ impl Search {
             RejectionV1::UnknownGroup => {
                 self.without.insert(node);
                 if 2 * self.without.len() > cluster.members.len() {
-                    return Err(ClientError::Unknown(format!("group {group}")));
+                    let mut client = cluster.client();
+                    client.set_timeout(deadline.left());
+                    if !client.exists(group) {
+                        return Err(ClientError::Unknown(format!("group {group}")));
+                    }
+                    self.without.clear();
                 }
                 self.last = format!("node {node} knows no such group");
                 self.leader = None;

@@ -38,6 +38,8 @@ const ADMIN: u8 = 120;
 const STATISTICS: u8 = 121;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
+/// As `after` in a [`LogRequest::Logs`] for one group: omit [`LogInfo::room_bytes`], which takes a scan of all groups.
+pub(crate) const WITHOUT_ROOM: GroupId = GroupId::MAX;
 const DONE: u64 = 1;
 const FAILED: u64 = 2;
 const REPLY_LOGS: u64 = 3;

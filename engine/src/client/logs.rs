@@ -19,7 +19,8 @@ impl Client {
     /// Reads a group's entries that `node` has applied, starting at `from_index`. Waits up to `wait` for the first.
     ///
     /// # Errors
-    /// If the node does not respond, or has trimmed these entries.
+    /// If the node does not respond, or has trimmed these entries. A read that starts where this client's last read of
+    /// the group ended fails as [`NotFound`](super::ErrorKind::NotFound) if another group has taken the id since.
     pub fn read(
         &mut self,
         node: NodeId,
@@ -42,7 +43,20 @@ impl Client {
         wait: Duration,
         answer: Duration,
     ) -> Result<CommittedEntries, ClientError> {
-        match self.call_read(ReadStart { node, group, from_index }, wait, wait.saturating_add(answer))? {
+        let (start, timeout) = (ReadStart { node, group, from_index }, wait.saturating_add(answer));
+        let read = self.read_same_group(start, timeout, |client| client.read_once(start, wait, answer))?;
+        self.send_ahead(start, &read, timeout);
+        Ok(read)
+    }
+
+    fn read_once(
+        &mut self,
+        start: ReadStart,
+        wait: Duration,
+        answer: Duration,
+    ) -> Result<CommittedEntries, ClientError> {
+        let ReadStart { node, group, .. } = start;
+        match self.call_read(start, wait, wait.saturating_add(answer))? {
             ReplyV1::InParts { index, parts, next_index } => {
                 let read = self.with_connection(node, group, answer, |connection| {
                     connection.read_in_parts(group, index, parts, answer)

@@ -54,7 +54,7 @@ impl Client {
                         return Ok(slot);
                     }
                     Response::V1(ReplyV1::Rejected { rejection, leader }) => {
-                        search.rejected(&self.cluster, key, node, rejection, leader)?
+                        search.rejected(&self.cluster, *deadline, key, node, rejection, leader)?
                     }
                     Response::V1(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     response => return Err(unexpected(node, &response).into()),

@@ -9,6 +9,7 @@ use super::protocol::{ReplyV1, Request};
 use super::{Client, ClientError, milliseconds};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::reads::CommittedEntries;
 
 /// Where a read starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,20 +42,21 @@ impl Client {
         timeout: Duration,
     ) -> Result<ReplyV1, ClientError> {
         let ahead = self.sent_ahead.and_then(|(sent, id)| (sent == start).then_some(id));
-        let reply = match ahead.map(|id| self.receive_ahead(start, id, timeout)).transpose()?.flatten() {
-            Some(reply) => reply,
-            None => self.call(start.node, &start.request(wait), timeout)?,
-        };
-        if let ReplyV1::Entries { first_index, next_index, ends, .. } = &reply {
-            let next = ReadStart { from_index: first_index.saturating_add(ends.len() as u64), ..start };
-            if self.reads_ahead && !ends.is_empty() && next.from_index < *next_index {
-                let request = next.request(Duration::ZERO);
-                // If the connection is broken, the next read reconnects.
-                let id = self.with_connection(next.node, next.group, timeout, |node| node.send(&[request]));
-                self.sent_ahead = id.ok().map(|id| (next, id));
-            }
+        match ahead.map(|id| self.receive_ahead(start, id, timeout)).transpose()?.flatten() {
+            Some(reply) => Ok(reply),
+            None => self.call(start.node, &start.request(wait), timeout),
         }
-        Ok(reply)
+    }
+
+    /// Requests the entries after `read`, if the node has any.
+    pub(super) fn send_ahead(&mut self, start: ReadStart, read: &CommittedEntries, timeout: Duration) {
+        let next = ReadStart { from_index: read.first_index.saturating_add(read.entries.len() as u64), ..start };
+        if self.reads_ahead && !read.entries.is_empty() && next.from_index < read.next_index {
+            let request = next.request(Duration::ZERO);
+            // If the connection is broken, the next read reconnects.
+            let id = self.with_connection(next.node, next.group, timeout, |node| node.send(&[request]));
+            self.sent_ahead = id.ok().map(|id| (next, id));
+        }
     }
 
     /// The response to a request that was sent ahead; `None` unless it has entries, because a failure may be outdated.

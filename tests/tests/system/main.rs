@@ -26,6 +26,7 @@ mod monitoring;
 mod moving;
 mod producers;
 mod quorums;
+mod recreated;
 mod repair;
 mod router;
 mod schedules;

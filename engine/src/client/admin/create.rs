@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::after_lost_response;
-use crate::api::groups::GroupError;
+use crate::api::groups::{CATALOG_IDS_START, GroupError};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Order, Replicas};
@@ -66,8 +66,6 @@ impl Client {
                     Ok(_) => GroupError::Unknown.to_string(),
                     Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
                     Err(error @ ClientError::Connection { .. }) => error.to_string(),
-                    // The group's nodes may not know about the new group yet.
-                    Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
                     Err(error) => return Err(error.into()),
                 };
             Err(Failure::no_leader(group, last, PAUSE))
@@ -168,9 +166,13 @@ impl Client {
         made.ok_or_else(|| ClientError::Failed(format!("group {group} was created, and has been dropped since")))
     }
 
-    /// Whether the catalog's leader lists the group.
-    fn exists(&mut self, group: GroupId) -> bool {
+    /// Whether the catalog's leader lists a dynamic group. Other nodes may not know a new group yet.
+    pub(in crate::client) fn exists(&mut self, group: GroupId) -> bool {
+        if group <= self.cluster.groups || group >= CATALOG_IDS_START {
+            return false;
+        }
+        let _call = self.begin_call(self.timeout);
         self.last_contact = self.catalog_leader(group).ok().map(|(_, leader)| leader);
-        matches!(self.locate(group), Ok(Some(_)))
+        matches!(self.locate(group), Ok(Some(of)) if !of.is_dropped())
     }
 }

@@ -122,6 +122,10 @@ impl Connection {
         Self { member, requests, window: Arc::new(Semaphore::new(WINDOW_BYTES)), state }
     }
 
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.requests.same_channel(&other.requests)
+    }
+
     /// Whether the connection has been closed for at least this long.
     pub(super) fn is_closed_for(&self, time: Duration) -> bool {
         matches!(&*self.state.borrow(), State::Closed(_, since) if since.elapsed() >= time)

@@ -1,16 +1,19 @@
-//! Reads and subscriptions. They use only requests that every release supports.
+//! Reads and subscriptions. They work with every release.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 
-use super::CallError;
 use super::connection::{Connection, Purpose};
 use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
+use super::{CallError, lock};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
+use crate::client::incarnation::{check_uid, uid_request};
+use crate::client::log_requests::LogReply;
 use crate::client::message::Response;
 use crate::client::node_client::PARTS_IN_FLIGHT;
 use crate::client::protocol::{ReplyV1, Request};
@@ -54,11 +57,23 @@ pub(super) struct Cursor {
     next_index: u64,
     /// Whether the last read reached the end of the log.
     is_at_end: bool,
+    incarnation: Mutex<Incarnation>,
+}
+
+/// The dynamic group that a subscription reads: see [`crate::client::incarnation`].
+#[derive(Clone, Default)]
+enum Incarnation {
+    #[default]
+    Unbound,
+    /// The group's uid, and the connection that confirmed it last.
+    Bound(u128, Connection),
+    /// Synod's first release reports no uids.
+    Unreported,
 }
 
 impl Cursor {
     pub(super) fn new(group: GroupId, next_index: u64) -> Self {
-        Self { group, next_index, is_at_end: false }
+        Self { group, next_index, is_at_end: false, incarnation: Mutex::default() }
     }
 
     /// Returns at least one entry. Fails if no node responds for `timeout`.
@@ -67,7 +82,8 @@ impl Cursor {
     /// reserve window space for a full response, so only a few groups could share a connection.
     pub(super) async fn next(&mut self, router: &Router, timeout: Duration) -> Result<CommittedEntries, CallError> {
         loop {
-            let Self { group, next_index, is_at_end } = *self;
+            let Self { group, next_index, is_at_end, .. } = *self;
+            let cursor = &*self;
             let deadline = Deadline::after(timeout);
             let attempt = |connection| async move {
                 let wait = deadline.left().min(LONG_POLL_TIMEOUT);
@@ -77,7 +93,11 @@ impl Cursor {
                 {
                     tokio::time::sleep(PAUSE / 10).await;
                 }
-                entries(&connection, group, next_index).await
+                if router.is_dynamic(group) {
+                    cursor.read_same_group(connection).await
+                } else {
+                    entries(&connection, group, next_index).await
+                }
             };
             let read = router.call(group, Purpose::Reads, deadline, attempt).await?;
             self.next_index = next_index.saturating_add(read.entries.len() as u64);
@@ -86,6 +106,37 @@ impl Cursor {
                 return Ok(read);
             }
         }
+    }
+
+    async fn read_same_group(&self, connection: Connection) -> Attempted<CommittedEntries> {
+        let (group, incarnation) = (self.group, lock(&self.incarnation).clone());
+        let (bound, before) = match incarnation {
+            Incarnation::Unreported => return entries(&connection, group, self.next_index).await,
+            Incarnation::Unbound => (None, self.uid_at(&connection, None).await?),
+            Incarnation::Bound(uid, last) if last.is_same(&connection) => (Some(uid), uid),
+            Incarnation::Bound(uid, _) => (Some(uid), self.uid_at(&connection, Some(uid)).await?),
+        };
+        let read = entries(&connection, group, self.next_index).await;
+        if self.uid_at(&connection, bound).await? != before {
+            return Err(Failure::transient(CallError::no_group(group)));
+        }
+        read.inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, connection))
+    }
+
+    /// The group's uid at a node. Fails permanently if it is not the `bound` one.
+    async fn uid_at(&self, connection: &Connection, bound: Option<u128>) -> Attempted<u128> {
+        let found = match connection.query(uid_request(self.group).encode(), 0, Duration::ZERO).await {
+            Ok(Response::Log(LogReply::Logs { logs })) => logs.first().map(|log| log.uid),
+            Ok(response) => return Err(Failure::transient(connection.unexpected(&response))),
+            Err(error) => {
+                if error.kind() == ErrorKind::NeedsUpgrade {
+                    *lock(&self.incarnation) = Incarnation::Unreported;
+                }
+                return Err(Failure::transient(error));
+            }
+        };
+        check_uid(self.group, bound, found).map_err(CallError::from)?;
+        found.ok_or_else(|| Failure::transient(CallError::no_group(self.group)))
     }
 }
 

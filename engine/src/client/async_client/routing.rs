@@ -31,6 +31,7 @@ pub(super) type Attempted<T> = Result<T, Failure<CallError>>;
 
 pub(super) struct Router {
     pool: Pool,
+    static_groups: u64,
     routes: Mutex<HashMap<GroupId, Arc<Route>>>,
 }
 
@@ -60,11 +61,13 @@ enum View {
     Elsewhere(Vec<NodeId>),
     /// The node knows no such group. Only the catalog's leader is certain to know a new group.
     Missing { catalog_leader: Option<NodeId> },
+    /// The node knows no such group, and runs Synod's first release, in which every node has every group.
+    MissingInFirstRelease,
 }
 
 impl Router {
     pub(super) fn new(connector: Connector) -> Self {
-        Self { pool: Pool::new(connector), routes: Mutex::default() }
+        Self { static_groups: connector.groups, pool: Pool::new(connector), routes: Mutex::default() }
     }
 
     /// Tries one node after another, until an attempt succeeds or fails permanently, or the deadline passes.
@@ -92,6 +95,11 @@ impl Router {
             outcome
         };
         deadline.retry_async(at_next_node, || CallError::timed_out(group)).await
+    }
+
+    /// Whether the group can be dropped, and its id reused.
+    pub(super) fn is_dynamic(&self, group: GroupId) -> bool {
+        group > self.static_groups
     }
 
     fn route(&self, group: GroupId) -> Arc<Route> {
@@ -145,12 +153,13 @@ impl Router {
                     return Err(CallError::no_group(group).into());
                 }
                 Ok(View::Missing { catalog_leader }) => {
-                    missing += 1;
+                    errors.push(CallError::no_group(group));
                     catalog_leader
                         .filter(|of| self.is_usable(*of, group))
                         .into_iter()
                         .for_each(|of| queue.push_front(of));
                 }
+                Ok(View::MissingInFirstRelease) => missing += 1,
                 Err(error) => errors.push(error),
             }
         }
@@ -182,6 +191,7 @@ impl Router {
         let named = match &view {
             View::Replica { leader } | View::Missing { catalog_leader: leader } => leader.as_slice(),
             View::Elsewhere(nodes) => nodes,
+            View::MissingInFirstRelease => &[],
         };
         if named.iter().any(|other| self.pool.lacks_address(*other))
             && let Ok(Response::Log(LogReply::Peers { peers })) =
@@ -196,7 +206,10 @@ impl Router {
 /// The leader according to one node. The outer `None` means that the node has no replica of the group or catalog.
 async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Option<Option<NodeId>>, CallError> {
     match connection.query(Request::Info { group, behind: 0 }.encode(), 0, Duration::ZERO).await? {
-        Response::V1(ReplyV1::Info { groups, .. }) => Ok(groups.first().map(|of| (of.leader > 0).then_some(of.leader))),
+        // A new leader has applied all earlier slots only once its epoch has begun.
+        Response::V1(ReplyV1::Info { node, groups, .. }) => {
+            Ok(groups.first().map(|of| (of.leader > 0 && (of.leader != node || of.epoch > 0)).then_some(of.leader)))
+        }
         response => Err(connection.unexpected(&response)),
     }
 }
@@ -206,8 +219,7 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     let layout = match connection.query(request.encode(), NODES_BYTES, Duration::ZERO).await {
         Ok(Response::Log(LogReply::Layout { layout })) => layout,
         Ok(response) => return Err(connection.unexpected(&response)),
-        // In Synod's first release, every node has a replica of every group.
-        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::Missing { catalog_leader: None }),
+        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::MissingInFirstRelease),
         Err(error) => return Err(error),
     };
     if let Some(of) = layout.group(group).filter(|of| !of.is_dropped()) {
@@ -217,9 +229,11 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })
 }
 
-/// The error when no node could locate the group: `missing` nodes do not know it, and the others failed.
+/// The error when no node could locate the group: `missing` nodes of the first release do not know it. The
+/// others failed, or do not know it but may lag behind the catalog's leader.
 fn failure_of_lookup(group: GroupId, missing: usize, mut errors: Vec<CallError>) -> Failure<CallError> {
     let is_denied = missing == 0 && errors.iter().all(|error| error.kind() == ErrorKind::Denied);
+    errors.sort_by_key(|error| error.kind() == ErrorKind::NotFound);
     match errors.pop() {
         Some(error) if is_denied => error.into(),
         Some(error) if missing <= errors.len() + 1 => Failure::transient(error),
