@@ -8,4 +8,5 @@ pub(crate) mod peers;
 pub(crate) mod pins;
 pub(crate) mod sealed;
 pub(crate) mod seen;
+pub(crate) mod upgraded;
 pub(crate) mod volume;

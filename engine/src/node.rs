@@ -28,6 +28,7 @@ use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::upgraded::UpgradedPeers;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
 use crate::node::dialers::{DialerEvent, Dialers};
@@ -184,6 +185,7 @@ struct Shared {
     /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
     seen: Arc<PeerWatermarks>,
+    upgraded: Arc<UpgradedPeers>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
@@ -341,6 +343,7 @@ impl Node {
         let logs = own_logs.unwrap_or_else(|| Arc::new(config.disk));
         let placement = Placement::new(config.shard_map(), directory.snapshot().places(&config));
         let shared = Arc::new(Shared {
+            upgraded: Arc::new(UpgradedPeers::open(&config.dir, directory.boot())),
             cluster,
             directory,
             peers,
@@ -401,6 +404,7 @@ impl Node {
         };
         // A shard may need the watchdog before its WAL is open: see `MailSender::rescue`.
         node.start_watchdog();
+        node.persist_upgraded_peers();
         node.serve_metrics();
         node.watch_certificates();
         node.start_registrar(registrar_queue);
@@ -526,6 +530,14 @@ impl Node {
                     *turn = sender.rescue(*turn);
                 }
             }
+        }));
+    }
+
+    fn persist_upgraded_peers(&mut self) {
+        let shared = Arc::clone(&self.shared);
+        self.threads.push(spawn("synod-upgraded", move || {
+            let has_ended = || shared.ended.load(Ordering::Relaxed);
+            shared.upgraded.run_writer(&shared.config.dir, shared.directory.boot(), has_ended);
         }));
     }
 
@@ -884,6 +896,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
     let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
     assembled.set_registrations(introduced.now().list().to_vec());
+    assembled.share_upgraded_peers(Arc::clone(&shared.upgraded));
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");

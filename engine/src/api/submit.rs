@@ -22,7 +22,8 @@ pub enum SubmitError {
     #[error("rejected: {0}")]
     Rejected(#[from] Rejection),
     /// The entry never takes effect: the leader's release does not accept forwarded entries. With a request id: some
-    /// replica's release does not support it, or this is the group's first request id and a replica is unreachable.
+    /// replica's release does not support it, or this is the group's first request id and a replica is down that
+    /// has not been seen with a release that does.
     #[error(
         "node {0} is not known to run a release that supports this submission: upgrade it, or start it if it is down"
     )]

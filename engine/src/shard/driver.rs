@@ -14,6 +14,7 @@ pub(crate) mod probe;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use synod_transport::tls::Access;
 use synod_wal::ops::DiskOp;
@@ -33,6 +34,7 @@ use crate::checkpoint::StoreOp;
 use crate::client::log_requests::ShardStatistics;
 use crate::client::message::Response;
 use crate::config::Config;
+use crate::data_dir::upgraded::UpgradedPeers;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.
@@ -92,6 +94,10 @@ impl Shard {
     pub(crate) fn record_formats_with(&mut self, record: RecordFormat) {
         self.storage.set_format_recorder(record);
         self.groups.iter().for_each(|group| self.storage.require_formats_of_state(group, &mut self.cx));
+    }
+
+    pub(crate) fn share_upgraded_peers(&mut self, upgraded: Arc<UpgradedPeers>) {
+        self.peers.share_upgraded(upgraded);
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {

@@ -29,6 +29,7 @@ use crate::api::shard_map::ShardMap;
 use crate::codec::wire;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::upgraded::UpgradedPeers;
 use crate::state::compact;
 use crate::state::payload::Payload;
 use counterparts::NodeTable;
@@ -53,6 +54,7 @@ pub(crate) struct Peers {
     registry: NodeRegistry,
     /// The highest WAL frame of each peer that a received vote depends on.
     seen: Arc<PeerWatermarks>,
+    upgraded: Arc<UpgradedPeers>,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
@@ -68,6 +70,7 @@ impl Peers {
             udp: UdpHeartbeats::default(),
             registry: NodeRegistry::new(cx.node, nodes),
             seen,
+            upgraded: Arc::default(),
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
             shard: cx.shard,
@@ -118,6 +121,21 @@ impl Peers {
         let peer = &self.all[peer];
         let is_upgraded = peer.fitness.supports_forwarding();
         (is_upgraded || peer.is_up() && peer.heartbeat_sent_ns > 0).then_some(is_upgraded)
+    }
+
+    /// Like [`Self::supports_forwarding`], but remembers a peer that is down across restarts of this node.
+    pub(crate) fn supports_request_ids(&self, peer: usize) -> Option<bool> {
+        let was_upgraded = || self.upgraded.contains(self.all[peer].node);
+        self.supports_forwarding(peer).or_else(|| was_upgraded().then_some(true))
+    }
+
+    /// Remembers a peer's release, after its first heartbeat on a connection.
+    pub(crate) fn record_release(&self, peer: usize) {
+        self.upgraded.record(self.all[peer].node, self.all[peer].fitness.supports_forwarding());
+    }
+
+    pub(crate) fn share_upgraded(&mut self, upgraded: Arc<UpgradedPeers>) {
+        self.upgraded = upgraded;
     }
 
     pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {

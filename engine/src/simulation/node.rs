@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::config::introductions::Introduction;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::upgraded::UpgradedPeers;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
 use crate::shard::request::Notice;
@@ -117,6 +118,13 @@ impl SimShard {
         }
         let io = Io { store, files: files.clone(), outputs: Outputs::default() };
         Ok((Self { shard, seen, io }, recovery))
+    }
+
+    /// Simulates the file `upgraded`: these peers supported request ids before this node restarted.
+    pub fn recall_upgraded_peers(&mut self, nodes: &[u64]) {
+        let upgraded = UpgradedPeers::default();
+        nodes.iter().for_each(|node| upgraded.record(*node, true));
+        self.shard.share_upgraded_peers(Arc::new(upgraded));
     }
 
     /// Ends the process in the middle of the first of the `queued` store operations. The WAL's disk crashes separately.

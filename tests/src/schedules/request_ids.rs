@@ -99,6 +99,14 @@ fn a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded()
     (0..3).for_each(|at| world.kill(at));
     (0..2).for_each(|at| world.start(at));
     check_request(&mut world, 0, (7, 2), 2);
+
+    let mut world = cluster(Kind::OnDisk, false);
+    (0..3).for_each(|at| world.kill(at));
+    for at in 0..2 {
+        world.start(at);
+        world.shard(at).recall_upgraded_peers(&[3]);
+    }
+    check_request(&mut world, 0, (7, 1), 1);
 }
 
 fn a_witness_gets_the_answer_to_a_request_from_the_leader() {

@@ -98,6 +98,19 @@ async fn follow(
 }
 
 #[tokio::test]
+async fn a_first_write_needs_only_a_quorum_after_restarts() {
+    let mut cluster = start(3, |config| config.groups = 2);
+    // The first request id of group 2 shows that its leader has heard from both peers.
+    submit(&client_of(cluster.configs[0].cluster()), 2, b"other").await;
+    cluster.stop_node(3);
+    for node in [1, 2, 1, 2] {
+        cluster.stop_node(node);
+        cluster.start_with(node, echoing(None));
+    }
+    assert_eq!(submit(&client_of(cluster.configs[0].cluster()), 1, b"first").await, 1);
+}
+
+#[tokio::test]
 async fn concurrent_calls_take_effect_once_and_a_subscription_goes_on_while_leaders_restart() {
     const TASKS: u64 = 200;
     const ROUNDS: u64 = 3;

@@ -31,11 +31,14 @@ impl Leadership {
         if heartbeat.sent_ns < peer.heartbeat_sent_ns {
             return;
         }
-        peer.heartbeat_sent_ns = heartbeat.sent_ns;
+        let is_first = std::mem::replace(&mut peer.heartbeat_sent_ns, heartbeat.sent_ns) == 0;
         peer.disk_full = heartbeat.full;
         if heartbeat.full {
             peer.healthy_since_ns = peer.healthy_since_ns.max(cx.now_ns);
         }
         self.on_condition(peer_idx, heartbeat.condition, cx, peers);
+        if is_first {
+            peers.record_release(peer_idx);
+        }
     }
 }

@@ -211,7 +211,7 @@ pub(super) fn obstacle_to_request(
     let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= clients_max);
     let replicas = peers.replica_peers(&groups[idx]);
     let highest_node_with = |support| {
-        let matching = replicas.iter().filter(|peer| peers.supports_forwarding(**peer) == support);
+        let matching = replicas.iter().filter(|peer| peers.supports_request_ids(**peer) == support);
         matching.map(|peer| peers[*peer].node).max()
     };
     if let Some(node) = highest_node_with(Some(false)) {
