@@ -54,6 +54,8 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
             Incoming::Checkpoint(message) => message.append(header.uid, &mut out),
             Incoming::ReplicaId(replica) => append_replica_id(&mut out, header.uid, replica),
             Incoming::Applied { slot, chain } => append_applied(&mut out, header.uid, slot, chain),
+            Incoming::Damaged(slot) => crate::codec::wire::append_damaged(&mut out, header.uid, slot, record_body),
+            Incoming::Doubtful => crate::codec::wire::append_record(&mut out, &header, &[record_body]),
         }
     }
     Some(out)

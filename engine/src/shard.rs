@@ -285,6 +285,7 @@ impl Shard {
 
         // Time out requests, and advance admin commands.
         self.writes.expire_queues(&self.cx, &mut self.groups);
+        self.step_repairs();
         self.expire_reads();
         self.reads.expire_hint_subscriptions(self.cx.now_ns);
         self.clients.expire_uploads(&self.cx);
@@ -297,6 +298,8 @@ impl Shard {
         let Self { cx, groups, peers, storage, applier, catch_up, catalog, .. } = self;
         catch_up.take_checkpoints(cx, groups, peers, storage, applier);
         storage.step_compaction(catalog.is_migrating(), cx, groups);
+        storage.step_scrub(cx, groups);
+        storage.step_interim_summaries(cx, groups);
         catch_up.tick_checkpoint_transfers(cx, groups, peers);
         self.reconcile_migrations();
         self.step_migrations();
@@ -482,6 +485,8 @@ impl Shard {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             match incoming {
                 _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
+                _ if self.on_repair_record(idx, peer, &incoming, (&header, record_body)) => {}
+                Incoming::Damaged(_) | Incoming::Doubtful => {}
                 Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
                     self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
                 }
@@ -562,6 +567,7 @@ impl Shard {
     /// Handles a disk completion.
     pub(crate) fn on_disk(&mut self, done: DiskDone) -> Result<(), WalError> {
         if let DiskDone::Read { request, result } = done {
+            self.storage.check_read(request, &result, &mut self.cx, &mut self.groups);
             if let Some(purpose) = self.storage.finish_read(request) {
                 self.on_read(purpose, result);
             }
@@ -619,6 +625,9 @@ impl Shard {
     /// Begins shutdown: new proposals are rejected.
     pub(crate) fn stop(&mut self) {
         self.cx.stopping = true;
+        if self.cx.started {
+            self.storage.queue_interim_summaries(&self.groups);
+        }
         self.shutdown = Shutdown { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest() };
     }
 
@@ -627,7 +636,8 @@ impl Shard {
     /// awaited: under load shutdown would never finish.
     pub(crate) fn is_drained(&mut self) -> bool {
         self.writes.is_idle(&self.groups)
-            && (self.storage.is_durable(self.shutdown.last_frame) || is(Bug::StopsWriteNothing))
+            && (self.storage.is_durable(self.shutdown.last_frame) && self.storage.are_interim_summaries_durable()
+                || is(Bug::StopsWriteNothing))
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.

@@ -14,3 +14,4 @@ pub(crate) mod payload;
 pub(crate) mod placements;
 pub(crate) mod requests;
 pub(crate) mod sessions;
+pub(crate) mod span;

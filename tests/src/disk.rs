@@ -1,5 +1,6 @@
 //! The engine's simulated disk, and the production WAL on top of it.
 
+pub mod harm;
 mod log;
 
 pub use log::{History, Issued, SimLog, Watch};

@@ -7,6 +7,7 @@ use synod_core::planted::Bug;
 
 mod ballots;
 mod checkpoints;
+mod damage;
 pub(crate) mod embedding;
 mod epochs;
 mod frames;
@@ -53,6 +54,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
+            damage::SCHEDULES,
             embedding::SCHEDULES,
             links::SCHEDULES,
             on_demand::SCHEDULES,

@@ -27,6 +27,7 @@ pub mod plan;
 mod process;
 mod queue;
 pub mod reads;
+mod rot;
 mod stops;
 pub mod world;
 

@@ -297,7 +297,9 @@ impl<'a> Copier<'a> {
                 }
                 Stall::Unreachable
             }
-            ClientError::Failed(_) if error.kind() == ErrorKind::Witness => return Err(error.into()),
+            ClientError::Failed(_) if matches!(error.kind(), ErrorKind::Witness | ErrorKind::Damaged) => {
+                return Err(error.into());
+            }
             ClientError::Failed(_) if error.kind() == ErrorKind::NotFound => {
                 if let Some(layout) =
                     placed(self.client, self.group).filter(|layout| !layout.is_on(self.node) && !layout.is_dropped())

@@ -48,8 +48,12 @@ tests:
       - { series: 'synod_certificate_expiry_seconds{instance="ill"}', values: 600000x20 }
       - { series: 'synod_tls_file_error{instance="well"}', values: 0x20 }
       - { series: 'synod_tls_file_error{instance="ill"}', values: 1x20 }
+      - { series: 'synod_damage_found_total{instance="well"}', values: 0x20 }
+      - { series: 'synod_damage_found_total{instance="ill"}', values: 1x20 }
+      - { series: 'synod_damage_unrepaired{instance="well"}', values: 0x18 1 0 }
+      - { series: 'synod_damage_unrepaired{instance="ill"}', values: 1x20 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - { labels: '{instance="ill"}', value: 16 }
+          - { labels: '{instance="ill"}', value: 18 }

@@ -25,7 +25,7 @@ mod scan;
 
 pub use files::is_lost;
 use files::{Files, PAGE};
-pub use salvage::{Salvaged, salvage};
+pub use salvage::{Salvaged, find_strays, salvage};
 use scan::{Chain, Scan};
 
 /// Called for each record with its location, its frame's sequence, its header and its body.
@@ -163,8 +163,7 @@ pub enum RecoverError {
     },
     /// Data that was acknowledged cannot be read back.
     #[error(
-        "{file} is damaged at byte {offset} (frame {sequence}{}): {why}. Acknowledged data may be lost here, so this log must \
-         never be used for voting again",
+        "{file} is damaged at byte {offset} (frame {sequence}{}): {why}",
         of_group(.uid)
     )]
     Damaged {

@@ -23,6 +23,16 @@ bugs! {
     AcceptLeavesEarly,
     /// A candidate campaigns and leads before its own promise is durable, so a restart may reuse the ballot.
     PrepareLeavesEarly,
+    /// Any damage in a WAL costs its replicas their votes.
+    DamageCostsTheVote,
+    /// A replica votes although no summary follows a gap in its WAL.
+    GapsHideNoVotes,
+    /// A replica votes although the record of an unchosen value is damaged.
+    DamagedVotesAreKept,
+    /// A value before a gap in the WAL counts as chosen, although a hidden record may have replaced it.
+    DoubtfulValuesAreServed,
+    /// Damage in a WAL is found only by readers and at startup.
+    TheWalIsNotScrubbed,
     /// A candidate does not persist its own ballot.
     BallotIsNotRecorded,
     /// A leader's own vote counts before its record is durable.

@@ -52,6 +52,8 @@ pub enum ErrorKind {
     AlreadyMoving,
     /// The leader changed first, and the request had no effect.
     Superseded,
+    /// The entry is damaged on the contacted node, and no other replica has a good copy.
+    Damaged,
     /// Any other failure. Later releases may give it a kind of its own.
     Other,
 }
@@ -59,7 +61,7 @@ pub enum ErrorKind {
 impl ErrorKind {
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
-        const KINDS: [(&str, ErrorKind); 15] = [
+        const KINDS: [(&str, ErrorKind); 16] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
             (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
             (texts::MALFORMED, ErrorKind::NeedsUpgrade),
@@ -75,6 +77,7 @@ impl ErrorKind {
             (texts::READS_OVERLOADED, ErrorKind::Overloaded),
             (texts::REFUSED, ErrorKind::Refused),
             (texts::TOO_LARGE, ErrorKind::TooLarge),
+            (texts::NO_GOOD_COPY, ErrorKind::Damaged),
         ];
         KINDS.into_iter().find(|(words, _)| text.contains(words)).map_or(Self::Other, |(_, kind)| kind)
     }

@@ -8,6 +8,7 @@ pub(crate) const MALFORMED: &str = "malformed request";
 /// Prefix of the response to a client that lacks the required role. The request had no effect.
 pub(crate) const DENIED: &str = "permission denied: ";
 pub(crate) const ALREADY_MOVING: &str = "is moving already";
+pub(crate) const NO_GOOD_COPY: &str = "no other replica has a good copy";
 pub(super) const OLDER_RELEASE: &str = "runs an older release, which cannot do this: upgrade it";
 pub(super) const OUTCOME_UNKNOWN: &str = "was proposed, but its outcome is unknown";
 pub(super) const NO_LEADER: &str = "has no leader that answers";

@@ -85,6 +85,17 @@ impl Summary {
     }
 }
 
+/// Marks a summary as *interim*: it only limits what damage can hide, and no segment is reclaimed on its account.
+/// Earlier releases ignore the mark.
+pub(crate) fn interim_header(mut summary: RecordHeader) -> RecordHeader {
+    summary.numbers[6] = 1;
+    summary
+}
+
+pub(crate) fn is_interim(summary: &RecordHeader) -> bool {
+    summary.numbers[6] == 1
+}
+
 /// The apply state at the start of a compacted log. The values after it are [`KEPT`](kept_header) records. If `known`
 /// is false, only the state's slot and next index are valid.
 pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (RecordHeader, Vec<u8>) {

@@ -44,6 +44,10 @@ pub(crate) const UDP_OFFER: u8 = 9;
 /// The value of [`Heartbeat::support`] in a heartbeat over TCP whose sender accepts datagrams.
 pub(crate) const ACCEPTS_DATAGRAMS: u64 = 1;
 
+/// The size limit that marks a catch-up request as one for repair: its sender wants no checkpoint, and understands
+/// [`kind::DAMAGED`] and [`kind::DOUBTFUL`]. Earlier releases never send this limit, and round it up.
+pub(crate) const REPAIR_REQUEST_BYTES: u32 = 1;
+
 /// The version of all record layouts.
 pub(crate) const RECORD_VERSION: u16 = 8;
 
@@ -73,7 +77,11 @@ pub(crate) mod kind {
     pub(crate) const CAMPAIGN: u8 = 44;
     pub(crate) const NAMED: u8 = 45;
     pub(crate) const APPLIED: u8 = 46;
+    pub(crate) const DAMAGED: u8 = 60;
+    pub(crate) const DOUBTFUL: u8 = 61;
 }
+
+const _: () = assert!(*checkpoints::KINDS.end() < kind::DAMAGED);
 
 /// Bytes that are not a valid message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -303,6 +311,10 @@ pub(crate) enum Incoming {
     /// A group's apply state, for a lagging replica.
     State(ApplyState),
     Checkpoint(CheckpointMessage),
+    /// The record's body is the sender's damaged copy of this slot's batch.
+    Damaged(Slot),
+    /// The record holds a value for a repair, which the sender does not know to be chosen.
+    Doubtful,
     /// The sender's replica id in this group. It overrides the replica rules of the sender's hello.
     ReplicaId(u128),
     /// The chained checksum of the sender's apply state after a slot.
@@ -336,6 +348,12 @@ pub(crate) fn append_state(out: &mut Vec<u8>, uid: u128, state: &ApplyState) {
     let plain = plain_header(kind::STATE, uid, [state.slot.0, 0, 0, keep, 0, 0, 0]);
     let header = RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..plain };
     append_record(out, &header, &[&body]);
+}
+
+/// Appends a damaged copy of a slot's batch, in response to a [repair request](REPAIR_REQUEST_BYTES).
+pub(crate) fn append_damaged(out: &mut Vec<u8>, uid: u128, slot: Slot, body: &[u8]) {
+    let plain = plain_header(kind::DAMAGED, uid, [slot.0, 0, 0, 0, 0, 0, 0]);
+    append_record(out, &RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[body]), ..plain }, &[body]);
 }
 
 fn decode_state(slot: u64, body: &[u8]) -> Option<ApplyState> {
@@ -415,6 +433,8 @@ pub(crate) fn decode_record(
             let value = checked_value(owned())?;
             return Ok(Incoming::Vote(Vote::Report { ballot, attempt, slot, accepted, value }, 0));
         }
+        kind::DAMAGED => return Ok(Incoming::Damaged(Slot(a))),
+        kind::DOUBTFUL => return checked_value(owned()).map(|_| Incoming::Doubtful),
         kind::NAMED => return Ok(Incoming::ReplicaId(u128::from(c) << 64 | u128::from(a))),
         kind::APPLIED => {
             let chain = u32::try_from(c).map_err(|_| Malformed("the chained checksum"))?;

@@ -183,7 +183,14 @@ pub(crate) enum ReadPurpose {
     /// Live records of the oldest segment, for compaction.
     Compaction,
     /// The apply state at the start of a group's log, for a lagging replica.
-    BaseState { group: GroupIdx, peer: u16 },
+    /// With `or_newest`, the newest state stands in for an unusable record.
+    BaseState { group: GroupIdx, peer: u16, or_newest: bool },
+    /// A value that may not be chosen, for a peer's repair.
+    Doubtful { group: GroupIdx, peer: u16 },
+    /// Records that are only verified.
+    Scrub,
+    /// A damaged record, in case the fault was transient.
+    Reread { group: GroupIdx },
     /// One part of a large entry for a client. `response` still lacks the part's bytes.
     Part { group: GroupIdx, slot: Slot, response: ReplyV1, reply: ReplyTo<ReplyV1> },
 }
@@ -197,8 +204,10 @@ impl ReadPurpose {
             | Self::Reassembly { group, .. }
             | Self::Part { group, .. }
             | Self::Migration { group }
+            | Self::Reread { group }
+            | Self::Doubtful { group, .. }
             | Self::BaseState { group, .. } => Some(*group),
-            Self::Compaction | Self::Ahead { .. } => None,
+            Self::Compaction | Self::Scrub | Self::Ahead { .. } => None,
         }
     }
 }

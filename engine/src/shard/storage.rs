@@ -9,6 +9,7 @@
 //! - A vote is sent only after the frame with its record, and every earlier frame, is durable ([`frames`]).
 //! - A value leaves memory only after it is applied and can be read back ([`cache`]).
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
+//! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
 pub(crate) mod cache;
 pub(crate) mod compaction;
@@ -19,7 +20,9 @@ pub(crate) mod pins;
 pub(crate) mod read_ahead;
 pub(crate) mod records;
 pub(crate) mod recovery;
+pub(crate) mod repair;
 pub(crate) mod retention;
+mod scrub;
 pub(crate) mod space;
 pub(crate) mod spare_segments;
 pub(crate) mod steps;
@@ -43,7 +46,9 @@ use compaction::Compaction;
 use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
+use repair::Repairs;
 use retention::Retention;
+use scrub::Scrub;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
 use summaries::SummaryQueue;
@@ -69,6 +74,8 @@ pub(crate) struct Storage {
     formats: FormatGuard,
     trim_requests: Vec<TrimRequest>,
     disk_reads: DiskReads,
+    repairs: Repairs,
+    scrub: Scrub,
     /// The value cache may use its full size until this time.
     full_cache_until_ns: u64,
 }
@@ -84,6 +91,8 @@ impl Storage {
             retention,
             disk_ops: Vec::new(),
             disk_reads: DiskReads::default(),
+            repairs: Repairs::default(),
+            scrub: Scrub::default(),
             cached: VecDeque::new(),
             full_cache_until_ns: 0,
             space: SpaceUsage::default(),
@@ -104,6 +113,7 @@ impl Storage {
     /// Removes every reference to a group's records. They stay in their segments until those are reclaimed.
     pub(crate) fn forget_records(&mut self, idx: GroupIdx, uid: u128) {
         self.compaction.remove_group(idx);
+        self.repairs.remove_group(idx);
         self.cached.iter_mut().for_each(|values| values.retain(|(other, _)| *other != idx));
         self.frames.remove_group(idx);
         self.index.remove(uid);
@@ -177,7 +187,8 @@ impl Storage {
         self.writer.open_generation().is_none()
             || self.writer.out_of_space().is_some()
             || !self.frames.is_idle()
-            || !self.disk_reads.in_flight.is_empty()
+            || self.disk_reads.in_flight.len() > usize::from(self.scrub.is_reading())
+            || self.repairs.is_busy()
             || !self.trim_requests.is_empty()
             || self.wal_end.votes_from_ns.is_some()
             || self.compaction.is_active()
@@ -187,5 +198,6 @@ impl Storage {
     pub(crate) fn abandon(&mut self) {
         self.disk_reads.in_flight.clear();
         self.disk_reads.ahead.clear();
+        self.repairs.waiting.clear();
     }
 }

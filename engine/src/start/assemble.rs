@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot};
-use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover};
+use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover, salvage};
 use synod_wal::writer::{Writer, WriterConfig};
 
 use crate::api::groups::directory_group;
@@ -26,6 +26,7 @@ use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::leadership::elections::early_tries;
 use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::Recoverer;
+use crate::shard::storage::recovery::salvage::Salvager;
 use crate::shard::writes::admission::Admission;
 use crate::shard::writes::sessions::Expiry;
 use crate::shard::{Shard, ShardParts};
@@ -107,6 +108,44 @@ fn restore(
     Ok((newest, restored))
 }
 
+/// Replays a shard's WAL. A damaged one is read again, past the damage, and returned with its salvager.
+fn replay(
+    config: &Config,
+    place: &ShardSpec,
+    source: &mut dyn SegmentSource,
+    name: impl Fn(u128) -> String,
+) -> Result<(Recoverer, Option<Salvager>, Recovery), AssembleError> {
+    let expect = Expect { shard: place.shard as u32, incarnation: place.log, segment_bytes: place.segment_bytes };
+    let mut recoverer = Recoverer::default();
+    let recovered = recover(source, expect, &mut |place, sequence, header, body| {
+        recoverer.record_in(sequence, place, header, body);
+    });
+    let damage = match recovered {
+        Ok(recovery) => return Ok((recoverer, None, recovery)),
+        Err(error @ RecoverError::Damaged { uid: Some(uid), .. }) => format!("{error} (a record of {})", name(uid)),
+        Err(error @ RecoverError::Damaged { .. }) => error.to_string(),
+        Err(error) => return Err(AssembleError::Refused(error.to_string())),
+    };
+    if is(Bug::DamageCostsTheVote) {
+        return Err(AssembleError::Damaged(damage));
+    }
+    let mut salvager = Salvager::default();
+    recoverer = Recoverer::default();
+    let recovery = salvage(source, expect, &mut |found| salvager.take(found, &mut recoverer))
+        .map_err(|error| AssembleError::Refused(error.to_string()))?;
+    let migrated = migrated_dynamic_groups(&place.moved, config.shard_map(), place.shard);
+    let groups = place.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(of, slot, _)| (of.group, slot)));
+    salvager
+        .check_votes(&recoverer, (config, place.shard), groups.collect(), |id| place.placement.away(id).is_some())
+        .map_err(|loss| {
+            AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
+        })?;
+    salvager.collect_strays(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
+    let files: Vec<String> = salvager.segments().iter().map(|generation| source.name(*generation)).collect();
+    tracing::error!(first = damage, ?files, "found damaged WAL records: no vote is lost, so they are being repaired");
+    Ok((recoverer, Some(salvager), recovery))
+}
+
 /// Recovers a shard's WAL and builds its groups. The recovered data may not be durable yet: sync it before the shard
 /// starts.
 ///
@@ -119,8 +158,6 @@ pub(crate) fn assemble(
     store: &mut Store,
     machines: Option<&MachineFactory>,
 ) -> Result<(Shard, Recovery), AssembleError> {
-    let mut recoverer = Recoverer::default();
-    let expect = Expect { shard: place.shard as u32, incarnation: place.log, segment_bytes: place.segment_bytes };
     let shard_map = config.shard_map();
     let name = |uid: u128| {
         place
@@ -129,16 +166,7 @@ pub(crate) fn assemble(
             .find(|id| config.group_uid(**id) == uid)
             .map_or("an unknown group".into(), |id| format!("group {id}"))
     };
-    let recovery = recover(source, expect, &mut |place, sequence, header, body| {
-        recoverer.record_in(sequence, place, header, body);
-    })
-    .map_err(|error| match &error {
-        RecoverError::Damaged { uid: Some(uid), .. } => {
-            AssembleError::Damaged(format!("{error} (a record of {})", name(*uid)))
-        }
-        RecoverError::Damaged { uid: None, .. } => AssembleError::Damaged(error.to_string()),
-        _ => AssembleError::Refused(error.to_string()),
-    })?;
+    let (mut recoverer, mut salvager, recovery) = replay(config, place, source, name)?;
     if let Some((record, uid)) = recoverer.malformed {
         return Err(AssembleError::Refused(format!(
             "{} holds a record of {} at offset {} that this version cannot read: run the version that wrote it, or \
@@ -153,7 +181,8 @@ pub(crate) fn assemble(
     // A witness runs no state machines.
     let factory = machines.filter(|_| !config.is_witness(config.node)).cloned();
     let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
-    let mut groups = Vec::new();
+    let (mut groups, mut damage) = (Vec::new(), Vec::new());
+    let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
     let absent = recoverer.absent(config);
     let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupIds { id, uid, home } = names;
@@ -169,8 +198,12 @@ pub(crate) fn assemble(
             }
             return Ok(CatalogState::default());
         }
-        let (state, recovered) =
+        let (state, mut recovered) =
             recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
+        if let Some(salvager) = &mut salvager {
+            let wal = (oldest_generation, config.is_witness(config.node));
+            damage.push((uid, salvager.finish(uid, &mut recovered, &mut recoverer.index, wal)));
+        }
         let directory = recovered.apply.catalog.clone();
         let replica = maker.replica(replica_in(maker.replica_id(uid, home), stay), genesis, state);
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
@@ -268,6 +301,9 @@ pub(crate) fn assemble(
         migrated: &place.moved,
     });
     shard.set_checkpoint_damage(store.take_startup_damage());
+    if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
+        shard.begin_repairs(*generation, damage);
+    }
     for (first_shard, genesis) in &place.initial_members {
         shard.set_initial_members(*first_shard, genesis);
     }

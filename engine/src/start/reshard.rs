@@ -339,8 +339,8 @@ impl<'a> Resharding<'a> {
 
 fn damaged(what: &str, shards: usize) -> String {
     format!(
-        "{what}. Start the node with `shards = {shards}` first: this WAL is then replaced by an empty one, and the \
-         other nodes make its replicas voters again"
+        "{what}. Start the node with `shards = {shards}` first, and let it run until `synod wal verify` succeeds: it \
+         repairs this WAL from the other nodes, or replaces it"
     )
 }
 

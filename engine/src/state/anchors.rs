@@ -77,6 +77,10 @@ impl Anchors {
         self.0.retain(|of| of.location.generation > generation);
     }
 
+    pub(crate) fn retain(&mut self, keeps: impl FnMut(&Anchor) -> bool) {
+        self.0.retain(keeps);
+    }
+
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

@@ -1,9 +1,12 @@
 //! Maps the slots of a group that took effect to the index of their first entry.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 
 use synod_core::Slot;
+
+/// The arguments of [`Indexes::push`].
+pub(crate) type IndexRun = (Slot, u64, u64);
 
 /// (slot, index of its first entry), in order. A large entry is listed under the slot of its first part.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -46,6 +49,14 @@ impl Indexes {
         while self.large.first_key_value().is_some_and(|(of, _)| *of <= slot) {
             self.large.pop_first();
         }
+    }
+
+    /// Replaces the entries that begin in these slots. None of the replaced entries is large.
+    pub(crate) fn replace(&mut self, slots: RangeInclusive<Slot>, runs: impl IntoIterator<Item = IndexRun>) {
+        let mut later = self.firsts.split_off(self.partition_point(|(slot, _)| slot <= slots.end()));
+        self.firsts.truncate(self.partition_point(|(slot, _)| slot < slots.start()));
+        runs.into_iter().for_each(|(slot, slots, first_index)| self.push(slot, slots, first_index));
+        self.firsts.append(&mut later);
     }
 
     pub(crate) fn clear(&mut self) {

@@ -41,6 +41,10 @@ impl World {
     /// Checks the first index of each group on a shard against the retention guarantee.
     pub(super) fn check_retention(&self, node: usize, shard: usize) -> Result<(), String> {
         let Some(promise) = self.plan.promise().filter(|_| !self.plan.is_witness(node)) else { return Ok(()) };
+        if self.nodes[node].logs[shard].is_rotten {
+            // The start of a log may await repair.
+            return Ok(());
+        }
         for group in (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard) {
             let Some(info) = self.shard(node, group).and_then(|shard| shard.info(group)) else { continue };
             let window_from = match promise {

@@ -11,7 +11,7 @@ use synod::simulation::{SimFiles, SimPlace};
 use synod_core::ReplicaId;
 use synod_core::planted::{Bug, is};
 use synod_wal::recover::RecoverError;
-use synod_wal::{Expect, PAGE_BYTES, recover};
+use synod_wal::{Expect, PAGE_BYTES, recover, salvage};
 
 use super::plan::{MS, around};
 use super::world::{Event, World};
@@ -27,7 +27,7 @@ const NOTICED_NS: u64 = 2500 * MS;
 /// The fault that was injected into a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Corruption {
-    /// Corrupt: recovery must reject the WAL.
+    /// Corrupt: recovery must reject the WAL, or restore all its votes.
     Damaged,
     /// Rolled back: the WAL ends with this frame, although later frames were durable.
     EndsAt(u64),
@@ -39,6 +39,8 @@ pub(super) enum Corruption {
 #[derive(Clone, Default)]
 pub(super) struct LogState {
     pub(super) corruption: Option<Corruption>,
+    /// The WAL votes, but has damaged records that must be repaired.
+    pub(super) is_rotten: bool,
     /// The deadline for detecting the rollback, once a process has started with this WAL.
     notice_by_ns: Option<u64>,
     /// The shard does not know the groups' initial members.
@@ -84,7 +86,7 @@ impl World {
         }
     }
 
-    fn expect(&self, node: usize, shard: usize) -> Expect {
+    pub(super) fn expect(&self, node: usize, shard: usize) -> Expect {
         let incarnation = self.nodes[node].replicas[shard];
         Expect { shard: shard as u32, incarnation, segment_bytes: self.plan.segment_bytes }
     }
@@ -92,7 +94,10 @@ impl World {
     // ---- injection ----
 
     /// Whether the fault budget allows this node to lose a WAL now.
-    fn may_lose(&self, node: usize) -> bool {
+    fn may_lose(&mut self, node: usize) -> bool {
+        if !self.rotten_nodes().is_empty() {
+            return false;
+        }
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
         let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.corruption.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
@@ -103,11 +108,12 @@ impl World {
             && (1..=self.plan.groups).all(group_survives)
     }
 
-    /// How many nodes lack a vote in some group. Counts all nodes if a checkpoint was lost or a membership change is
-    /// undecided.
+    /// How many nodes lack a vote in some group. Counts all nodes if a checkpoint was lost, a WAL awaits repair
+    /// or a membership change is undecided.
     pub(super) fn without_votes(&self) -> usize {
         let votes = |node: usize| (1..=self.plan.groups).map(move |group| self.observer.vote(node, group));
         if self.lost.checkpoint
+            || self.nodes.iter().flat_map(|node| &node.logs).any(|log| log.is_rotten)
             || !self.members.is_quiet()
             || (0..self.plan.nodes).any(|node| votes(node).any(|(_, works)| !works))
         {
@@ -151,6 +157,9 @@ impl World {
             return;
         }
         self.lost.log = true;
+        if self.dice.below(2) == 0 {
+            return self.rot_everywhere();
+        }
         let power = self.dice.below(2) == 0;
         self.crash(node, power);
         self.start_later(node);
@@ -243,7 +252,12 @@ impl World {
         let corruption = match recover(&mut disk.clone(), self.expect(node, shard), &mut |_, _, _, _| ()) {
             Ok(found) if self.nodes[node].acknowledged[shard] < found.next_sequence => None,
             Ok(found) => Some(Corruption::EndsAt(found.next_sequence - 1)),
-            Err(RecoverError::Damaged { .. }) => Some(Corruption::Damaged),
+            Err(RecoverError::Damaged { .. }) => {
+                let found = salvage(&mut disk.clone(), self.expect(node, shard), &mut |_| ()).ok();
+                let end =
+                    found.map(|found| found.durable_through).filter(|end| *end < self.nodes[node].acknowledged[shard]);
+                Some(end.map_or(Corruption::Damaged, Corruption::EndsAt))
+            }
             // The node must report this error itself.
             Err(_) => None,
         };
@@ -338,6 +352,10 @@ impl World {
         let log = &mut self.nodes[node].logs[shard];
         match log.corruption {
             Some(Corruption::Gone) => log.corruption = None,
+            Some(Corruption::Damaged) => {
+                (log.corruption, log.is_rotten) = (None, true);
+                return false;
+            }
             Some(corruption) => {
                 assert_eq!(corruption, Corruption::EndsAt(last), "node {} starts with a damaged log", node + 1);
                 log.notice_by_ns = Some(by_ns);
@@ -357,8 +375,10 @@ impl World {
         }
     }
 
-    /// Replaces all corrupted WALs that have not been detected yet.
+    /// Replaces all corrupted WALs that have not been detected yet, and restarts the nodes with rot: only a start finds
+    /// damage in records that nothing reads any more.
     pub(super) fn replace_corrupted_logs(&mut self) {
+        self.rotten_nodes().into_iter().for_each(|node| self.crash(node, false));
         for node in 0..self.plan.nodes {
             for shard in 0..self.plan.shards_of(node) {
                 if self.nodes[node].logs[shard].corruption.is_some() {

@@ -6,7 +6,7 @@ use synod::GroupId;
 use synod::simulation::{NoShard, SimShard, SimStoreOp, configuration_of, configurations, votes};
 use synod_core::planted::{Bug, is};
 use synod_wal::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use synod_wal::{DiskDone, DiskOp, Expect, Verdict, WriteData, recover};
+use synod_wal::{DiskDone, DiskOp, Expect, Salvaged, Verdict, WriteData, salvage};
 
 use super::plan::{MS, S, US, around, pick};
 use super::world::{Event, Process, World};
@@ -245,8 +245,10 @@ impl World {
         let acknowledged = state.acknowledged[shard];
         let (mut late, mut proposed) = (Vec::new(), Vec::new());
         if acknowledged < last {
-            recover(&mut state.disks[shard], expect, &mut |_, sequence, header, body| {
-                if sequence > acknowledged {
+            salvage(&mut state.disks[shard], expect, &mut |found| {
+                if let Salvaged::Record { sequence, header, body, .. } = found
+                    && sequence > acknowledged
+                {
                     proposed.extend(configuration_of(header, body));
                     late.extend(synod::simulation::vote_of(header, body));
                 }

@@ -194,6 +194,7 @@ impl World {
             config.checkpoint_entries = plan.checkpoint_entries;
             config.hold_entries = plan.hold_entries;
             config.learn_mib_per_second = plan.learn_mib;
+            config.scrub_mib_per_second = if plan.rot_ns > 0 { 16 } else { 1 };
             if plan.wal_mib_max > 0 {
                 config.wal_mib_max = plan.wal_mib_max;
             }
@@ -364,6 +365,12 @@ impl World {
             if self.now_ns > end {
                 return Err(format!("the replicas of group {group} do not converge: {}", self.describe(group)));
             }
+        }
+        while let Some(node) = self.rotten_nodes().first() {
+            if self.now_ns > end {
+                return Err(format!("the WAL of node {} stays damaged: {}", node + 1, self.describe(1)));
+            }
+            self.run_for(S)?;
         }
         self.settle_groups(end)?;
         while let Err(why) = self.shards_agree() {

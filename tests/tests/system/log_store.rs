@@ -172,8 +172,8 @@ fn a_store_that_is_empty_or_holds_garbage_starts_no_node() {
     }
     let whole: Arc<std::sync::Mutex<Vec<_>>> = Arc::default();
     store.spoil(|segments| whole.lock().unwrap().push(segments.clone()));
-    // The first frame after the header.
-    store.spoil(|segments| segments.values_mut().next().unwrap()[4096..4200].fill(0xa5));
+    // Any vote after the first frame may be lost.
+    store.spoil(|segments| segments.values_mut().next().unwrap().truncate(8192));
     let reason = refused(Some(store.clone()));
     assert!(reason.contains("damaged") && reason.contains("log in memory"), "{reason}");
     store.spoil(|segments| segments.values_mut().for_each(|file| file.fill(0xa5)));

@@ -1,6 +1,5 @@
-//! Damaged, truncated, missing and foreign WAL files. A node that may have lost acknowledged entries, and cannot regain
-//! its vote from other nodes, refuses to start. It names the file, the offset and the affected groups, and changes
-//! nothing.
+//! Damaged, truncated, missing and foreign WAL files on a node that has no peer to repair them from. The node names the
+//! file and keeps it. If it may have lost a vote, it refuses to start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,14 +55,16 @@ fn a_damaged_segment_is_named() {
     cluster.stop(1);
     // Groups 1 and 3 share a shard; the bit is one of group 3.
     let (segment, bytes, at) = find_in_segments(&cluster.node_dir(1).join("shard-1"), &line(3, 3));
-    let file = cluster.config_file(1);
     let mut flipped = bytes.clone();
     flipped[at] ^= 1;
     fs::write(&segment, &flipped).unwrap();
     // The frame may begin some pages before its lines.
     let page = at / 4096 * 4096;
-    check_refused(&file, &["shard 1", name(&segment), "group 3", &format!("damaged at byte {page}")]);
-    assert!(fs::read(&segment).unwrap() == flipped, "nothing was changed");
+    cluster.serve(1);
+    cluster.wait_log(1, &format!("{} is damaged at byte {page}", name(&segment)));
+    cluster.check_tails(1, &one);
+    cluster.stop(1);
+    assert!(fs::read(&segment).unwrap()[4096..=at] == flipped[4096..=at], "the damaged record is kept");
 
     // With the bit restored, nothing is lost.
     fs::write(&segment, &bytes).unwrap();
@@ -75,7 +76,9 @@ fn a_damaged_segment_is_named() {
     // By now there is a later segment, which records how far this one went: it must not end earlier.
     cluster.stop(1);
     fs::write(&segment, &bytes[..at]).unwrap();
-    check_refused(&file, &[name(&segment), "cut short", &format!("byte {at}")]);
+    cluster.serve(1);
+    cluster.wait_log(1, name(&segment));
+    cluster.stop(1);
     fs::write(&segment, &bytes).unwrap();
     cluster.serve(1);
     cluster.wait_leaders();
@@ -130,7 +133,12 @@ fn a_directory_whose_files_are_gone_is_no_new_node() {
 
 #[test]
 fn a_segment_missing_in_the_middle_is_named() {
-    check_lost(|dir| fs::remove_file(&segments(&dir.join("shard-0"))[1]).unwrap(), &["missing"]);
+    let (mut cluster, _) = run_several_times();
+    fs::remove_file(&segments(&cluster.node_dir(1).join("shard-0"))[1]).unwrap();
+    cluster.serve(1);
+    cluster.wait_log(1, "segments 2 to 2 are missing");
+    let tail = cluster.run("tail --group 1 --from 5");
+    assert!(!tail.status.success() && tail.stderr.contains("index 5 in group 1 is damaged"), "{}", tail.stderr);
 }
 
 /// This looks just like a log that was trimmed, since each segment begins with a summary of everything before it. So votes,

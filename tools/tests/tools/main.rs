@@ -33,6 +33,7 @@ mod released;
 mod repair;
 mod resources;
 mod rolling_restart;
+mod rot;
 mod seccomp;
 mod shards;
 mod start;

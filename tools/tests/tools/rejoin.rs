@@ -18,14 +18,12 @@ fn append_lines(cluster: &TestCluster, group: u64, numbers: std::ops::Range<u64>
     all
 }
 
-/// Flips a bit in the first segment that holds these bytes.
-fn flip(shard: &Path, wanted: &[u8]) {
-    for entry in fs::read_dir(shard).unwrap().map(Result::unwrap) {
-        let mut bytes = fs::read(entry.path()).unwrap();
+/// Truncates the segment that holds these bytes, so that any later vote may be lost.
+fn cut(shard: &Path, wanted: &[u8]) {
+    for entry in fs::read_dir(shard).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_file()) {
+        let bytes = fs::read(entry.path()).unwrap();
         if let Some(at) = bytes.windows(wanted.len()).position(|window| window == wanted) {
-            bytes[at] ^= 1;
-            fs::write(entry.path(), bytes).unwrap();
-            return;
+            return fs::write(entry.path(), &bytes[..at]).unwrap();
         }
     }
     panic!("{} is in no segment", wanted.escape_ascii());
@@ -59,7 +57,7 @@ fn a_damaged_log_comes_back_as_a_new_replica() {
     cluster.check_tails(1, &all);
     cluster.stop(3);
     all.extend(append_lines(&cluster, 1, 10..15));
-    flip(&cluster.node_dir(3).join("shard-0"), b"this is the line number 4\n");
+    cut(&cluster.node_dir(3).join("shard-0"), b"this is the line number 4\n");
     cluster.serve(3);
     cluster.wait_log(3, "this log must not be voted with again");
     check_votes(&mut cluster, 3, 2, all);
@@ -130,7 +128,7 @@ fn with_a_guest(group: u64) -> (TestCluster, Vec<u8>) {
 fn check_guest_in_a_damaged_log(group: u64) {
     let (mut cluster, all) = with_a_guest(group);
     cluster.stop(3);
-    flip(&cluster.node_dir(3).join("shard-0"), b"this is the line number 12\n");
+    cut(&cluster.node_dir(3).join("shard-0"), b"this is the line number 12\n");
     cluster.serve(3);
     cluster.wait_log(3, "this log must not be voted with again");
     let mut all = check_votes_in(&mut cluster, &[2, group], (3, 2), all);
@@ -178,7 +176,7 @@ fn a_guest_whose_directory_is_damaged_stays() {
     cluster.check_tails(7, &of_seven);
     cluster.stop(3);
     // Group 7 is in the directory's log.
-    flip(&cluster.node_dir(3).join("shard-1"), b"this is the line number 22\n");
+    cut(&cluster.node_dir(3).join("shard-1"), b"this is the line number 22\n");
     cluster.serve(3);
     cluster.wait_log(3, "this log must not be voted with again");
     for group in [1, 7] {

@@ -94,10 +94,10 @@ fn a_damaged_log_is_not_copied() {
     set_shards(&cluster, 3, 1);
     cluster.serve_until_it_stops(3, "Start the node with `shards = 2` first");
     assert_eq!(logs(&cluster.node_dir(3)), before);
-    // There the log is started anew and gets its vote back; after that its number of shards can be changed again.
+    // There the log is repaired; after that its number of shards can be changed again.
     set_shards(&cluster, 3, 2);
     cluster.serve(3);
-    cluster.wait_log(3, "membership changed");
+    crate::rot::wait_intact(&cluster);
     for node in 1..=3 {
         cluster.stop(node);
         set_shards(&cluster, node, 1);

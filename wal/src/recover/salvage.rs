@@ -6,12 +6,15 @@
 //!   suffice: a stale sector of a recycled file, or a payload, can hold valid records that were never written here.
 //! - The torn tail is cut where [`recover`](super::recover) would cut it.
 
+use std::ops::Range;
+
 use super::files::{Files, PAGE};
 use super::{Expect, RecoverError, Recovery, SegmentInfo, SegmentSource, Verdict, check_owner};
+use crate::PAGE_BYTES;
 use crate::checksum::crc32c_append;
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, check_frame};
 use crate::ops::RecordPlace;
-use crate::record::{RECORD_HEADER_BYTES, RecordHeader};
+use crate::record::{RECORD_ALIGN, RECORD_HEADER_BYTES, RecordHeader, Records};
 use crate::segment::{End, SegmentError, SegmentHeader, wal_tag};
 
 /// A finding of [`salvage`].
@@ -104,6 +107,32 @@ pub fn salvage(
         recovery.end_at(End { generation, sequence, offset, crc });
     }
     Ok(recovery)
+}
+
+/// Visits the *strays* in a range of a segment that [`salvage`] has reported as a gap: records that pass their own
+/// checksums. Nothing proves that they were written there, so the caller must verify them by other means.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn find_strays(
+    source: &mut dyn SegmentSource,
+    generation: u64,
+    gap: Range<u64>,
+    visit: &mut dyn FnMut(RecordPlace, &RecordHeader, &[u8]),
+) -> Result<(), RecoverError> {
+    let mut files = Files::new(source, 0);
+    let (mut offset, end) = (gap.start, gap.end.min(files.len(generation)?));
+    while offset < end {
+        let (page, start) = (offset / PAGE * PAGE, (offset % PAGE) as usize);
+        let header = RecordHeader::decode(&files.bytes(generation, page, 2 * PAGE_BYTES)?[start..]);
+        let bytes = header.map_or(RECORD_ALIGN, |header| header.record_bytes());
+        let pages = files.bytes(generation, page, (start + bytes).next_multiple_of(PAGE_BYTES))?;
+        if let Some(Ok((header, body, _))) = Records::new(&pages[start..][..bytes]).next() {
+            visit(RecordPlace { generation, offset, bytes: bytes as u32 }, &header, body);
+        }
+        offset += bytes as u64;
+    }
+    Ok(())
 }
 
 /// A live segment's generation, and its header unless that is damaged.

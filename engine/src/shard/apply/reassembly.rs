@@ -25,7 +25,7 @@ use crate::state::payload::PART;
 pub(crate) struct ReassemblyJob {
     pub(super) number: u64,
     pub(super) group: GroupIdx,
-    index: u64,
+    pub(super) index: u64,
     first: Slot,
     last: Slot,
     /// The slot of the large entry's next part.

@@ -35,6 +35,9 @@ impl Applier {
             return;
         }
         let group = &mut groups[idx];
+        if storage.repair_of_entry(idx, group.delivery.machine_next, group).is_some() {
+            return group.retention.suspend_replay();
+        }
         if group.delivery.machine_next < group.first_index() {
             let (id, next, first) = (group.ids.id, group.delivery.machine_next, group.first_index());
             if group.checkpoints.supported && !peers.is_empty() {

@@ -15,6 +15,7 @@ use crate::shard::catch_up::divergence::record_checksum;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::storage::records::split_value_record;
+use crate::shard::storage::repair::is_damage;
 use crate::state::apply::Effect;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -160,9 +161,7 @@ impl Shard {
                     applier.on_reassembled(job, cx, groups, clients, peers, storage);
                 }
                 ReassemblyStep::Trimmed => self.abort_reassembly(job, None),
-                ReassemblyStep::Missing => {
-                    self.abort_reassembly(job, Some("a part of a large entry is missing from the WAL index".into()))
-                }
+                ReassemblyStep::Missing => self.restart_reassembly(job),
             }
             if self.cx.has_failed() {
                 return;
@@ -178,6 +177,10 @@ impl Shard {
         let job = &mut self.applier.reassembly.jobs[position];
         assert!(job.reading);
         job.reading = false;
+        if result.iter().any(|record| record.as_ref().is_err_and(is_damage)) {
+            // The next step finds the damaged part missing from the WAL index.
+            return;
+        }
         for record in result {
             let part = record.map_err(|error| error.to_string()).and_then(|record| {
                 part_payload(&record, job.next)
@@ -194,6 +197,17 @@ impl Shard {
                     return self.abort_reassembly(job, Some(reason));
                 }
             }
+        }
+    }
+
+    /// Returns a large entry with a damaged part to its consumer, which waits for the repair and then starts over.
+    fn restart_reassembly(&mut self, job: ReassemblyJob) {
+        if self.storage.repair_of_entry(job.group, job.index, &self.groups[job.group]).is_none() {
+            return self.abort_reassembly(job, Some("a part of a large entry is missing from the WAL index".into()));
+        }
+        match job.consumer {
+            ReassemblyConsumer::Machine => self.abort_reassembly(job, None),
+            ReassemblyConsumer::Reader(request) => self.read_at(job.group, request),
         }
     }
 
@@ -234,6 +248,7 @@ impl Shard {
         for (record, (slot, first)) in result.into_iter().zip(slots) {
             let record = match record {
                 Ok(record) => record,
+                Err(error) if is_damage(&error) => break,
                 Err(error) => return self.cx.fail(format!("group {id} cannot be replayed: {error}")),
             };
             let (_, body) = split_value_record(&record).expect("the index points at values");

@@ -276,7 +276,8 @@ impl CatchUp {
             for group in groups.iter().filter(|group| group.checkpoints.needs_fetch) {
                 let sources = sources(group, peers);
                 if let Some(turn) = transfers.want_turn.checked_rem(sources.len()) {
-                    let index = group.first_index() - 1;
+                    // The state machine's next entry is trimmed, or damaged.
+                    let index = (group.first_index() - 1).max(group.delivery.machine_next());
                     send_checkpoint(group, sources[turn], &CheckpointMessage::Want { index }, peers);
                 }
             }

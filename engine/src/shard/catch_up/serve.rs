@@ -112,18 +112,27 @@ pub(super) fn send_state(
         .anchor_at(group.retention.reclaimed_to())
         .filter(|anchor| retains_entries && anchor.sequence <= storage.writer().durable_through());
     match log_start {
-        Some(anchor) => storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer }),
+        Some(anchor) => {
+            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: true })
+        }
         None => send_newest_state(group, peer, peers),
     }
 }
 
 /// Completes [`send_state`] with the record read from the WAL.
-pub(crate) fn on_base_state_read(group: &Group, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>, peers: &mut Peers) {
+pub(crate) fn on_base_state_read(
+    group: &Group,
+    peer: u16,
+    or_newest: bool,
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    peers: &mut Peers,
+) {
     let record = result.into_iter().next().and_then(Result::ok);
     let state = record.as_deref().and_then(split_record).and_then(|(header, body)| base_of(&header, body));
     match state {
         Some((state, true)) => push_state(group, peer, &state, peers),
-        _ => send_newest_state(group, peer, peers),
+        _ if or_newest => send_newest_state(group, peer, peers),
+        _ => {}
     }
 }
 

@@ -384,7 +384,10 @@ impl Shard {
             self.storage.enable_full_cache(&self.cx);
         }
         let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
-        extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
+        let is_for_repair = bytes == wire::REPAIR_REQUEST_BYTES as usize;
+        if !is_for_repair {
+            extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
+        }
         let group = &self.groups[idx];
         let log = group.replica.log();
         if from <= log.floor() {
@@ -396,7 +399,12 @@ impl Shard {
                 .map(|(_, (_, location))| location.record())
                 .collect();
             if locations.is_empty() {
-                return self.offer_checkpoint_or_state(idx, peer, from.0);
+                if is_for_repair {
+                    self.decline_repair(idx, peer, from);
+                } else if !self.withholds_damaged_slot(idx, peer, from) {
+                    self.offer_checkpoint_or_state(idx, peer, from.0);
+                }
+                return;
             }
             mark(Mark::LearnFromLog);
             self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer });

@@ -56,7 +56,10 @@ impl Reads {
                 }
                 ReadPurpose::Learn { .. } | ReadPurpose::StateMachine { .. } | ReadPurpose::Reassembly { .. } => {}
                 ReadPurpose::Migration { .. } | ReadPurpose::BaseState { .. } | ReadPurpose::Compaction => {}
-                ReadPurpose::Ahead { .. } => {}
+                ReadPurpose::Ahead { .. }
+                | ReadPurpose::Scrub
+                | ReadPurpose::Reread { .. }
+                | ReadPurpose::Doubtful { .. } => {}
             }
         }
         for request in requests.into_iter().chain(waiters) {

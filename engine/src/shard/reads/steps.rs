@@ -49,6 +49,17 @@ impl Shard {
             let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
             return self.clients.send_response(reply, response(payload.with_body(<[u8]>::to_vec)), &mut self.cx);
         }
+        if let Some(repair) = self.storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
+            return match repair.read_error(group, index) {
+                Some(error) => self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx),
+                None => self.storage.await_repair(ReadPurpose::Part {
+                    group: idx,
+                    slot,
+                    response: response(Vec::new()),
+                    reply,
+                }),
+            };
+        }
         match self.storage.index().get(group.ids.uid, slot.0) {
             Some(location) => {
                 let purpose = ReadPurpose::Part { group: idx, slot, response: response(Vec::new()), reply };
@@ -252,7 +263,7 @@ impl Shard {
         self.read_at(idx, request);
     }
 
-    fn read_at(&mut self, idx: GroupIdx, request: ReadRequest) {
+    pub(crate) fn read_at(&mut self, idx: GroupIdx, request: ReadRequest) {
         let Self { cx, groups, clients, peers, storage, applier, reads, .. } = self;
         storage.enable_full_cache(cx);
         let group = &mut groups[idx];
@@ -274,6 +285,21 @@ impl Shard {
                 clients.send_response(request.reply, Ok(empty), cx);
             }
             return;
+        }
+        if let Some(repair) = storage.repair_of_entry(idx, request.from_index, group) {
+            let error = match repair.read_error(group, request.from_index) {
+                Some(error) => error,
+                None if cx.stopping => ReadError::Stopping,
+                None if group.frozen => ReadError::Moving,
+                None if reads.tailing.waiters >= LOG_READS_MAX => ReadError::Overloaded,
+                None => {
+                    // A waiting read that has timed out is retried on every tick.
+                    reads.tailing.waiters += 1;
+                    group.reads.waiters.push(ReadRequest { wait_until_ns: 0, ..request });
+                    return reads.tailing.waiting.push(idx);
+                }
+            };
+            return clients.send_response(request.reply, Err(error), cx);
         }
         let first_index = group.first_index();
         if request.from_index < first_index {

@@ -299,6 +299,7 @@ fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
     let replays = is_applying && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
     group.replica.lag() > LAG_MAX
         || replays
+        || group.retention.replay_awaits_repair()
         || checkpoints.restoring
         || checkpoints.needs_fetch
         || checkpoints.is_fetching()

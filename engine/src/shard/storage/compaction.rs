@@ -110,6 +110,11 @@ impl Compaction {
         self.credit = (self.credit + bytes as i64).min(live as i64);
     }
 
+    /// Allows a retry at once.
+    pub(super) fn end_pause(&mut self) {
+        self.resume_ns = 0;
+    }
+
     /// Drops the pending copies of a removed group.
     pub(super) fn remove_group(&mut self, idx: GroupIdx) {
         self.queue.retain(|plan| plan.idx != idx);
@@ -119,7 +124,7 @@ impl Compaction {
 
 impl Group {
     /// The index of the first entry that took effect with the Paxos value in a slot; 0 when none did.
-    fn index_at(&self, slot: Slot) -> u64 {
+    pub(super) fn index_at(&self, slot: Slot) -> u64 {
         let after = self.indexes.partition_point(|(first, _)| *first <= slot);
         let found = after.checked_sub(1).map(|position| self.indexes[position]);
         found.filter(|(first, _)| first.0 + self.indexes.slots(*first) - 1 == slot.0).map_or(0, |(_, index)| index)
@@ -211,6 +216,7 @@ impl Storage {
             .any(|plan| plan.base.0 > groups[plan.idx].retention.reclaimed_to && self.has_trim_request(plan.idx));
         fits && (is_cheap
             || is_awaited
+            || self.is_purging_damage()
             || (is_full || self.is_trim_requested(oldest.generation, groups))
                 && self.compaction_frees(window, cx, groups))
     }
@@ -245,7 +251,7 @@ impl Storage {
                 TrackedRecord::Base { slot, next_index, written } => {
                     group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
                 }
-                TrackedRecord::State { .. } => unreachable!("compaction writes no summaries"),
+                TrackedRecord::State { .. } | TrackedRecord::Replacement { .. } => unreachable!("these are no copies"),
             }
         }
         for (idx, uid, to) in batch.completed {
@@ -285,7 +291,7 @@ impl Storage {
                 let slot = plan.next;
                 plan.next = slot.next();
                 let Some(location) = self.index.get(uid, slot.0) else {
-                    let reason = format!("slot {slot} is missing from the WAL index");
+                    let reason = format!("slot {slot} is damaged, or missing from the WAL index");
                     return self.fail_compaction(idx, &reason, cx, groups);
                 };
                 if slot > group.retention.copied_to || location.generation <= generation {
@@ -412,6 +418,7 @@ impl Storage {
                 retention.anchors.insert(Anchor { slot, next_index, written: records.written, location, sequence });
                 self.retention.last_scan.last_summary_frame = sequence;
             }
+            TrackedRecord::Replacement { slot } => self.repairs.on_submitted(idx, slot, location, sequence),
             TrackedRecord::Base { .. } | TrackedRecord::Copy { .. } => {
                 self.compaction.pending_locations.push((idx, tracked, location, sequence));
             }

@@ -3,11 +3,14 @@
 use std::collections::HashMap;
 
 use synod_core::Slot;
-use synod_wal::ops::{DiskOp, RecordPlace};
+use synod_wal::ops::{DiskError, DiskOp, RecordPlace};
 
 use super::Storage;
 use super::read_ahead::ReadAhead;
+use super::repair::is_damage;
+use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
@@ -15,6 +18,8 @@ use crate::state::group_idx::GroupIdx;
 pub(super) struct DiskReads {
     /// Disk reads in flight, by request id.
     pub(super) in_flight: HashMap<u64, ReadPurpose>,
+    /// The locations that each of those reads asked for.
+    locations: HashMap<u64, Vec<RecordPlace>>,
     /// The id of the last disk read.
     pub(super) last_request_id: u64,
     pub(super) ahead: Vec<ReadAhead>,
@@ -26,10 +31,28 @@ impl Storage {
         self.disk_reads.in_flight.remove(&request)
     }
 
+    /// Starts the repair of the damaged records in the result of a read.
+    pub(crate) fn check_read(
+        &mut self,
+        request: u64,
+        result: &[Result<Vec<u8>, DiskError>],
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) {
+        let records = self.disk_reads.locations.remove(&request).into_iter().flatten().zip(result);
+        let failed = records.filter_map(|(location, record)| Some((location, record.as_ref().err()?)));
+        let damaged: Vec<_> = failed.filter(|(_, error)| is_damage(error)).collect();
+        let is_known = || matches!(self.disk_reads.in_flight.get(&request), Some(ReadPurpose::Reread { .. }));
+        if !damaged.is_empty() && !is_known() {
+            self.on_damage(&damaged, cx, groups);
+        }
+    }
+
     /// Cancels the reads for a group that is removed.
     pub(crate) fn cancel_reads(&mut self, idx: GroupIdx) -> Vec<ReadPurpose> {
         let cancelled = self.disk_reads.in_flight.extract_if(|_, purpose| purpose.group() == Some(idx));
-        cancelled.map(|(_, purpose)| purpose).collect()
+        let waiting = self.repairs.waiting.extract_if(.., |purpose| purpose.group() == Some(idx));
+        cancelled.map(|(_, purpose)| purpose).chain(waiting).collect()
     }
 
     /// Queues a read of the records at these locations.
@@ -37,6 +60,7 @@ impl Storage {
         self.disk_reads.last_request_id += 1;
         let request = self.disk_reads.last_request_id;
         self.disk_reads.in_flight.insert(request, purpose);
+        self.disk_reads.locations.insert(request, locations.clone());
         self.disk_ops.push(DiskOp::Read { request, places: locations });
     }
 

@@ -45,6 +45,8 @@ pub(super) enum TrackedRecord {
     Base { slot: Slot, next_index: u64, written: u64 },
     /// A compaction copy of a chosen value.
     Copy { slot: Slot, ballot: Ballot },
+    /// A good copy of a damaged value, or of a lost state after this slot.
+    Replacement { slot: Slot },
 }
 
 /// A WAL frame that is open for records, or is full and waits to be submitted.

@@ -8,6 +8,9 @@
 //! - Only values above the apply state are held in memory.
 //! - A malformed record is reported in [`Recoverer::malformed`], and replay continues.
 
+mod history;
+pub(crate) mod salvage;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use synod_core::planted::{Bug, is};
@@ -20,7 +23,7 @@ use synod_wal::record::RecordHeader;
 
 use crate::api::batch::Batch;
 use crate::api::groups::name_of;
-use crate::codec::persist::{Summary, base_of, readable_runs, record_header};
+use crate::codec::persist::{Summary, base_of, is_interim, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
@@ -50,6 +53,8 @@ pub(crate) struct RecoveredGroup {
     arrived: bool,
     /// The next summary is the migration's: chosen values that it already covers follow it.
     arriving: bool,
+    /// Damage may hide records since the last summary, so no value is applied.
+    is_paused: bool,
     /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
@@ -313,7 +318,9 @@ impl RecoveredGroup {
             kind::PROMISE => self.promised = self.promised.max(ballot),
             kind::CHOSEN => {}
             kind::ACCEPT | kind::LEARNED => {
-                if header.flags == BATCH && Batch::decode(body).ok()?.len() != header.entries as usize {
+                // A damaged batch is replayed without its body.
+                let has_body = body.len() == header.body_len as usize;
+                if header.flags == BATCH && has_body && Batch::decode(body).ok()?.len() != header.entries as usize {
                     return None;
                 }
                 self.promised = self.promised.max(ballot);
@@ -340,7 +347,7 @@ impl RecoveredGroup {
                     self.anchors.clear();
                     self.values = self.values.split_off(&self.apply.slot.next());
                 }
-                if !self.arriving {
+                if !self.arriving && (!is_interim(header) || slot == self.reclaimed_to) {
                     self.anchors.insert(anchor);
                 }
                 self.chosen = self.chosen.max(summary.chosen);
@@ -414,6 +421,7 @@ impl RecoveredGroup {
 
     fn advance_to(&mut self, up_to: Slot) {
         while self.apply.slot < up_to
+            && !self.is_paused
             && let Some((_, value)) = self.values.remove(&self.apply.slot.next())
         {
             let slot = self.apply.slot.next();

@@ -108,6 +108,8 @@ pub(crate) struct GroupRetention {
     pub(super) pins: Pins,
     /// The generation of the segment whose unchosen values were last re-appended.
     pub(super) rewritten_for: u64,
+    /// The state machine's next entry is in a damaged record.
+    pub(super) replay_awaits_repair: bool,
 }
 
 impl GroupRetention {
@@ -121,6 +123,15 @@ impl GroupRetention {
 
     pub(crate) fn anchors(&self) -> &Anchors {
         &self.anchors
+    }
+
+    pub(crate) fn replay_awaits_repair(&self) -> bool {
+        self.replay_awaits_repair
+    }
+
+    /// Makes repair continue the state machine's replay.
+    pub(crate) fn suspend_replay(&mut self) {
+        self.replay_awaits_repair = true;
     }
 
     /// Restores the anchors and copies that recovery found.
@@ -185,6 +196,10 @@ pub(super) struct RetentionWindow {
     pub(super) bytes: u64,
     /// The number of slots that fit in the group's share of index memory.
     slots: u64,
+}
+
+impl RetentionWindow {
+    pub(super) const UNLIMITED: Self = Self { bytes: u64::MAX, slots: u64::MAX };
 }
 
 /// The last retention scan.
@@ -266,9 +281,10 @@ impl Storage {
         self.writer.bytes_live() > self.retention.bytes || self.writer.out_of_space().is_some() || self.is_shrinking()
     }
 
-    /// Whether the WAL should reclaim segments: for disk space, index memory or a trim request.
+    /// Whether the WAL should reclaim segments: for disk space, index memory, a trim request, or to be rid of damage.
     pub(super) fn is_over_budget(&self, groups: &Groups) -> bool {
         self.is_over_disk_budget()
+            || self.is_purging_damage()
             || self.index_bytes() > self.retention.index_bytes_max
             || self.writer.oldest().is_some_and(|oldest| self.is_trim_requested(oldest.generation, groups))
     }
@@ -278,6 +294,7 @@ impl Storage {
         while self.is_over_budget(groups)
             && let Some(oldest) = self.writer.oldest()
             && oldest.sealed
+            && (!self.repairs.has_lost_start() || self.is_short_of_space())
             && self.may_reclaim(oldest.generation, cx, groups)
         {
             mark(Mark::SegmentReleased);
@@ -299,11 +316,12 @@ impl Storage {
             }
             self.index.forget(generation);
             self.reclaim_segment(oldest);
+            self.on_segment_reclaimed(generation, groups);
         }
     }
 
     /// Advances the start of a group's log to the slot after `reclaimed_to`.
-    fn advance_log_start(&mut self, group: &mut Group, reclaimed_to: Slot, cx: &Context) {
+    pub(super) fn advance_log_start(&mut self, group: &mut Group, reclaimed_to: Slot, cx: &Context) {
         assert!(reclaimed_to > group.retention.reclaimed_to, "the start of a log only advances");
         let first_before = group.first_index();
         self.index.trim(group.ids.uid, reclaimed_to.0);
@@ -413,6 +431,9 @@ impl Storage {
         window: RetentionWindow,
         cx: &Context,
     ) -> Option<TrimBlocker> {
+        if self.is_only_purging() && group.kind.is_user_group() && !group.replica.is_witness() {
+            return Some(TrimBlocker::Retention);
+        }
         let slot = up_to.slot;
         let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
@@ -435,6 +456,14 @@ impl Storage {
             return Some(TrimBlocker::Reader);
         }
         self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention)
+    }
+
+    /// Whether damage is the only reason to reclaim segments, so that no log should get shorter.
+    fn is_only_purging(&self) -> bool {
+        self.is_purging_damage()
+            && !self.is_over_disk_budget()
+            && !self.is_short_of_space()
+            && self.trim_requests.is_empty()
     }
 
     /// Whether a group's retention policy covers any entry up to an anchor (a possible log start).

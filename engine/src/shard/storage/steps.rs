@@ -3,15 +3,18 @@
 
 use synod_core::Slot;
 use synod_wal::ops::DiskError;
+use synod_wal::record::RecordHeader;
 
 use super::Storage;
 use super::pins::CursorStep;
-use super::records::entries_of;
+use super::records::{entries_of, split_value_record};
+use super::repair::is_damage;
 use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
+use crate::codec::wire::{append_record, kind};
 use crate::data_dir::pins::StoredPin;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
@@ -79,7 +82,24 @@ impl Shard {
     /// Passes the result of a disk read to the component that requested it.
     pub(crate) fn on_read(&mut self, purpose: ReadPurpose, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Self { cx, groups, peers, clients, storage, catalog, .. } = self;
+        let has_damage = result.iter().any(|record| record.as_ref().is_err_and(is_damage));
         match purpose {
+            // The damaged slots have left the index, so the next attempt ends before them, or waits for their repair.
+            ReadPurpose::Entries { group, request, .. } if has_damage => self.read_at(group, request),
+            ReadPurpose::Part { .. } if has_damage => storage.await_repair(purpose),
+            ReadPurpose::Doubtful { peer, .. } => {
+                for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
+                    let mut record = Vec::new();
+                    append_record(&mut record, &RecordHeader { kind: kind::DOUBTFUL, ..header }, &[body]);
+                    peers.send_records(peer, record);
+                }
+            }
+            ReadPurpose::Scrub => storage.on_scrub_read(cx, groups),
+            ReadPurpose::Reread { group } => {
+                for (header, body) in result.iter().flatten().filter_map(|record| split_value_record(record)) {
+                    storage.offer_copy(group, &header, body, &groups[group]);
+                }
+            }
             ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, peers),
             ReadPurpose::Entries { group, request, skip } => {
                 let response = entries_of(result, skip).map(|entries| response_to(&request, entries, &groups[group]));
@@ -90,7 +110,9 @@ impl Shard {
             ReadPurpose::Reassembly { number, .. } => self.on_reassembly_read(number, result),
             ReadPurpose::Migration { group } => catalog.on_departure_read(group, result, cx, groups),
             ReadPurpose::Compaction => storage.on_compaction_read(result, cx, groups),
-            ReadPurpose::BaseState { group, peer } => on_base_state_read(&groups[group], peer, result, peers),
+            ReadPurpose::BaseState { group, peer, or_newest } => {
+                on_base_state_read(&groups[group], peer, or_newest, result, peers)
+            }
             ReadPurpose::Part { slot, response, reply, .. } => on_part_read(slot, response, reply, result, cx, clients),
         }
     }
@@ -120,7 +142,10 @@ impl Shard {
     fn unblock_oldest_segment(&mut self) {
         let Self { cx, groups, storage, .. } = self;
         let Some(oldest) = storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !storage.is_over_disk_budget() && !storage.is_trim_requested(oldest.generation, groups) {
+        if !storage.is_over_disk_budget()
+            && !storage.is_purging_damage()
+            && !storage.is_trim_requested(oldest.generation, groups)
+        {
             return;
         }
         let window = storage.retention_window(groups);

@@ -14,6 +14,7 @@ use synod_core::planted::{Bug, is};
 use super::Storage;
 use super::retention::TrimBlocker;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
+use crate::codec::persist::interim_header;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -25,12 +26,22 @@ const SPACING_MIN: u64 = 2;
 /// The limit on bytes of group summaries in flight. Encoding more at once would delay commits.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// Interim summaries are written at most this often, and once the WAL has grown by this many times their size.
+const INTERIM_INTERVAL_NS: u64 = 1_000_000_000;
+const INTERIM_SPACING: u64 = 64;
+
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
 pub(super) struct SummaryQueue {
     groups: VecDeque<GroupIdx>,
     /// The WAL frame that holds the end of the last chunk of group summaries.
     frame: u64,
+    /// The groups whose [interim summaries](interim_header) are due.
+    interim: VecDeque<GroupIdx>,
+    /// When the need for those was last checked, and the generation and offset of the WAL's end at that time.
+    checked: (u64, (u64, u64)),
+    /// The WAL's end when they were last queued.
+    interim_at: (u64, u64),
 }
 
 impl Group {
@@ -70,7 +81,8 @@ impl Storage {
         }
         let spacing = if self.is_short_of_space() { SPACING_MIN } else { SUMMARY_SPACING };
         let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
-        if used < spacing * summaries_bytes(groups) && !self.is_trim_requested(oldest.generation, groups) {
+        let is_awaited = self.is_trim_requested(oldest.generation, groups) || self.is_purging_damage();
+        if used < spacing * summaries_bytes(groups) && !is_awaited {
             return;
         }
         let (window, durable) = (self.retention_window(groups), self.writer.durable_through());
@@ -91,7 +103,9 @@ impl Storage {
 
     /// Appends the next chunk of summaries once the previous chunk is durable.
     pub(crate) fn write_summaries(&mut self, groups: &Groups) {
-        if self.summaries.groups.is_empty() || !self.is_durable(self.summaries.frame) {
+        if self.summaries.groups.is_empty() && self.summaries.interim.is_empty()
+            || !self.is_durable(self.summaries.frame)
+        {
             return;
         }
         let end = self.frames.open_bytes() + CHUNK_BYTES;
@@ -102,6 +116,51 @@ impl Storage {
                 self.summaries.frame = self.push_summary(idx, groups);
             }
         }
+        while self.frames.open_bytes() < end
+            && let Some(idx) = self.summaries.interim.pop_front()
+        {
+            if !groups[idx].is_vacant() {
+                let (header, body) = groups[idx].summary_record();
+                self.summaries.frame = self.frames.push(&interim_header(header), &[&body]).0.id;
+            }
+        }
+    }
+
+    /// Queues a summary of every group.
+    pub(super) fn summarize_all(&mut self, groups: &Groups) {
+        self.summaries.groups = groups.live_groups().collect();
+    }
+
+    /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
+    pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups) {
+        let (checked_ns, checked_end) = self.summaries.checked;
+        if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end {
+            return;
+        }
+        let ((generation, offset), last) = (self.end(), self.summaries.interim_at);
+        self.summaries.checked = (cx.now_ns, (generation, offset));
+        let growth = if generation == last.0 { offset - last.1 } else { offset };
+        if growth >= INTERIM_SPACING * summaries_bytes(groups) {
+            self.queue_interim_summaries(groups);
+        }
+    }
+
+    /// Queues an interim summary of every group, unless space is short.
+    pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
+        if self.writer.out_of_space().is_none() && !self.writer.bytes_over_limit() {
+            self.summaries.interim = groups.live_groups().collect();
+            self.summaries.interim_at = self.end();
+        }
+    }
+
+    /// Whether the queued interim summaries are all durable.
+    pub(crate) fn are_interim_summaries_durable(&self) -> bool {
+        self.summaries.interim.is_empty() && self.is_durable(self.summaries.frame)
+    }
+
+    /// The generation and offset after the last submitted frame.
+    pub(super) fn end(&self) -> (u64, u64) {
+        self.writer.segments().next_back().map_or((0, 0), |newest| (newest.generation, newest.bytes_used))
     }
 
     /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.

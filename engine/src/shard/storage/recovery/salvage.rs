@@ -1,0 +1,269 @@
+//! Replays a damaged WAL, and decides whether its replicas may still vote. `docs/internals/recovery.md` has the
+//! safety argument.
+//!
+//! Invariant: a replica votes only if its promise, its commit index and its unapplied values are restored exactly.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Slot};
+use synod_wal::index::Index;
+use synod_wal::ops::RecordPlace;
+use synod_wal::record::RecordHeader;
+use synod_wal::recover::{RecoverError, Recovery, Salvaged, SegmentSource, find_strays};
+
+use super::history::{Gap, History};
+use super::{RecoveredGroup, Recoverer};
+use crate::api::groups::{directory_group, name_of};
+use crate::api::outcome::GroupId;
+use crate::codec::persist::{Summary, is_interim};
+use crate::codec::wire::kind;
+use crate::config::Config;
+use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage};
+use crate::state::catalog::CatalogState;
+use crate::state::payload::{BATCH, PART};
+
+/// The limit on the bytes of damaged batches that are kept, to be spliced with other nodes' damaged copies.
+const REMAINS_BYTES_MAX: usize = 64 << 20;
+
+/// Feeds the findings of [`synod_wal::salvage`] to a [`Recoverer`].
+#[derive(Default)]
+pub(crate) struct Salvager {
+    gaps: Vec<Gap>,
+    groups: HashMap<u128, SalvagedGroup>,
+    /// The generations of the damaged segments.
+    segments: BTreeSet<u64>,
+    remains_bytes: usize,
+}
+
+#[derive(Default)]
+struct SalvagedGroup {
+    /// How many gaps precede the group's last record.
+    gaps_seen: usize,
+    /// Records may be hidden since the last summary.
+    needs_summary: bool,
+    /// Unapplied values that a hidden record may have replaced.
+    doubtful: BTreeSet<Slot>,
+    /// The last slot with a value, according to the first summary after the last gap.
+    last_slot: Slot,
+    /// The catalog in that summary.
+    catalog: CatalogState,
+    damaged: BTreeMap<Slot, DamagedValue>,
+    history: History,
+}
+
+impl Salvager {
+    pub(crate) fn take(&mut self, found: Salvaged<'_>, recoverer: &mut Recoverer) {
+        match found {
+            Salvaged::Damage { generation, .. } => drop(self.segments.insert(generation)),
+            Salvaged::Gap { generation, offset, bytes } => {
+                self.segments.insert(generation);
+                self.gaps.push(Gap { position: (generation, offset), bytes });
+            }
+            Salvaged::Record { place, sequence, header, body, is_intact } => {
+                self.take_record((sequence, place), header, body, is_intact, recoverer)
+            }
+        }
+    }
+
+    fn take_record(
+        &mut self,
+        (sequence, location): (u64, RecordPlace),
+        header: &RecordHeader,
+        body: &[u8],
+        is_intact: bool,
+        recoverer: &mut Recoverer,
+    ) {
+        let (slot, group) = (Slot(header.numbers[0]), self.groups.entry(header.uid).or_default());
+        let is_first = !recoverer.groups.contains_key(&header.uid);
+        let recovered = recoverer.groups.entry(header.uid).or_default();
+        if std::mem::replace(&mut group.gaps_seen, self.gaps.len()) < self.gaps.len() {
+            group.lose_track(recovered);
+            // Without earlier records nothing is doubtful, and the group may have been created after the gap.
+            recovered.is_paused &= !is_first;
+        }
+        let is_value = matches!(header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT);
+        let has_body = is_intact || header.check_body(body).is_ok();
+        if !(has_body || is_value && matches!(header.flags, BATCH | PART)) {
+            return group.skip_record(location, header, recovered);
+        }
+        if header.kind == kind::ARRIVAL {
+            *group = SalvagedGroup { gaps_seen: group.gaps_seen, ..SalvagedGroup::default() };
+        } else if is_value {
+            group.doubtful.remove(&slot);
+            if !is_intact {
+                self.remains_bytes += body.len();
+                let remains = (self.remains_bytes <= REMAINS_BYTES_MAX).then(|| (*header, body.to_vec()));
+                group.damaged.insert(slot, DamagedValue { location, ballot: header.numbers[1], remains });
+            }
+        } else if group.needs_summary
+            && let Some(summary) = Summary::decode(header, body)
+        {
+            group.resume_from(summary, recovered);
+            recoverer.index.trim(header.uid, slot.0);
+        }
+        let body = if has_body { body } else { &[] };
+        group.history.record((sequence, location), header, body, recovered.written());
+        recoverer.record_in(sequence, location, header, body);
+    }
+
+    /// Collects the values and states that survive inside the gaps. They have no bearing on votes.
+    pub(crate) fn collect_strays(
+        &mut self,
+        source: &mut dyn SegmentSource,
+        recovery: &Recovery,
+    ) -> Result<(), RecoverError> {
+        for gap in &self.gaps {
+            let (generation, offset) = gap.position;
+            let segment = recovery.segments.iter().find(|segment| segment.generation == generation);
+            let end = segment.map_or(offset, |segment| segment.bytes_used).min(gap.end().1);
+            find_strays(source, generation, offset..end, &mut |location, header, body| {
+                if let Some(group) = self.groups.get_mut(&header.uid) {
+                    group.history.record_stray(location, header, body);
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The generations of the damaged segments.
+    pub(crate) fn segments(&self) -> &BTreeSet<u64> {
+        &self.segments
+    }
+
+    /// Checks that the damage hides no live promise or vote. `groups` are the shard's static groups and those that
+    /// migrated here, each with its creation slot; `is_away` selects the groups that migrated to another shard.
+    ///
+    /// # Errors
+    /// What a replica may have lost.
+    pub(crate) fn check_votes(
+        &self,
+        recoverer: &Recoverer,
+        (config, shard): (&Config, usize),
+        mut groups: Vec<(GroupId, Slot)>,
+        is_away: impl Fn(GroupId) -> bool,
+    ) -> Result<(), String> {
+        let mut catalogs = HashMap::new();
+        for number in config.shard_map().catalogs(shard) {
+            let uid = config.catalog_uid(number);
+            self.check_replica(recoverer, (directory_group(number), uid), 0, true)?;
+            if let Some((now, then)) = recoverer.group(uid).zip(self.groups.get(&uid)) {
+                let dynamic = now.apply.catalog.iter().map(|(slot, made)| (made.id, slot));
+                groups.extend(dynamic.filter(|(id, _)| !is_away(*id)));
+                catalogs.insert(number, (&now.apply.catalog, &then.catalog));
+            }
+        }
+        for (id, created) in groups {
+            let incarnation_in = |catalog: &CatalogState| {
+                catalog.assignment(id).map_or(Some(0), |assignment| assignment.incarnation_of(config.node))
+            };
+            let catalog = catalogs.get(&config.shard_map().catalog(id));
+            let Some(incarnation) = catalog.map_or(Some(0), |(now, _)| incarnation_in(now)) else { continue };
+            let predates_gap = catalog.is_none_or(|(_, then)| {
+                (created == Slot::ZERO || then.get(created).is_some()) && incarnation_in(then) == Some(incarnation)
+            });
+            self.check_replica(recoverer, (id, config.uid_of_group(id, created)), incarnation, predates_gap)?;
+        }
+        Ok(())
+    }
+
+    fn check_replica(
+        &self,
+        recoverer: &Recoverer,
+        (id, uid): (GroupId, u128),
+        incarnation: u64,
+        predates_gap: bool,
+    ) -> Result<(), String> {
+        let found = recoverer.group(uid).filter(|group| group.incarnation == incarnation).zip(self.groups.get(&uid));
+        let is_summarized = found.is_some_and(|(_, group)| group.gaps_seen == self.gaps.len() && !group.needs_summary);
+        let is_paused = recoverer.group(uid).is_some_and(|group| group.is_paused);
+        if (is_paused || predates_gap && !self.gaps.is_empty() && !is_summarized) && !is(Bug::GapsHideNoVotes) {
+            return Err(format!("The damage may hide a promise or a vote in {}", name_of(id)));
+        }
+        let Some((recovered, group)) = found else { return Ok(()) };
+        let last = recovered.values.keys().next_back().copied().unwrap_or(recovered.apply.slot);
+        let mut unapplied = group.damaged.range(recovered.apply.slot.next()..);
+        let damaged =
+            unapplied.find(|(slot, of)| of.good_copy().is_none() && group.history.is_newest(**slot, of.location));
+        let lost =
+            recovered.hole().or((last < group.last_slot).then(|| last.next())).or(damaged.map(|(slot, _)| *slot));
+        match lost.filter(|_| !is(Bug::DamagedVotesAreKept)) {
+            Some(slot) => Err(format!("The vote for slot {slot} of {} is lost", name_of(id))),
+            None => Ok(()),
+        }
+    }
+
+    /// Extends a finished group's log back across the damage. Returns what remains to be repaired.
+    pub(crate) fn finish(
+        &mut self,
+        uid: u128,
+        recovered: &mut RecoveredGroup,
+        index: &mut Index,
+        (oldest_generation, is_witness): (u64, bool),
+    ) -> GroupDamage {
+        let SalvagedGroup { mut damaged, history, .. } = self.groups.remove(&uid).unwrap_or_default();
+        let replacements: Vec<_> = damaged.keys().filter_map(|slot| Some((*slot, history.newest(*slot)?))).collect();
+        let mut damage = history.rebuild(uid, &self.gaps, recovered, index, (oldest_generation, is_witness));
+        for (slot, newest) in replacements {
+            let value = damaged.remove(&slot).expect("the slot was listed");
+            if slot > recovered.apply.slot || index.get(uid, slot.0).is_none_or(|at| at.record() != value.location) {
+                continue;
+            }
+            if newest.record() == value.location {
+                index.vacate(uid, slot.0);
+                damage.values.insert(slot, value);
+            } else {
+                index.insert(uid, slot.0, newest);
+            }
+        }
+        damage
+    }
+}
+
+impl SalvagedGroup {
+    /// Stops applying values until the next summary, because records may be hidden here.
+    fn lose_track(&mut self, recovered: &mut RecoveredGroup) {
+        self.needs_summary = true;
+        self.doubtful = recovered.values.keys().copied().collect();
+        self.history.doubt_unchosen();
+        (recovered.is_paused, recovered.arrived, recovered.arriving) = (true, false, false);
+    }
+
+    /// Handles a record that is of no use without its body.
+    fn skip_record(&mut self, location: RecordPlace, header: &RecordHeader, recovered: &mut RecoveredGroup) {
+        self.history.lose_record(location);
+        let [slot, promised, migration, _, _, incarnation, _] = header.numbers;
+        let is_redundant = match header.kind {
+            kind::BASE | kind::KEPT => true,
+            kind::SUMMARY => {
+                let is_same_replica = (migration, incarnation) == (recovered.migration, recovered.incarnation);
+                let is_known = Slot(slot) <= recovered.apply.slot && Ballot::unpack(promised) <= recovered.promised;
+                is_interim(header) || is_known && is_same_replica && !recovered.arriving
+            }
+            _ => false,
+        };
+        if !is_redundant {
+            self.lose_track(recovered);
+        }
+    }
+
+    /// Takes the acceptor's state from the first summary after a gap. The log begins there until it is rebuilt.
+    fn resume_from(&mut self, summary: Summary, recovered: &mut RecoveredGroup) {
+        let doubtful = std::mem::take(&mut self.doubtful);
+        self.needs_summary = false;
+        self.last_slot = summary.accepted.last().map_or(summary.chosen, |(slot, ..)| *slot);
+        self.catalog = summary.apply.catalog.clone();
+        recovered.reclaimed_to = summary.apply.slot;
+        // A summary omits the applied parts of an unfinished large entry.
+        if recovered.apply.slot <= summary.apply.slot || recovered.incarnation != summary.stay {
+            recovered.apply = summary.apply;
+        }
+        let applied = recovered.apply.slot;
+        recovered.values.retain(|slot, (ballot, value)| {
+            *slot > applied && (!doubtful.contains(slot) || summary.accepted.contains(&(*slot, *ballot, value.origin)))
+        });
+        (recovered.promised, recovered.chosen, recovered.is_paused) = (summary.promised, summary.chosen, false);
+        recovered.indexes.clear();
+        recovered.anchors.clear();
+    }
+}

@@ -1,0 +1,270 @@
+//! Replaces damaged WAL records of chosen values with good copies, and then has the damaged segments compacted away.
+//!
+//! Invariants:
+//! - A good copy is appended, never written over the damage, and enters the WAL index only once it is durable.
+//! - Until then its slot has no location, so compaction and migration stop there, and the segment stays for as long as
+//!   retention needs the slot.
+//! - Repair changes no acceptor's state, and needs no leader.
+
+pub(crate) mod damage;
+mod fetch;
+mod steps;
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+
+use synod_core::{Slot, Value};
+use synod_wal::index::SlotLocation;
+use synod_wal::ops::{DiskError, RecordPlace};
+use synod_wal::recover::is_lost;
+
+use super::Storage;
+use crate::api::reads::ReadError;
+use crate::client::texts::NO_GOOD_COPY;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::request::ReadPurpose;
+use crate::state::anchors::Anchor;
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::BatchHeader;
+use crate::state::span::{Candidate, Span};
+use damage::{DamagedValue, GroupDamage};
+use fetch::Search;
+
+/// The prospects of a slot that awaits repair.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum RepairState {
+    /// A good copy is expected soon.
+    Pending,
+    /// No good copy has arrived in time. An unreachable replica may have one.
+    Overdue,
+    /// All other voters are reachable, and none sends a copy. They are still asked.
+    Failed,
+}
+
+impl RepairState {
+    /// The error for a reader of the damaged entry; `None` while the reader should wait.
+    pub(crate) fn read_error(self, group: &Group, index: u64) -> Option<ReadError> {
+        let damage = format!("the WAL record of index {index} in group {} is damaged on this node", group.ids.id);
+        let text = match self {
+            Self::Pending => return None,
+            Self::Overdue => format!("{damage}, and no other replica has sent a copy yet: check that all nodes are up"),
+            Self::Failed => format!(
+                "{damage}, and {NO_GOOD_COPY}: restore the segment file from a backup, or trim the log past the entry"
+            ),
+        };
+        Some(ReadError::Disk(text))
+    }
+}
+
+/// A record that repair has appended.
+enum Replacement {
+    Value(Value<BatchHeader>),
+    /// A peer's state at the start of its log.
+    Start(Box<ApplyState>),
+}
+
+#[derive(Default)]
+struct GroupRepair {
+    damage: GroupDamage,
+    search: Search,
+    /// Replacements that are not in use yet. Each has a location and a frame's sequence once it is submitted.
+    appended: BTreeMap<Slot, (Replacement, Option<(RecordPlace, u64)>)>,
+}
+
+/// A shard's repairs in progress.
+#[derive(Default)]
+pub(super) struct Repairs {
+    groups: BTreeMap<GroupIdx, GroupRepair>,
+    /// The newest segment with damage; 0 for none.
+    damaged_through: u64,
+    /// Damage was found after the last summaries were queued.
+    needs_summaries: bool,
+    /// Clients' reads of damaged parts of large entries.
+    pub(super) waiting: Vec<ReadPurpose>,
+}
+
+impl Repairs {
+    pub(super) fn is_busy(&self) -> bool {
+        self.groups.values().any(|repair| !repair.search.is_slow() || !repair.appended.is_empty())
+    }
+
+    pub(super) fn remove_group(&mut self, idx: GroupIdx) {
+        self.groups.remove(&idx);
+    }
+
+    /// Whether a group has values before the start of its log, which retention does not know of.
+    pub(super) fn has_lost_start(&self) -> bool {
+        self.groups.values().any(|repair| repair.damage.has_lost_start())
+    }
+
+    pub(super) fn on_submitted(&mut self, idx: GroupIdx, slot: Slot, location: RecordPlace, sequence: u64) {
+        if let Some((_, at)) = self.groups.get_mut(&idx).and_then(|repair| repair.appended.get_mut(&slot)) {
+            *at = Some((location, sequence));
+        }
+    }
+
+    fn count(&self) -> u64 {
+        self.groups.values().map(|repair| repair.damage.count()).sum()
+    }
+}
+
+/// Whether a failed read shows lost data, as opposed to a shortage of descriptors or memory.
+pub(crate) fn is_damage(error: &DiskError) -> bool {
+    matches!(error.kind, ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound)
+        || error.errno.is_some_and(|errno| is_lost(&io::Error::from_raw_os_error(errno)))
+}
+
+impl Storage {
+    /// Starts the repair of the records that a read found damaged.
+    pub(super) fn on_damage(&mut self, failed: &[(RecordPlace, &DiskError)], cx: &mut Context, groups: &mut Groups) {
+        let mut left: HashSet<RecordPlace> = failed.iter().map(|(location, _)| *location).collect();
+        let generations: HashSet<u64> = left.iter().map(|location| location.generation).collect();
+        for idx in groups.indexes() {
+            let (group, before) = (&mut groups[idx], left.len());
+            if group.is_vacant() {
+                continue;
+            }
+            // The log must not begin at a damaged state. New summaries take its place.
+            group.retention.anchors.retain(|anchor| !left.remove(&anchor.location));
+            group.retention.bases.retain(|anchor| !left.remove(&anchor.location));
+            let uid = group.ids.uid;
+            let highest = generations.iter().filter_map(|generation| self.index.highest_in(uid, *generation)).max();
+            let mut slots = group.retention.reclaimed_to.0 + 1..=highest.unwrap_or(0).min(group.apply.slot.0);
+            while let Some(slot) = slots.next_back().filter(|_| !left.is_empty()) {
+                if let Some(at) = self.index.get(uid, slot).filter(|at| left.remove(&at.record())) {
+                    self.index.vacate(uid, slot);
+                    let repair = self.repairs.groups.entry(idx).or_default();
+                    repair
+                        .damage
+                        .values
+                        .insert(Slot(slot), DamagedValue { location: at.record(), ballot: at.ballot, remains: None });
+                    repair.search = Search::from(Slot(slot));
+                }
+            }
+            let (records, error) = ((before - left.len()) as u64, failed[0].1);
+            if records > 0 {
+                tracing::error!(group = group.ids.id, records, %error, "found damaged WAL records: repairing them");
+                cx.counters.damage.wal.found += records;
+                self.repairs.damaged_through = generations.iter().copied().fold(self.repairs.damaged_through, u64::max);
+                self.repairs.needs_summaries = true;
+            }
+        }
+    }
+
+    /// The state of the repair that a read of these slots from the WAL must wait for, if any.
+    pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
+        let GroupRepair { damage, search, .. } = self.repairs.groups.get(&idx)?;
+        let is_awaited = |slot: Slot| match slot <= group.retention.reclaimed_to {
+            true => damage.has_lost_start(),
+            false => slot <= group.replica.log().floor() && damage.lacks(slot),
+        };
+        slots.map(Slot).any(is_awaited).then(|| search.state())
+    }
+
+    /// Like [`Self::repair_of_slots`], for an applied entry.
+    pub(crate) fn repair_of_entry(&self, idx: GroupIdx, index: u64, group: &Group) -> Option<RepairState> {
+        let repair = self.repairs.groups.get(&idx)?;
+        let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
+            return repair
+                .damage
+                .start
+                .map(|start| (start.is_evident, repair.search.state()))
+                .and_then(|(is_evident, state)| (is_evident || state == RepairState::Pending).then_some(state));
+        };
+        let (slot, _) = group.indexes[position];
+        self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
+    }
+
+    /// Holds a client's read of a damaged part of a large entry.
+    pub(crate) fn await_repair(&mut self, read: ReadPurpose) {
+        self.repairs.waiting.push(read);
+    }
+
+    /// Whether the oldest segment should be compacted because it is damaged, or precedes one that is.
+    pub(super) fn is_purging_damage(&self) -> bool {
+        self.writer.oldest().is_some_and(|oldest| oldest.generation <= self.repairs.damaged_through)
+            && self.repairs.groups.is_empty()
+    }
+
+    /// Concludes the repairs if this reclaimed segment was the last damaged one.
+    pub(super) fn on_segment_reclaimed(&mut self, generation: u64, groups: &Groups) {
+        if generation == self.repairs.damaged_through {
+            tracing::info!(generation, "the last damaged WAL segment is reclaimed");
+            // Compaction has moved old entries behind the last summaries.
+            self.queue_interim_summaries(groups);
+        }
+    }
+
+    /// Puts a group's durable replacements to use, and forgets the damage that the log no longer includes.
+    fn use_replacements(&mut self, repair: &mut GroupRepair, group: &mut Group, cx: &mut Context) {
+        let (GroupRepair { damage, search, appended }, uid) = (repair, group.ids.uid);
+        let start = group.retention.reclaimed_to;
+        damage.values.retain(|slot, _| *slot > start && self.index.get(uid, slot.0).is_none());
+        damage.spans.retain(|span| *span.slots().end() > start);
+        damage.start.take_if(|lost| lost.end.slot != start);
+        // A compaction that is under way relies on the start of the log.
+        let is_usable = |replacement: &Replacement, sequence| {
+            sequence <= self.writer.durable_through()
+                && (matches!(replacement, Replacement::Value(_)) || !self.compaction.is_active())
+        };
+        let usable = appended.iter().filter_map(|(slot, (of, at))| Some((*slot, at.filter(|at| is_usable(of, at.1))?)));
+        let usable: Vec<_> = usable.collect();
+        for &(slot, (location, sequence)) in &usable {
+            match appended.remove(&slot).expect("the slot was listed").0 {
+                Replacement::Value(value) if damage.lacks(slot) => {
+                    let RecordPlace { generation, offset, bytes } = location;
+                    let location = SlotLocation { generation, offset, bytes, ballot: 0 };
+                    self.index.restore(uid, slot.0, location);
+                    damage.values.remove(&slot);
+                    damage.candidates.insert(slot, Candidate { value, location, is_chosen: true });
+                }
+                Replacement::Value(_) => {}
+                Replacement::Start(state) => self.extend_log(damage, *state, (location, sequence), group),
+            }
+        }
+        let Some((last, _)) = usable.last() else { return };
+        *search = Search::from(*last);
+        group.retention.old_copy.set(None);
+        for span in &mut damage.spans {
+            for slot in span.confirm(&mut damage.candidates) {
+                self.index.restore(uid, slot.0, damage.candidates[&slot].location);
+            }
+            let (slots, runs) = (span.slots(), span.advance(&damage.candidates));
+            if span.is_inconsistent() {
+                let (id, slot) = (group.ids.id, slots.end());
+                return cx
+                    .fail(format!("the replicas of group {id} differ at or before slot {slot}: replace this node"));
+            }
+            if !cx.is_witness() {
+                group.indexes.replace(slots, runs);
+            }
+        }
+        damage.spans.retain(|span| !span.is_done());
+    }
+
+    /// Makes a group's log begin at a peer's earlier state, whose record is durable.
+    fn extend_log(
+        &mut self,
+        damage: &mut GroupDamage,
+        state: ApplyState,
+        (location, sequence): (RecordPlace, u64),
+        group: &mut Group,
+    ) {
+        let Some(lost) = damage.start.take() else { return };
+        let (slot, next_index, span) = (state.slot, state.next_index, Span::new(state, lost.end));
+        let oldest = self.writer.oldest().map_or(0, |oldest| oldest.generation);
+        damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
+        let mut written = group.log_start().1;
+        for (slot, of) in damage.candidates.range(span.slots()).filter(|(_, of)| of.is_chosen) {
+            self.index.restore(group.ids.uid, slot.0, of.location);
+            written -= u64::from(of.location.bytes);
+        }
+        group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
+        (group.retention.reclaimed_to, group.retention.copied_to) = (slot, slot);
+        damage.spans.insert(0, span);
+    }
+}

@@ -1,0 +1,130 @@
+//! The parts of one group's log that await repair.
+//!
+//! Invariant: a slot after the start of the log that awaits repair has no location in the WAL index.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use synod_core::{Slot, Value};
+use synod_wal::ops::RecordPlace;
+use synod_wal::record::{RecordHeader, body_crc};
+
+use crate::state::payload::BatchHeader;
+use crate::state::span::{Candidates, Span, SpanEnd};
+
+/// How many cuts [`splice`] tries. Each try could match the CRC by chance, once in 2^32 times.
+const CUTS_MAX: usize = 4;
+
+/// A chosen value whose record is damaged.
+pub(crate) struct DamagedValue {
+    pub(crate) location: RecordPlace,
+    /// The packed ballot at which the value was accepted here; 0 if it was only learned.
+    pub(crate) ballot: u64,
+    /// The true header and the body as found. Only recovery sees the bytes of a damaged record.
+    pub(crate) remains: Option<(RecordHeader, Vec<u8>)>,
+}
+
+impl DamagedValue {
+    /// Whether another replica's record for the same slot holds this value. A ballot proposes one value per slot.
+    pub(super) fn is_in(&self, other: &RecordHeader) -> bool {
+        let [_, ballot, origin, ..] = other.numbers;
+        self.ballot != 0 && self.ballot == ballot
+            || self.remains.as_ref().is_some_and(|(own, _)| own.numbers[2] == origin)
+    }
+
+    /// The record, if the damage has spared its body.
+    pub(crate) fn good_copy(&self) -> Option<&(RecordHeader, Vec<u8>)> {
+        self.remains.as_ref().filter(|(header, body)| header.check_body(body).is_ok())
+    }
+}
+
+/// A gap may hide an earlier start of the log.
+#[derive(Clone, Copy)]
+pub(crate) struct LostStart {
+    /// The state at which the log begins now.
+    pub(crate) end: SpanEnd,
+    /// Values before that state are visible. Otherwise a peer's longer log counts only if the gaps could hide it.
+    pub(crate) is_evident: bool,
+    /// How many records the gaps can hide.
+    pub(crate) hidden_max: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct GroupDamage {
+    pub(crate) values: BTreeMap<Slot, DamagedValue>,
+    /// In slot order.
+    pub(crate) spans: Vec<Span>,
+    /// The visible values in the spans, and before the start of the log.
+    pub(crate) candidates: Candidates,
+    pub(crate) start: Option<LostStart>,
+    /// Peers' doubtful values for slots in the spans, with their records. They are written only once confirmed.
+    pub(crate) borrowed: BTreeMap<Slot, (Value<BatchHeader>, RecordHeader, Vec<u8>)>,
+}
+
+impl GroupDamage {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count() == 0 && self.start.is_none()
+    }
+
+    /// The amount of damage, for metrics.
+    pub(super) fn count(&self) -> u64 {
+        (self.values.len() + self.spans.len()) as u64 + u64::from(self.has_lost_start())
+    }
+
+    pub(super) fn has_lost_start(&self) -> bool {
+        self.start.is_some_and(|start| start.is_evident)
+    }
+
+    pub(crate) fn is_in_span(&self, slot: Slot) -> bool {
+        self.spans.iter().any(|span| span.slots().contains(&slot))
+    }
+
+    /// Whether a slot's value must be fetched.
+    pub(super) fn lacks(&self, slot: Slot) -> bool {
+        self.values.contains_key(&slot) || self.is_in_span(slot) && self.is_unknown(slot)
+    }
+
+    /// The first slot from `from` on whose value must be fetched.
+    pub(super) fn next_lacking(&self, from: Slot) -> Option<Slot> {
+        self.next_where(from, |slot| self.is_unknown(slot))
+    }
+
+    /// Like [`Self::next_lacking`], but skips the slots that have a doubtful value.
+    pub(super) fn next_missing(&self, from: Slot) -> Option<Slot> {
+        self.next_where(from, |slot| !self.candidates.contains_key(&slot) && !self.borrowed.contains_key(&slot))
+    }
+
+    fn next_where(&self, from: Slot, is_wanted: impl Fn(Slot) -> bool) -> Option<Slot> {
+        let in_spans = self.spans.iter().flat_map(|span| span.slots().start().0.max(from.0)..=span.slots().end().0);
+        let wanted = in_spans.map(Slot).find(|slot| is_wanted(*slot));
+        self.values.range(from..).next().map(|(slot, _)| *slot).into_iter().chain(wanted).min()
+    }
+
+    /// Takes the records of the borrowed values that complete a span.
+    pub(super) fn take_confirmed(&mut self) -> Vec<(RecordHeader, Vec<u8>)> {
+        let mut borrowed = std::mem::take(&mut self.borrowed);
+        borrowed.retain(|slot, _| self.is_in_span(*slot) && self.is_unknown(*slot));
+        let value_of = |slot| borrowed.get(&slot).map(|of| &of.0).or_else(|| Some(&self.candidates.get(&slot)?.value));
+        let complete = self.spans.iter().filter(|span| !borrowed.is_empty() && span.is_completed_by(value_of));
+        let slots: Vec<Slot> = complete.flat_map(|span| borrowed.range(span.slots())).map(|(slot, _)| *slot).collect();
+        self.borrowed = borrowed;
+        slots.iter().filter_map(|slot| self.borrowed.remove(slot)).map(|(_, header, body)| (header, body)).collect()
+    }
+
+    fn is_unknown(&self, slot: Slot) -> bool {
+        self.candidates.get(&slot).is_none_or(|candidate| !candidate.is_chosen)
+    }
+}
+
+/// Joins the start of one damaged copy of a body to the end of another, so that the result has the checksum `crc`. The
+/// cut is sought in the longest stretches between differences.
+pub(super) fn splice(one: &[u8], other: &[u8], crc: u32) -> Option<Vec<u8>> {
+    if one.len() != other.len() {
+        return None;
+    }
+    let differences: Vec<usize> = (0..one.len()).filter(|at| one[*at] != other[*at]).collect();
+    let mut cuts: Vec<_> = differences.windows(2).map(|pair| (Reverse(pair[1] - pair[0]), pair[1])).collect();
+    cuts.sort_unstable();
+    let joined = |(_, cut): (_, usize)| [[&one[..cut], &other[cut..]], [&other[..cut], &one[cut..]]];
+    cuts.into_iter().take(CUTS_MAX).flat_map(joined).find(|parts| body_crc(parts) == crc).map(|parts| parts.concat())
+}

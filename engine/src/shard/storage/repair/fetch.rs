@@ -1,0 +1,276 @@
+//! Finds good copies of damaged values: in memory, on a second read, or at the group's other replicas.
+
+use std::collections::BTreeMap;
+
+use synod_core::{Message, Slot};
+use synod_wal::record::RecordHeader;
+
+use super::damage::splice;
+use super::{GroupRepair, RepairState, Replacement};
+use crate::api::outcome::NodeId;
+use crate::codec::persist::{base_record, kept_header};
+use crate::codec::wire::{self, REPAIR_REQUEST_BYTES, kind, value_with};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::peers::Peers;
+use crate::shard::request::ReadPurpose;
+use crate::shard::storage::Storage;
+use crate::shard::storage::frames::TrackedRecord;
+use crate::shard::storage::records::split_record;
+use crate::shard::storage::retention::{RetentionWindow, TrimBlocker};
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::{BATCH, BATCH_STUB, PART, PART_STUB, PayloadLocation};
+use crate::state::span::{Span, header_of};
+
+/// The interval between two rounds of requests.
+const ROUND_NS: u64 = 250_000_000;
+/// A repair is overdue after this many rounds without progress.
+const OVERDUE_ROUNDS: u32 = 12;
+/// A repair has failed after this many such rounds in which all other voters were reachable.
+const FAILED_ROUNDS: u32 = 20;
+/// After this many rounds, the interval grows to [`SLOW_ROUND_NS`].
+const FAST_ROUNDS: u32 = 40;
+const SLOW_ROUND_NS: u64 = 2_000_000_000;
+/// The limit on the bytes of peers' doubtful values that a group holds in memory.
+const BORROWED_BYTES_MAX: usize = 8 << 20;
+
+/// A group's requests since its repair last made progress.
+#[derive(Default)]
+pub(super) struct Search {
+    due_ns: u64,
+    /// Requests rotate through the slots, so that one without any copy does not block the others.
+    next: Slot,
+    rounds: u32,
+    rounds_with_all_voters: u32,
+    /// The states at which other nodes' logs begin, as far as reported.
+    starts: BTreeMap<NodeId, ApplyState>,
+}
+
+impl From<Slot> for Search {
+    fn from(next: Slot) -> Self {
+        Self { next, ..Self::default() }
+    }
+}
+
+impl Search {
+    pub(super) fn state(&self) -> RepairState {
+        if self.rounds_with_all_voters >= FAILED_ROUNDS {
+            RepairState::Failed
+        } else if self.rounds >= OVERDUE_ROUNDS {
+            RepairState::Overdue
+        } else {
+            RepairState::Pending
+        }
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.rounds >= FAST_ROUNDS
+    }
+
+    pub(super) fn due_ns(&self) -> u64 {
+        self.due_ns
+    }
+}
+
+/// The other nodes that vote in a group and store its entries.
+pub(super) fn other_voters(group: &Group, cx: &Context) -> Vec<NodeId> {
+    let voters = group.replica.configuration().voters.iter();
+    voters.filter(|voter| voter.node != cx.node && !voter.replica.is_witness()).map(|voter| voter.node).collect()
+}
+
+impl Storage {
+    /// Runs one round of a group's search for good copies.
+    pub(super) fn search_copies(
+        &mut self,
+        idx: GroupIdx,
+        repair: &mut GroupRepair,
+        group: &Group,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        for (header, body) in repair.damage.take_confirmed() {
+            self.append_replacement(idx, repair, &header, &body, group);
+        }
+        let (GroupRepair { damage, search, .. }, uid) = (&mut *repair, group.ids.uid);
+        let mut sources = peers.replica_peers(group);
+        sources.retain(|peer| peers[*peer].is_up() && !peers.replica_of(group, *peer).is_witness());
+        let has_all = other_voters(group, cx).iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node));
+        search.rounds = search.rounds.saturating_add(1);
+        search.rounds_with_all_voters = if has_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
+        search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
+        // Doubtful values come last: they are usually confirmed once the missing ones have arrived.
+        let missing = damage.next_missing(search.next).or_else(|| damage.next_missing(Slot::ZERO));
+        let first = damage.next_lacking(Slot::ZERO);
+        let slot = missing.or_else(|| damage.next_lacking(search.next)).or(first);
+        // The first slot keeps readers from the slots after it.
+        let first = first.filter(|first| search.rounds > 1 && Some(*first) != slot);
+        search.next = slot.map_or(Slot::ZERO, Slot::next);
+        if let Some(slot) = slot.filter(|_| search.rounds_with_all_voters == FAILED_ROUNDS) {
+            tracing::error!(group = group.ids.id, %slot, "no replica has a good copy of a damaged WAL record");
+        }
+        let slot = slot.filter(|slot| !self.copy_locally(idx, repair, *slot, group));
+        for peer in sources {
+            // A peer that has trimmed slot 1 responds with the state at the start of its log.
+            let asks_start = repair.damage.start.is_some() && !repair.search.starts.contains_key(&peers[peer].node);
+            for from in slot.into_iter().chain(first).chain(asks_start.then_some(Slot(1))) {
+                let request = Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES };
+                peers[peer].push_control(|out| wire::append_message(out, uid, &request));
+            }
+        }
+    }
+
+    /// Replaces a value from this node's memory, and returns whether that was possible. Otherwise reads the record
+    /// again, since the fault may be transient.
+    fn copy_locally(&mut self, idx: GroupIdx, repair: &mut GroupRepair, slot: Slot, group: &Group) -> bool {
+        let Some(damaged) = repair.damage.values.get(&slot) else { return false };
+        let mut record = Vec::new();
+        if let Some(entry) = group.replica.log().get(slot) {
+            wire::append_learned(&mut record, group.ids.uid, slot, slot, Slot::ZERO, &entry.value);
+        } else if let Some((header, body)) = damaged.good_copy() {
+            wire::append_record(&mut record, header, &[body]);
+        } else {
+            let is_reading = |purpose: &ReadPurpose| matches!(purpose, ReadPurpose::Reread { group } if *group == idx);
+            if !self.disk_reads.in_flight.values().any(is_reading) {
+                self.read_disk(vec![damaged.location], ReadPurpose::Reread { group: idx });
+            }
+            return false;
+        }
+        let (header, body) = split_record(&record).expect("the record was just encoded");
+        self.append_replacement(idx, repair, &header, body, group);
+        true
+    }
+
+    /// Appends a verified record of a chosen value, if its slot awaits repair.
+    fn append_replacement(
+        &mut self,
+        idx: GroupIdx,
+        repair: &mut GroupRepair,
+        header: &RecordHeader,
+        body: &[u8],
+        group: &Group,
+    ) {
+        let [slot, _, origin, _, _, client, sequence] = header.numbers;
+        let learned =
+            RecordHeader { kind: kind::LEARNED, numbers: [slot, 0, origin, 0, 0, client, sequence], ..*header };
+        let slot = Slot(slot);
+        let other_forms = if group.replica.is_witness() { [BATCH, PART] } else { [BATCH_STUB, PART_STUB] };
+        let is_wanted = header.uid == group.ids.uid
+            && slot > group.retention.reclaimed_to
+            && repair.damage.lacks(slot)
+            && !repair.appended.contains_key(&slot)
+            && !other_forms.contains(&header.flags);
+        let has_room =
+            || self.writer.out_of_space().is_none() || self.writer.room_bytes() > self.writer.segment_capacity();
+        if !is_wanted || group.frozen || self.memory_full() || !has_room() {
+            return;
+        }
+        let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
+        // The damaged record may be a compaction copy, which only another copy can stand in for. A copy needs the
+        // value's index, which is unknown in a span; compaction copies a span's slots anew.
+        let header = if repair.damage.is_in_span(slot) { learned } else { kept_header(&learned, group.index_at(slot)) };
+        let (open, span) = self.frames.push(&header, &[body]);
+        open.tracked.push((idx, TrackedRecord::Replacement { slot }, span));
+        repair.appended.insert(slot, (Replacement::Value(value), None));
+    }
+
+    /// Offers a verified record of a chosen value to the group's repair, if there is one.
+    pub(crate) fn offer_copy(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
+        if let Some(mut repair) = self.repairs.groups.remove(&idx) {
+            self.append_replacement(idx, &mut repair, header, body, group);
+            self.repairs.groups.insert(idx, repair);
+        }
+    }
+
+    /// Offers a peer's damaged copy of a slot's batch.
+    pub(super) fn offer_damaged_copy(&mut self, idx: GroupIdx, slot: Slot, other: &[u8], group: &Group) {
+        if let Some((header, own)) = self.remains(idx, slot)
+            && let Some(body) = splice(own, other, header.body_crc)
+        {
+            let header = *header;
+            self.offer_copy(idx, &header, &body, group);
+        }
+    }
+
+    /// Offers the record of a value that a peer does not know to be chosen.
+    pub(super) fn offer_doubtful(&mut self, idx: GroupIdx, header: &RecordHeader, body: &[u8], group: &Group) {
+        let Some(GroupRepair { damage, search, .. }) = self.repairs.groups.get_mut(&idx) else { return };
+        let (slot, bytes) = (Slot(header.numbers[0]), damage.borrowed.values().map(|of| of.2.len()).sum::<usize>());
+        if damage.values.get(&slot).is_some_and(|damaged| damaged.is_in(header)) {
+            return self.offer_copy(idx, header, body, group);
+        }
+        if let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of)
+            && damage.is_in_span(slot)
+            && damage.candidates.get(&slot).is_none_or(|own| !own.is_chosen && own.value != value)
+            && bytes < BORROWED_BYTES_MAX
+            && damage.borrowed.insert(slot, (value, *header, body.to_vec())).is_none()
+        {
+            search.due_ns = 0;
+            search.rounds = search.rounds.saturating_sub(1);
+            search.rounds_with_all_voters = 0;
+        }
+    }
+
+    /// The header and the damaged body of a slot's record, if recovery has kept them.
+    pub(super) fn remains(&self, idx: GroupIdx, slot: Slot) -> Option<&(RecordHeader, Vec<u8>)> {
+        self.repairs.groups.get(&idx)?.damage.values.get(&slot)?.remains.as_ref()
+    }
+
+    /// Records the state at which another node's log begins.
+    pub(super) fn offer_start(&mut self, idx: GroupIdx, node: NodeId, state: &ApplyState) {
+        if let Some(repair) = self.repairs.groups.get_mut(&idx) {
+            repair.search.starts.insert(node, state.clone());
+        }
+    }
+
+    /// Replaces a lost start of the log with the earliest one that a peer has, or concludes that there is none.
+    pub(super) fn replace_start(&mut self, idx: GroupIdx, repair: &mut GroupRepair, group: &Group, cx: &Context) {
+        let GroupRepair { damage, search, appended } = repair;
+        let Some(lost) = damage.start.filter(|_| appended.is_empty()) else { return };
+        let may_be_hidden = |state: &&ApplyState| {
+            state.slot < lost.end.slot
+                && state.next_index < lost.end.next_index
+                && (lost.is_evident
+                    || Span::new((*state).clone(), lost.end).missing(&damage.candidates) <= lost.hidden_max)
+        };
+        let voters = other_voters(group, cx);
+        let is_complete = voters.iter().all(|node| search.starts.contains_key(node));
+        match search.starts.values().filter(may_be_hidden).min_by_key(|state| state.slot) {
+            Some(state) if is_complete || search.state() >= RepairState::Overdue => {
+                let (header, body) = base_record(group.ids.uid, state, true);
+                let (open, span) = self.frames.push(&header, &[&body]);
+                open.tracked.push((idx, TrackedRecord::Replacement { slot: state.slot }, span));
+                appended.insert(state.slot, (Replacement::Start(Box::new(state.clone())), None));
+            }
+            // The visible values may be the last copies: they stay, unless all other voters have trimmed them.
+            None if lost.is_evident => {
+                damage.start.take_if(|_| {
+                    is_complete && !voters.is_empty() || group.retention.trim_index >= lost.end.next_index
+                });
+            }
+            // Without another voter, nothing shows that the damaged segments may go.
+            None if !voters.is_empty() && (is_complete || search.state() == RepairState::Failed) => damage.start = None,
+            _ => {}
+        }
+    }
+
+    /// Trims the log past its first slot without a good copy, if retention allows that, or if all other voters have
+    /// trimmed the slot. Returns the obstacle otherwise.
+    pub(super) fn trim_damage(&mut self, repair: &GroupRepair, group: &mut Group, cx: &Context) -> Option<TrimBlocker> {
+        let slot = repair.damage.next_lacking(Slot::ZERO)?;
+        let (retention, durable) = (&group.retention, self.writer.durable_through());
+        let anchors = [&retention.anchors, &retention.bases].map(|anchors| anchors.first_from(slot, 0, durable));
+        let anchor = *anchors.into_iter().flatten().min_by_key(|anchor| anchor.slot)?;
+        let voters = other_voters(group, cx);
+        let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);
+        let is_trimmed_elsewhere = !voters.is_empty() && voters.iter().all(has_trimmed);
+        let blocker = self.trim_blocker(group, &anchor, RetentionWindow::UNLIMITED, cx);
+        let blocker = blocker.filter(|blocker| *blocker != TrimBlocker::Retention || !is_trimmed_elsewhere);
+        if blocker.is_none() {
+            let first_index = anchor.next_index;
+            tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");
+            self.advance_log_start(group, anchor.slot, cx);
+        }
+        blocker
+    }
+}

@@ -1,0 +1,213 @@
+//! The repair steps that involve other components: peers, state machines, checkpoints and readers.
+
+use synod_core::{Message, Slot};
+use synod_wal::record::RecordHeader;
+
+use super::damage::GroupDamage;
+use super::fetch::other_voters;
+use super::{GroupRepair, RepairState};
+use crate::client::protocol::ReplyV1;
+use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
+use crate::shard::Shard;
+use crate::shard::request::ReadPurpose;
+use crate::shard::storage::retention::{TrimBlocker, retention_policy};
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+
+/// How many groups send requests in one tick. Each response can take a MiB of a peer's outbox.
+const SEARCHES_PER_TICK: usize = 4;
+
+impl Shard {
+    /// Takes over the damage that recovery found, by group uid. `generation` is the newest damaged segment.
+    pub(crate) fn begin_repairs(&mut self, generation: u64, found: Vec<(u128, GroupDamage)>) {
+        let Self { cx, groups, storage, .. } = self;
+        for (uid, mut damage) in found {
+            let idx = groups.find_uid(uid).expect("the group was recovered");
+            damage.start.take_if(|_| retention_policy(&groups[idx], cx).is_none());
+            if !damage.is_empty() {
+                storage.repairs.groups.insert(idx, GroupRepair { damage, ..GroupRepair::default() });
+            }
+        }
+        (storage.repairs.damaged_through, storage.repairs.needs_summaries) = (generation, true);
+        cx.counters.damage.wal.found += storage.repairs.count().max(1);
+    }
+
+    /// Advances the repairs. Called on every tick.
+    pub(crate) fn step_repairs(&mut self) {
+        if self.cx.counters.damage.wal.found == 0 {
+            return;
+        }
+        if std::mem::take(&mut self.storage.repairs.needs_summaries) {
+            // With summaries after the damage, the next recovery keeps the votes whatever the damage hides.
+            self.storage.summarize_all(&self.groups);
+        }
+        let repairs = self.storage.repairs.groups.iter().filter(|(idx, _)| !self.groups[**idx].frozen);
+        let mut repairs: Vec<_> = repairs.map(|(idx, repair)| (repair.search.due_ns(), *idx)).collect();
+        repairs.sort_unstable();
+        for (position, (_, idx)) in repairs.into_iter().enumerate() {
+            self.step_repair(idx, position < SEARCHES_PER_TICK);
+            self.resume_replay(idx);
+        }
+        for read in std::mem::take(&mut self.storage.repairs.waiting) {
+            if let ReadPurpose::Part { group, response: ReplyV1::Part { index, part, .. }, reply, .. } = read {
+                self.read_part(self.groups[group].ids.id, index, part, reply);
+            }
+        }
+        let (storage, counts) = (&mut self.storage, &mut self.cx.counters.damage.wal);
+        let unrepaired = storage.repairs.count();
+        counts.found = counts.found.max(counts.repaired + unrepaired);
+        counts.repaired = counts.found - unrepaired;
+        let is_open = storage.writer.open_generation() == Some(storage.repairs.damaged_through);
+        if is_open && storage.is_purging_damage() && storage.writer.spares_ready() > 1 {
+            storage.writer.seal_segment(&mut storage.disk_ops);
+        }
+    }
+
+    fn step_repair(&mut self, idx: GroupIdx, may_search: bool) {
+        let Self { cx, groups, peers, storage, catch_up, .. } = self;
+        // An empty entry keeps the damaged segments from counting as repaired meanwhile.
+        let mut repair = std::mem::take(storage.repairs.groups.get_mut(&idx).expect("the group is being repaired"));
+        let had_damage = repair.damage.count() > 0;
+        storage.use_replacements(&mut repair, &mut groups[idx], cx);
+        if may_search && repair.search.due_ns() <= cx.now_ns && repair.appended.is_empty() {
+            storage.replace_start(idx, &mut repair, &groups[idx], cx);
+            storage.search_copies(idx, &mut repair, &groups[idx], cx, peers);
+            if repair.search.state() == RepairState::Failed
+                && storage.trim_damage(&repair, &mut groups[idx], cx) == Some(TrimBlocker::StateMachine)
+                && groups[idx].checkpoints.is_periodic()
+            {
+                // The state machine may hold the last good copy.
+                catch_up.schedule_checkpoint(idx, cx, groups);
+            }
+        }
+        if had_damage && repair.damage.count() == 0 {
+            tracing::info!(group = groups[idx].ids.id, "the group's damaged WAL records are repaired");
+        }
+        if repair.damage.is_empty() && repair.appended.is_empty() {
+            storage.repairs.groups.remove(&idx);
+            storage.compaction.end_pause();
+            storage.schedule_retention_scan();
+        } else {
+            storage.repairs.groups.insert(idx, repair);
+        }
+    }
+
+    /// Continues a replay that has reached a damaged record, or turns to a checkpoint if the repair is overdue.
+    fn resume_replay(&mut self, idx: GroupIdx) {
+        let Self { cx, groups, peers, storage, applier, .. } = self;
+        let group = &mut groups[idx];
+        if !group.retention.replay_awaits_repair {
+            return;
+        }
+        let index = group.delivery.machine_next();
+        match storage.repair_of_entry(idx, index, group).filter(|_| index < group.apply.next_index) {
+            Some(RepairState::Pending) => {}
+            Some(state @ RepairState::Failed) if other_voters(group, cx).is_empty() => {
+                let error = state.read_error(group, index).expect("a failed repair is an error");
+                cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));
+            }
+            Some(_) => group.checkpoints.needs_fetch = group.checkpoints.supported,
+            None => {
+                group.retention.replay_awaits_repair = false;
+                group.checkpoints.needs_fetch &= index < group.first_index();
+                applier.replay_to_machine(idx, cx, groups, peers, storage);
+            }
+        }
+    }
+
+    /// Handles the requests and responses of repairs. Returns whether the record is of no concern to the replica.
+    pub(crate) fn on_repair_record(
+        &mut self,
+        idx: GroupIdx,
+        peer: usize,
+        incoming: &Incoming,
+        (header, body): (&RecordHeader, &[u8]),
+    ) -> bool {
+        if let Incoming::Message(Message::LearnRequest { from, bytes: REPAIR_REQUEST_BYTES }) = incoming {
+            self.serve_repair(idx, peer as u16, *from);
+            return true;
+        }
+        if !self.storage.repairs.groups.contains_key(&idx)
+            || self.peers.replica_of(&self.groups[idx], peer).is_witness()
+        {
+            return false;
+        }
+        let (group, node) = (&self.groups[idx], self.peers[peer].node);
+        match incoming {
+            Incoming::Message(Message::Learned { slot, .. }) => {
+                if *slot == Slot(1) {
+                    self.storage.offer_start(idx, node, &ApplyState::default());
+                }
+                self.storage.offer_copy(idx, header, body, group);
+            }
+            Incoming::State(state) => self.storage.offer_start(idx, node, state),
+            Incoming::Damaged(slot) => self.storage.offer_damaged_copy(idx, *slot, body, group),
+            Incoming::Doubtful => self.storage.offer_doubtful(idx, header, body, group),
+            _ => return false,
+        }
+        group.replica.learning_source().is_none()
+    }
+
+    /// Responds to a repair's request. An unchosen value is sent too: the peer may be the only replica that knows it to
+    /// be chosen.
+    fn serve_repair(&mut self, idx: GroupIdx, peer: u16, slot: Slot) {
+        let group = &self.groups[idx];
+        if slot == Slot::ZERO || self.cx.is_witness() {
+            return;
+        }
+        if slot <= group.replica.log().chosen() {
+            self.serve_learn(idx, peer, slot, REPAIR_REQUEST_BYTES as usize);
+        } else if let Some(entry) = group.replica.log().get(slot) {
+            let (mut record, value) = (Vec::new(), self.peers.value_for_peer(group, peer, &entry.value));
+            let fields = ValueFields { slot, ballot: entry.accepted, first: Slot::ZERO, chosen: Slot::ZERO };
+            wire::append_value(
+                &mut record,
+                &wire::value_header(kind::DOUBTFUL, group.ids.uid, &fields, &value),
+                &value,
+            );
+            self.peers.send_records(peer, record);
+        }
+    }
+
+    /// Responds to a repair's request for a slot that this replica has trimmed, or must repair too.
+    pub(crate) fn decline_repair(&mut self, idx: GroupIdx, peer: u16, slot: Slot) {
+        let Self { cx, groups, peers, storage, .. } = self;
+        let (group, start) = (&groups[idx], groups[idx].retention.reclaimed_to);
+        let damage = storage.repairs.groups.get(&idx).map(|repair| &repair.damage);
+        let doubtful = damage.filter(|damage| damage.is_in_span(slot)).and_then(|damage| damage.candidates.get(&slot));
+        if let Some((_, body)) = storage.remains(idx, slot) {
+            let mut record = Vec::new();
+            wire::append_damaged(&mut record, group.ids.uid, slot, body);
+            peers.send_records(peer, record);
+        } else if let Some(doubtful) =
+            doubtful.filter(|value| !value.is_chosen && !peers.replica_of(group, peer.into()).is_witness())
+        {
+            storage.read_disk(vec![doubtful.location.record()], ReadPurpose::Doubtful { group: idx, peer });
+        } else if slot <= start
+            && !damage.is_some_and(GroupDamage::has_lost_start)
+            && retention_policy(group, cx).is_some()
+            && let Some(anchor) =
+                group.anchor_at(start).filter(|anchor| anchor.sequence <= storage.writer.durable_through())
+        {
+            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+        }
+    }
+
+    /// Handles a lagging replica's request for a slot that awaits repair. Returns false if the slot does not, or if the
+    /// peer should be served as if the slot were trimmed. A peer that gets no response asks another replica.
+    pub(crate) fn withholds_damaged_slot(&mut self, idx: GroupIdx, peer: u16, slot: Slot) -> bool {
+        let Self { cx, groups, storage, .. } = self;
+        let group = &groups[idx];
+        let Some(state) = storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) else { return false };
+        if retention_policy(group, cx).is_none() {
+            return state == RepairState::Pending;
+        }
+        if state == RepairState::Failed
+            && !group.has_machine()
+            && let Some(anchor) = group.retention.anchors.first_from(slot, 0, storage.writer.durable_through())
+        {
+            storage.read_disk(vec![anchor.location], ReadPurpose::BaseState { group: idx, peer, or_newest: false });
+        }
+        true
+    }
+}

@@ -1,0 +1,112 @@
+//! The scrub: reads the WAL's live records in the background, so that damage is repaired while good copies exist.
+//!
+//! Invariants: at most one read is in flight, and only of durable records.
+
+use synod_core::Slot;
+use synod_core::planted::{Bug, is};
+use synod_wal::PAGE_BYTES;
+use synod_wal::ops::RecordPlace;
+
+use super::Storage;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::request::ReadPurpose;
+use crate::state::group_idx::GroupIdx;
+
+/// The size of one read. Adjacent records of this size bypass the page cache.
+const READ_BYTES: u64 = 256 << 10;
+/// A pass counts as at least this many bytes, so that a small WAL is not read all the time.
+const PASS_BYTES_MIN: u64 = 16 << 20;
+/// Unused capacity under the rate limit accumulates for as long as an idle shard waits between ticks.
+const BURST_NS: u64 = 100_000_000;
+/// The limit on slots and groups that one step visits.
+const VISITS_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Scrub {
+    pass: Option<Pass>,
+    /// When the rate limit allows the next read; 0 before the first tick.
+    due_ns: u64,
+    is_reading: bool,
+}
+
+/// One pass over all groups.
+struct Pass {
+    /// The WAL's last frame when the pass began, and the generation and offset of its end.
+    last_frame: u64,
+    end: (u64, u64),
+    group: usize,
+    slot: Slot,
+    /// The group's applied slot when the pass reached it. The scrub would never catch up with a busy group.
+    last_slot: Option<Slot>,
+    bytes: u64,
+}
+
+impl Scrub {
+    pub(super) fn is_reading(&self) -> bool {
+        self.is_reading
+    }
+
+    fn charge(&mut self, bytes: u64, cx: &Context) {
+        let ns = bytes * 1_000_000_000 / (cx.config.scrub_mib_per_second << 20);
+        self.due_ns = self.due_ns.max(cx.now_ns.saturating_sub(BURST_NS)) + ns;
+    }
+}
+
+impl Storage {
+    /// Reads the next records, if the rate limit allows. A failed read starts their repair, like any other read.
+    pub(crate) fn step_scrub(&mut self, cx: &mut Context, groups: &Groups) {
+        let end = self.end();
+        let Self { scrub, writer, index, .. } = self;
+        let is_off = cx.config.scrub_mib_per_second == 0 || cx.stopping || is(Bug::TheWalIsNotScrubbed);
+        if is_off || scrub.is_reading || cx.now_ns < scrub.due_ns {
+            return;
+        }
+        if scrub.due_ns == 0 {
+            // Recovery has just read everything.
+            return scrub.charge(PASS_BYTES_MIN, cx);
+        }
+        let pass = scrub.pass.get_or_insert_with(|| Pass {
+            last_frame: writer.next_sequence() - 1,
+            end,
+            group: 0,
+            slot: Slot::ZERO,
+            last_slot: None,
+            bytes: 0,
+        });
+        if writer.durable_through() < pass.last_frame {
+            return;
+        }
+        let (mut locations, mut bytes, mut visits): (Vec<RecordPlace>, _, _) = (Vec::new(), 0, 0);
+        while pass.group < groups.len() && bytes < READ_BYTES && visits < VISITS_MAX {
+            let group = &groups[GroupIdx::new(pass.group)];
+            let slot = pass.slot.max(group.retention.reclaimed_to);
+            visits += 1;
+            let value = index.get(group.ids.uid, slot.0).map(|location| location.record());
+            if group.is_vacant() || slot > *pass.last_slot.get_or_insert(group.apply.slot) {
+                (pass.group, pass.slot, pass.last_slot) = (pass.group + 1, Slot::ZERO, None);
+                continue;
+            }
+            let states = [&group.retention.anchors, &group.retention.bases].map(|anchors| anchors.at(slot));
+            let records = value.into_iter().chain(states.into_iter().flatten().map(|anchor| anchor.location));
+            for location in records.filter(|at| (at.generation, at.offset) < pass.end) {
+                bytes += u64::from(location.bytes).max(PAGE_BYTES as u64);
+                cx.counters.damage.wal.scrubbed_bytes += u64::from(location.bytes);
+                locations.push(location);
+            }
+            pass.slot = slot.next();
+        }
+        pass.bytes += bytes;
+        let ended = scrub.pass.take_if(|pass| pass.group >= groups.len());
+        scrub.charge(bytes + ended.map_or(0, |pass| PASS_BYTES_MIN.saturating_sub(pass.bytes)), cx);
+        if !locations.is_empty() {
+            scrub.is_reading = true;
+            self.read_disk(locations, ReadPurpose::Scrub);
+        }
+    }
+
+    pub(super) fn on_scrub_read(&mut self, cx: &mut Context, groups: &Groups) {
+        self.scrub.is_reading = false;
+        self.step_scrub(cx, groups);
+    }
+}
