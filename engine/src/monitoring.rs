@@ -119,6 +119,8 @@ pub struct ShardMetrics {
     pub groups_at_risk: u64,
     /// A description of the first group counted in `groups_at_risk`.
     pub first_risk: Option<String>,
+    /// Descriptions of the first few replicas whose state machines lack their state.
+    pub(crate) missing_states: Vec<String>,
     /// Whether a catalog is catching up, so that groups may be missing on this node.
     #[doc(alias = "catalog_catching_up")]
     pub directory_catching_up: bool,
@@ -264,6 +266,7 @@ impl Metrics {
                 Some(self.groups_in(state)).filter(|count| *count > 0).map(|count| format!("groups {words}: {count}")),
             );
         }
+        why.extend(self.missing_states());
         if self.shards.iter().any(|shard| shard.directory_catching_up) {
             why.push("the list of groups is catching up".into());
         }
@@ -284,6 +287,10 @@ impl Metrics {
 
     pub(crate) fn groups_at_risk(&self) -> u64 {
         self.shards.iter().map(|shard| shard.groups_at_risk).sum()
+    }
+
+    pub(crate) fn missing_states(&self) -> Vec<String> {
+        self.shards.iter().flat_map(|shard| shard.missing_states.clone()).collect()
     }
 
     /// Describes the stalled shard threads and WALs.

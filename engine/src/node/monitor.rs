@@ -138,6 +138,7 @@ impl Shared {
                 .stuck()
                 .into_iter()
                 .chain(metrics.slow_disks())
+                .chain(metrics.missing_states())
                 .chain(metrics.unrepaired_damage())
                 .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
                 .chain(metrics.report.obstacles)

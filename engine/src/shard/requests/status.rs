@@ -205,6 +205,7 @@ impl Shard {
             groups_refusing_writes: 0,
             groups_at_risk: 0,
             first_risk: None,
+            missing_states: Vec::new(),
             directory_catching_up: false,
             checkpoint_age: Duration::ZERO,
             round_trips: connected
@@ -224,6 +225,13 @@ impl Shard {
             }
             let (leader, lag, checkpoints) = (group.leader_node(), group.replica.lag(), &group.checkpoints);
             let state = self.group_state(idx);
+            if group.lacks_state()
+                && !checkpoints.is_fetching()
+                && !checkpoints.restoring
+                && metrics.missing_states.len() < UNHEALTHY_GROUPS_MAX
+            {
+                metrics.missing_states.push(group.describe_missing_state());
+            }
             *metrics.states.entry(state).or_default() += 1;
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;

@@ -74,6 +74,7 @@ fn a_group_collected_without_its_state_says_so_and_serves_once_the_state_is_copi
     wait_until("a reader hears why", || {
         handle.read_index(GROUP, Consistency::Linearizable, timeout).wait().unwrap_err().to_string().contains(why)
     });
+    wait_until("the operator hears why", || node.metrics().problems().concat().contains(why));
     drop(node);
 
     let before = storages[1].load(Ordering::SeqCst);
