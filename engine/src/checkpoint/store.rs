@@ -108,6 +108,7 @@ impl Store {
     pub(crate) fn remove_groups(&mut self, is_gone: impl Fn(u128) -> bool) -> io::Result<()> {
         for uid in self.contents.groups().into_iter().filter(|uid| is_gone(*uid)) {
             for slot in self.contents.slots(uid) {
+                self.forget(uid, slot);
                 self.contents.remove(&mut self.files, uid, slot)?;
             }
         }
