@@ -37,8 +37,8 @@
 //!   write persisted. The same applies to a failed `Prepare`, unless the disk is full
 //!   ([`StorageFull`](std::io::ErrorKind::StorageFull), [`QuotaExceeded`](std::io::ErrorKind::QuotaExceeded)): the node
 //!   then waits and retries the `Prepare`.
-//! - **A read error** (EIO) is logged, and the reader or peer gets no data; votes are unaffected. During recovery it
-//!   prevents the node from starting, and nothing is modified.
+//! - **A read error** (EIO) is logged, and the record is repaired from a peer; votes are unaffected. During recovery, a
+//!   single unreadable page counts as damage. Any other error prevents the node from starting, and nothing is modified.
 //! - [`Disk::event_fd`] is a [`Signal`], or on Linux any *blocking* eventfd. It is signaled whenever an operation
 //!   completes after [`Disk::submit`] has returned; completions inside `submit` need not signal it. It must stay the
 //!   same, and open, for the disk's lifetime.

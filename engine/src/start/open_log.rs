@@ -56,7 +56,7 @@ impl Opening<'_> {
         }
     }
 
-    /// Recovers a shard's WAL. A damaged or suspect WAL is quarantined and replaced by an empty one, whose replica is
+    /// Recovers a shard's WAL. One that may lack votes is quarantined and replaced by an empty one, whose replica is
     /// not an initial member and must be made a voter by the other nodes. There are two exceptions: a missing WAL,
     /// whose disk may just be unmounted, perhaps on every node; and a WAL without which the other voters have no quorum
     /// to add the new replica.

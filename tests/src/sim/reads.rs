@@ -113,7 +113,7 @@ impl Reads {
             let entries = match answer {
                 Ok(entries) => entries,
                 Err(ReadError::Trimmed { .. } | ReadError::Disk(_) | ReadError::Overloaded) => continue,
-                Err(ReadError::Witness | ReadError::Moving) => continue,
+                Err(ReadError::Witness | ReadError::Moving | ReadError::Stopping) => continue,
                 Err(error) => return Err(format!("group {group}: a read of the log from {from} on failed: {error}")),
             };
             if entries.first_index != from {

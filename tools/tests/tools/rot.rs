@@ -47,7 +47,7 @@ fn locate(cluster: &TestCluster, node: NodeId, (group, slot): (GroupId, u64)) ->
 fn flip((path, offset): (PathBuf, u64), bit: u64) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, offset + bit / 8).unwrap();
-    file.write_all_at(&[byte[0] ^ 1 << (bit % 8)], offset + bit / 8).unwrap();
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset + bit / 8).unwrap();
     file.sync_all().unwrap();
 }
 

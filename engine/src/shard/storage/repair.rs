@@ -169,11 +169,8 @@ impl Storage {
     pub(crate) fn repair_of_entry(&self, idx: GroupIdx, index: u64, group: &Group) -> Option<RepairState> {
         let repair = self.repairs.groups.get(&idx)?;
         let Some(position) = group.indexes.partition_point(|(_, first)| *first <= index).checked_sub(1) else {
-            return repair
-                .damage
-                .start
-                .map(|start| (start.is_evident, repair.search.state()))
-                .and_then(|(is_evident, state)| (is_evident || state == RepairState::Pending).then_some(state));
+            let (start, state) = (repair.damage.start?, repair.search.state());
+            return (start.is_evident || state == RepairState::Pending).then_some(state);
         };
         let (slot, _) = group.indexes[position];
         self.repair_of_slots(idx, slot.0..slot.0 + group.indexes.slots(slot), group)
