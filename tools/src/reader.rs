@@ -182,13 +182,14 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
 
 /// Returns the index at which a reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at the
 /// first retained entry.
+/// Returns the group's uid too.
 pub(crate) fn find_cursor(
     client: &mut Client,
     node: NodeId,
     group: GroupId,
     name: &str,
     from: Option<u64>,
-) -> Result<u64, ClientError> {
+) -> Result<(u128, u64), ClientError> {
     let Some(log) = client.log(node, group, TIMEOUT)? else {
         return Err(ClientError::Unknown(format!("group {group}, as far as node {node} knows")));
     };
@@ -200,7 +201,7 @@ pub(crate) fn find_cursor(
     let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
         client.place_reader(node, group, name, cursor, TIMEOUT)?;
-        return Ok(cursor);
+        return Ok((log.uid, cursor));
     }
     loop {
         let begin = from.unwrap_or(first);
@@ -212,7 +213,7 @@ pub(crate) fn find_cursor(
         // The log may have been trimmed before the pin took effect.
         first = client.log(node, group, TIMEOUT)?.map_or(first, |log| log.first_index);
         if first <= begin {
-            return Ok(begin);
+            return Ok((log.uid, begin));
         }
     }
 }
@@ -227,15 +228,17 @@ pub(crate) struct CursorUpdater {
 }
 
 impl CursorUpdater {
-    pub(crate) fn keep(cluster: &Connector, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
+    pub(crate) fn keep(cluster: &Connector, (group, uid): (GroupId, u128), name: &str, output: &Arc<Output>) -> Self {
         let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
         let (stop, ends) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             // One thread per node, so that a hung node does not delay the others.
             let start = |node| {
                 let (stop, ends) = mpsc::channel();
-                let (note, client) =
-                    (NodeUpdater { node, group, name: reader.clone(), output: Arc::clone(&output) }, cluster.client());
+                let (note, client) = (
+                    NodeUpdater { node, group, uid, name: reader.clone(), output: Arc::clone(&output) },
+                    cluster.client(),
+                );
                 (std::thread::spawn(move || note.keep(client, &ends)), stop)
             };
             let mut threads: BTreeMap<_, _> =
@@ -275,11 +278,21 @@ impl CursorUpdater {
 struct NodeUpdater {
     node: NodeId,
     group: GroupId,
+    uid: u128,
     name: String,
     output: Arc<Output>,
 }
 
 impl NodeUpdater {
+    /// Spares a later group with the same id, where the cursor would make the reader skip entries.
+    fn store(&self, client: &mut Client, cursor: u64, timeout: Duration) -> Result<(), ClientError> {
+        let Self { node, group, uid, .. } = *self;
+        if group > client.cluster().groups && client.log(node, group, timeout)?.is_none_or(|log| log.uid != uid) {
+            return Err(ClientError::Unknown(format!("group {group} of this reader, as far as node {node} knows")));
+        }
+        client.place_reader(node, group, &self.name, cursor, timeout)
+    }
+
     fn keep(&self, mut client: Client, stop: &Receiver<()>) -> Result<(), ClientError> {
         let (mut stored, mut reachable, mut rest) = (None, true, Duration::ZERO);
         loop {
@@ -288,7 +301,7 @@ impl NodeUpdater {
             rest = UPDATE_INTERVAL;
             let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
             if stored != Some(cursor) {
-                match client.place_reader(self.node, self.group, &self.name, cursor, timeout) {
+                match self.store(&mut client, cursor, timeout) {
                     Ok(()) => (stored, reachable) = (Some(cursor), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => reachable = false,

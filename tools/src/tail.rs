@@ -106,11 +106,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     copier.follows = args.source.node.is_none();
     let Some(name) = &args.reader else { return copier.copy(args.from.unwrap_or(1), &output) };
 
-    let from = copier.find_cursor(name, args.from)?;
+    let (uid, from) = copier.find_cursor(name, args.from)?;
     output.begin_at(from);
     output.end_with_signals()?;
     let output = Arc::new(output);
-    let updater = CursorUpdater::keep(copier.client.connector(), group, name, &output);
+    let updater = CursorUpdater::keep(copier.client.connector(), (group, uid), name, &output);
     let copied = copier.copy(from, &output);
     output.drain();
     copied.and(updater.finish())
@@ -201,8 +201,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// The index at which a reader resumes or starts.
-    fn find_cursor(&mut self, name: &str, from: Option<u64>) -> Result<u64, ToolError> {
+    /// The group's uid, and the index at which a reader resumes or starts.
+    fn find_cursor(&mut self, name: &str, from: Option<u64>) -> Result<(u128, u64), ToolError> {
         self.reader = Some(name.to_owned());
         loop {
             match reader::find_cursor(self.client, self.node, self.group, name, from) {

@@ -267,6 +267,8 @@ bugs! {
     ForwardedEntriesRepeat,
     /// A request whose id has taken effect is treated as new.
     RequestIdsAreIgnored,
+    /// After a restart, a group's first request id waits for a replica that is down but was known to support it.
+    PeerReleasesAreForgotten,
     /// A state machine that is ahead of its log takes no on-demand checkpoint.
     CheckpointsWaitForTheLog,
     /// An on-demand checkpoint is deleted before the state machine has persisted its effects.

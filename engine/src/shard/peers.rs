@@ -17,6 +17,7 @@ pub(crate) mod udp_heartbeats;
 
 use std::sync::Arc;
 
+use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Message};
 use synod_transport::frame::encode_frame;
 
@@ -125,7 +126,7 @@ impl Peers {
 
     /// Like [`Self::supports_forwarding`], but remembers a peer that is down across restarts of this node.
     pub(crate) fn supports_request_ids(&self, peer: usize) -> Option<bool> {
-        let was_upgraded = || self.upgraded.contains(self.all[peer].node);
+        let was_upgraded = || self.upgraded.contains(self.all[peer].node) && !is(Bug::PeerReleasesAreForgotten);
         self.supports_forwarding(peer).or_else(|| was_upgraded().then_some(true))
     }
 

@@ -122,6 +122,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost,
     request_ids_outlive_the_log_and_come_with_a_checkpoint,
     a_request_id_is_remembered_for_its_time_and_then_forgotten,
-    a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded,
+    a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded shows PeerReleasesAreForgotten,
     a_witness_gets_the_answer_to_a_request_from_the_leader,
 ];

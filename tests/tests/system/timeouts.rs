@@ -215,8 +215,12 @@ fn a_frozen_node_does_not_use_up_every_short_timeout() {
 fn writes_go_on_while_the_state_machine_of_the_leader_is_blocked() {
     let cluster = start(3, 1);
     let leader = cluster.leader(1);
+    let mut client = Client::new(cluster.configs[0].cluster());
+    let mut is_ready = || client.health(leader.node(), PATIENCE).unwrap().ready == Some(true);
+    wait_until("a ready node", &mut is_ready);
     let _blocked = block(&leader);
     drop(leader.propose(1, b"waits"));
     cluster.node(leader.node() % 3 + 1).submit(1, b"x", PATIENCE).wait().unwrap();
     block_on(AsyncClient::new(cluster.configs[0].cluster()).unwrap().submit(1, b"y")).unwrap();
+    wait_until("a node that is not ready", || !is_ready());
 }

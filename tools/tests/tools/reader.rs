@@ -173,6 +173,24 @@ fn a_group_has_no_readers_of_an_earlier_one_with_its_number() {
 }
 
 #[test]
+fn a_tail_ends_with_its_group_and_leaves_no_cursor_in_the_next() {
+    let cluster = TestCluster::start(1, 1, 1);
+    let group = |action| text(run(&args(&cluster, action, "--group 7")));
+    group("group create");
+    cluster.append_all(7, &lines(1..=3)).success();
+    let mut tail = Running::start(&args(&cluster, "tail", "--node 1 --group 7 --reader billing"));
+    tail.wait_stdout("line 3\n");
+    tail.signal(Signal::STOP);
+    group("group drop");
+    group("group create");
+    cluster.append_all(7, &lines(11..=15)).success();
+    tail.signal(Signal::CONT);
+    tail.wait_stderr("it was dropped, and a new group has its id");
+    check_lines(&tail.finish().stdout, 1..=3);
+    check_lines(&run(&args(&cluster, "tail", "--node 1 --group 7 --reader billing --until-end")).success(), 11..=15);
+}
+
+#[test]
 fn a_program_that_embeds_a_node_has_readers_too() {
     let dir = temporary();
     let mut config = Config::new(synod::new_cluster_id(), 1, dir.path().join("data"), members(1));

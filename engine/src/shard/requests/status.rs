@@ -10,7 +10,7 @@ use crate::api::groups::name_of;
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace};
+use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace, WITHOUT_ROOM};
 use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::shard::Shard;
@@ -36,6 +36,9 @@ impl Shard {
     /// Handles a request that needs neither the disk nor another node.
     pub(super) fn handle_log_query(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *request {
+            LogRequest::Logs { group, after: WITHOUT_ROOM } if group < SHARDS => LogReply::Logs {
+                logs: self.queried_group(group)?.into_iter().map(|idx| self.log_info(idx, None)).collect(),
+            },
             LogRequest::Logs { group, after } => {
                 let indexes = if group >= SHARDS { self.groups.page_after(after) } else { self.queried_group(group)? };
                 self.logs_reply(indexes)
@@ -61,7 +64,7 @@ impl Shard {
                     if readers.len() >= GROUPS_TOLD_MAX {
                         break;
                     }
-                    let log = self.log_info(idx, 0);
+                    let log = self.log_info(idx, None);
                     readers.extend(self.groups[idx].cursors().map(|(name, index)| ReaderPlace::new(&log, name, index)));
                 }
                 LogReply::Readers { readers }
@@ -90,10 +93,10 @@ impl Shard {
 
     fn logs_reply(&self, indexes: Vec<GroupIdx>) -> LogReply {
         let room_bytes = self.storage.room_until_trimmed(&self.cx, &self.groups);
-        LogReply::Logs { logs: indexes.into_iter().map(|idx| self.log_info(idx, room_bytes)).collect() }
+        LogReply::Logs { logs: indexes.into_iter().map(|idx| self.log_info(idx, Some(room_bytes))).collect() }
     }
 
-    fn log_info(&self, idx: GroupIdx, room_bytes: u64) -> LogInfo {
+    fn log_info(&self, idx: GroupIdx, room_bytes: Option<u64>) -> LogInfo {
         let group = &self.groups[idx];
         LogInfo {
             group: group.ids.id,
@@ -107,7 +110,7 @@ impl Shard {
                 .overload_for(group, self.writes.queued_bytes(), &self.cx)
                 .map(|why| (why, self.storage.full_for_ns(&self.cx) / 1_000_000_000)),
             has_machine: Some(group.has_machine()),
-            room_bytes: (!group.checkpoints.supported).then_some(room_bytes),
+            room_bytes: room_bytes.filter(|_| !group.checkpoints.supported),
             health: Some(self.replica_health(idx)),
         }
     }
@@ -160,7 +163,9 @@ impl Shard {
     fn is_recovering(&self, idx: GroupIdx) -> bool {
         let replica = &self.groups[idx].replica;
         let awaits_vote = !replica.votes() && replica.configuration().voter_on(self.cx.node).is_some();
-        awaits_vote || is_catching_up(idx, &self.groups, &self.applier)
+        awaits_vote
+            || is_catching_up(idx, &self.groups, &self.applier)
+            || self.leadership.is_machine_hung(idx, &self.cx, &self.groups)
     }
 
     /// The state that decides readiness. A leader counts only if this node's requests can reach it.

@@ -25,6 +25,8 @@ use crate::state::group_idx::GroupIdx;
 
 /// A state machine with this apply delay is stalled.
 const STALLED_NS: u64 = 2_000_000_000;
+/// At this apply delay the node is not ready. Much longer, since a slow batch would take all nodes out of service at once.
+const HUNG_NS: u64 = 10_000_000_000;
 /// A stalled leader's apply delay must be more than this many times its successor's.
 const FACTOR: u64 = 4;
 /// An apply delay is first reported at this length, then whenever it has doubled, and at least every `STALLED_NS`.
@@ -161,6 +163,11 @@ impl Leadership {
                 peers.push_wire_frame(peer, APPLY_DELAYS, &read_index::encode(&ListHeader::default(), &list));
             }
         }
+    }
+
+    /// Whether a group's state machine has been stalled for so long that this node should get no clients.
+    pub(crate) fn is_machine_hung(&self, idx: GroupIdx, cx: &Context, groups: &Groups) -> bool {
+        self.transfers.apply_delays.stalled_ns(idx, &groups[idx], cx).is_some_and(|delay_ns| delay_ns >= HUNG_NS)
     }
 
     /// Handles another node's report of its apply delays.
