@@ -2,6 +2,7 @@
 
 pub(crate) mod answers;
 pub mod batch;
+pub(crate) mod binding;
 pub(crate) mod calls;
 pub(crate) mod checkpoint_files;
 pub(crate) mod formats;

@@ -67,7 +67,7 @@ pub(crate) struct FetchId {
     pub(crate) id: u64,
 }
 
-/// A shard's request to its store. Every operation except `Remove` and `RewriteDamagedPacks` gets a [`StoreDone`].
+/// A shard's request to its store. Every operation except a removal and `RewriteDamagedPacks` gets a [`StoreDone`].
 pub(crate) enum StoreOp {
     /// Write a checkpoint and make it durable.
     Write(WriteRequest),
@@ -93,6 +93,8 @@ pub(crate) enum StoreOp {
     PersistMigration { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
     /// Delete a checkpoint.
     Remove { uid: u128, slot: u64 },
+    /// Delete all checkpoints of a group that has left the shard, also incomplete ones.
+    RemoveGroup { uid: u128 },
     /// Verify the next piece of the stored checkpoints.
     Scrub,
     /// Replace the packs that contain damage, which no group needs any more.
@@ -173,7 +175,7 @@ impl StoreOp {
             Self::Export { .. } => "export",
             Self::Import { .. } => "import",
             Self::PersistMigration { .. } => "note",
-            Self::Remove { .. } => "remove",
+            Self::Remove { .. } | Self::RemoveGroup { .. } => "remove",
             Self::Scrub => "scrub",
             Self::RewriteDamagedPacks => "rewrite",
         }

@@ -106,7 +106,7 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
 pub fn forwarding_specimens() -> Vec<Vec<u8>> {
     let body = |(message, tail): (ForwardMessage, Entries)| {
         let mut out = Vec::new();
-        message.append(9, &tail, &mut out);
+        message.append((9, (!tail.is_empty()).then_some(7)), &tail, &mut out);
         out
     };
     let verdict = Verdict::Rejected(Obstacle::Refused(vec![0, 7]));

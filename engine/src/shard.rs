@@ -190,6 +190,7 @@ impl Shard {
         self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
+            self.reads.audit_machine(idx, &self.cx, &mut self.groups, &mut self.peers);
         }
     }
 
@@ -216,6 +217,7 @@ impl Shard {
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
         self.serve_index_reads();
+        self.resume_lookups();
 
         // Pass chosen entries to the apply threads, and advance leadership transfers.
         self.applier.start_apply_jobs(&mut self.groups);
@@ -224,6 +226,7 @@ impl Shard {
             // A stopping node has just rejected proposals that can no longer reach a quorum.
             self.deliver_completions();
         }
+        self.groups.recycle(|idx| self.catalog.is_arriving(idx));
         Ok(())
     }
 

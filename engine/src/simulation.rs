@@ -13,7 +13,7 @@ pub mod memory_logs;
 mod node;
 pub mod pipes;
 
-pub use self::embedding::SimJob;
+pub use self::embedding::{SimBinding, SimJob};
 pub use self::files::SimFiles;
 pub use self::node::{SimStoreDone, SimStoreOp};
 pub use crate::codec::voted::{Voted, vote_of};
@@ -28,11 +28,12 @@ use synod_wal::record::{RecordHeader, Records, body_crc};
 use synod_wal::recover::SegmentSource;
 
 use crate::api::batch::Entries;
+use crate::api::binding::Binding;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::machine::StateMachine;
 use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
-use crate::api::placement::{Layout, Order, PlacementOutcome};
+use crate::api::placement::{GroupLayout, Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
@@ -413,7 +414,15 @@ impl SimShard {
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
         let (bytes_max, client, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
-        let request = ShardRequest::Read { from_index, bytes_max, wait_ns: 0, whole: true, client, reply };
+        let request = ShardRequest::Read {
+            binding: Binding::default(),
+            from_index,
+            bytes_max,
+            wait_ns: 0,
+            whole: true,
+            client,
+            reply,
+        };
         self.shard.on_request(group, request);
     }
 
@@ -586,6 +595,21 @@ impl SimShard {
     pub fn layout(&self) -> Layout {
         let Ok(layout) = Layout::gather(|key, from| Ok::<_, Infallible>(self.shard.layout(key, from, usize::MAX)));
         layout
+    }
+
+    /// The placement of a group whose catalog is on this shard.
+    pub fn layout_of(&self, group: GroupId) -> Option<GroupLayout> {
+        self.shard.layout(group, group, 1).groups.pop().filter(|layout| layout.group == group)
+    }
+
+    /// The names of the structures that hold state of dynamic groups.
+    pub fn memory_of_dynamic_groups(&mut self) -> Vec<&'static str> {
+        self.shard.memory_of_dynamic_groups()
+    }
+
+    /// The size of the table of groups, with its tombstones.
+    pub fn table_len(&self) -> usize {
+        self.shard.probe().groups.len()
     }
 
     /// Whether the shard would dial a node.

@@ -1,6 +1,7 @@
 //! Cross-crate tests and their harnesses.
 //!
 //! - [`sim`]: deterministic simulation of whole clusters (network, disks, clocks) from a seed; [`disk`] is its disk.
+//! - [`database`]: the same for a partitioned database, whose groups come and go; [`pairs`] measures the coverage.
 //! - [`chaos`]: real processes under real faults: kills, pauses, partitions, disk errors.
 //! - [`check`]: checkers for client histories, applied entries and Paxos votes.
 //! - [`fuzz`]: fuzz targets for every decoder.
@@ -16,6 +17,7 @@ pub mod chaos;
 pub mod check;
 #[cfg(test)]
 mod classics;
+pub mod database;
 pub mod disk;
 pub mod fuzz;
 pub mod leases;
@@ -25,6 +27,7 @@ mod made;
 pub mod model;
 mod moved;
 pub mod orders;
+pub mod pairs;
 pub mod panics;
 pub mod placed;
 pub mod relay;

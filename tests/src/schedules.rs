@@ -35,6 +35,17 @@ pub struct Schedule {
     pub shows: &'static [Bug],
 }
 
+/// Runs a scenario.
+///
+/// # Errors
+/// The text of its panic.
+pub fn failure_of<T>(run: impl FnOnce() -> T + std::panic::UnwindSafe) -> Result<T, String> {
+    std::panic::catch_unwind(run).map_err(|panic| match panic.downcast_ref::<&str>() {
+        Some(text) => (*text).to_owned(),
+        None => panic.downcast_ref().cloned().unwrap_or_else(|| "a panic".to_owned()),
+    })
+}
+
 /// Schedules, each with the bugs that it catches.
 macro_rules! schedules {
     ($($run:ident $(shows $($bug:ident)+)?,)+) => {

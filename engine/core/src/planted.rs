@@ -223,6 +223,18 @@ bugs! {
     CheckpointsAreNotScrubbed,
     /// A learner that the leader waits for asks no other replica.
     LearnersAskOnlyTheLeader,
+    /// A dropped group is deleted while its state machine is in a restore.
+    MachinesOutliveTheirGroups,
+    /// A restart forgets the state machine of a group whose deletion it has interrupted.
+    DroppedMachinesKeepTheirData,
+    /// A submission continues in the next group with its id.
+    SubmissionsFollowTheId,
+    /// A subscription continues in the next group with its id.
+    SubscriptionsFollowTheId,
+    /// A node calls a group unknown without asking the catalog's leader.
+    StaleCatalogsAnswer,
+    /// A state machine that is ahead of its group's history skips the entries up to its durable index.
+    MachinesMayBeAhead,
     /// A leader keeps its leadership although its disk is much slower than its followers'.
     SlowDisksKeepTheLead,
     /// A disk counts as slow although the other disks are no faster.

@@ -279,6 +279,7 @@ impl Store {
                 StoreOp::FinishWrite(written) => writes.push(written),
                 // A checkpoint is removed only after its replacement is durable, so it is not among `writes`.
                 StoreOp::Remove { uid, slot } => self.remove(uid, slot),
+                StoreOp::RemoveGroup { uid } => self.remove_group(uid),
                 StoreOp::RewriteDamagedPacks => self.rewrite_damaged_packs(),
                 op => {
                     self.make_durable(std::mem::take(&mut writes), &mut done);
@@ -292,7 +293,11 @@ impl Store {
     fn execute_one(&mut self, op: StoreOp) -> StoreDone {
         let text = |error: io::Error| error.to_string();
         match op {
-            StoreOp::Write(_) | StoreOp::FinishWrite(_) | StoreOp::Remove { .. } | StoreOp::RewriteDamagedPacks => {
+            StoreOp::Write(_)
+            | StoreOp::FinishWrite(_)
+            | StoreOp::Remove { .. }
+            | StoreOp::RemoveGroup { .. }
+            | StoreOp::RewriteDamagedPacks => {
                 unreachable!("`execute` handles these")
             }
             StoreOp::Forward(done) => done,
@@ -329,6 +334,13 @@ impl Store {
             StoreOp::Export { group, uid, slot } => StoreDone::Exported { group, result: self.export(uid, slot) },
             StoreOp::Import { group, uid, from } => StoreDone::Imported { group, result: self.import(uid, from) },
             StoreOp::PersistMigration { group, note } => StoreDone::MigrationPersisted { group, result: note() },
+        }
+    }
+
+    fn remove_group(&mut self, uid: u128) {
+        self.checked.retain(|(other, _), _| *other != uid);
+        if let Err(error) = self.remove_groups(|other| other == uid) {
+            tracing::warn!(%error, "failed to delete a removed group's checkpoints: the next start retries");
         }
     }
 

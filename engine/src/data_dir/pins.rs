@@ -75,6 +75,8 @@ pub(crate) struct CursorUpdate {
 #[derive(Default)]
 struct UpdateQueue {
     updates: Vec<CursorUpdate>,
+    /// The ids and uids of dropped groups that had cursors.
+    dropped: Vec<(GroupId, u128)>,
     /// When the writer thread last took a batch of updates.
     last_batch_at: Option<Instant>,
     stopping: bool,
@@ -147,8 +149,10 @@ impl Pins {
         &self,
         cursors: impl IntoIterator<Item = (GroupId, u128, &'a str, Option<u64>)>,
     ) -> io::Result<()> {
+        let dropped = std::mem::take(&mut self.waiting().dropped);
         self.change(|stored| {
             let mut changed = false;
+            stored.retain(|(pin, _)| !dropped.iter().any(|(group, uid)| pin.group == *group && pin.is_of(*uid)));
             for (group, uid, name, index) in cursors {
                 let at = stored.iter().position(|(of, _)| (of.group, &*of.name) == (group, name));
                 let cursor = index.map(|index| StoredPin::cursor(group, uid, name, index));
@@ -160,6 +164,11 @@ impl Pins {
             }
             changed
         })
+    }
+
+    /// Omits a dropped group's cursors from the next write. Does not block.
+    pub(crate) fn forget_cursors(&self, group: GroupId, uid: u128) {
+        self.waiting().dropped.push((group, uid));
     }
 
     /// Queues a cursor update for the writer thread.

@@ -8,6 +8,7 @@
 //! - Only a catalog's leader proposes changes. Each node then reconciles its replicas with its own copy of the catalog.
 
 pub(crate) mod dynamic_groups;
+pub(crate) mod lookups;
 pub(crate) mod migration;
 pub(crate) mod placement;
 pub(crate) mod receipts;
@@ -17,6 +18,7 @@ use synod_core::Slot;
 
 use crate::api::outcome::{GroupId, NodeId};
 use dynamic_groups::DynamicGroups;
+use lookups::Lookups;
 use migration::{MetaWriter, Migrations};
 use placement::PlacementState;
 use receipts::Receipts;
@@ -26,11 +28,17 @@ pub(crate) struct Catalog {
     dynamic: DynamicGroups,
     migrations: Migrations,
     placing: PlacementState,
+    lookups: Lookups,
 }
 
 impl Catalog {
     pub(crate) fn new(dynamic: DynamicGroups) -> Self {
-        Self { dynamic, migrations: Migrations::default(), placing: PlacementState::default() }
+        Self {
+            dynamic,
+            migrations: Migrations::default(),
+            placing: PlacementState::default(),
+            lookups: Lookups::default(),
+        }
     }
 
     /// Sets how the node persists a group's migration.
@@ -41,6 +49,10 @@ impl Catalog {
     /// The readers' cursors that the driver must set or drop, after replicas have moved.
     pub(crate) fn take_cursor_updates(&mut self) -> impl Iterator<Item = (GroupId, String, Option<u64>)> {
         self.placing.cursor_updates.drain(..)
+    }
+
+    pub(crate) fn lookups(&mut self) -> &mut Lookups {
+        &mut self.lookups
     }
 
     pub(crate) fn receipts(&self) -> &Receipts {
@@ -74,12 +86,13 @@ impl Catalog {
 
     /// Whether catalog work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        self.dynamic.is_busy() || self.migrations.is_busy() || self.placing.is_busy()
+        self.dynamic.is_busy() || self.migrations.is_busy() || self.placing.is_busy() || !self.lookups.is_empty()
     }
 
-    /// Drops the placement commands in flight, so that their callers see that no response will come.
+    /// Drops the placement commands and lookups in flight, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.placing = PlacementState::default();
+        self.lookups = Lookups::default();
     }
 
     /// Remembers which request created a group, so that a retry is recognized.

@@ -20,7 +20,7 @@ use synod_transport::tls::Access;
 use synod_wal::ops::DiskOp;
 
 use super::Shard;
-use super::apply::delivery::ApplyScheduler;
+use super::apply::delivery::{ApplyScheduler, ahead_of_history};
 use super::apply::job::ApplyJob;
 use super::catalog::migration::MetaWriter;
 use super::context::events::OnEvent;
@@ -98,6 +98,13 @@ impl Shard {
 
     pub(crate) fn share_upgraded_peers(&mut self, upgraded: Arc<UpgradedPeers>) {
         self.peers.share_upgraded(upgraded);
+    }
+
+    /// In a new cluster: fails if a state machine claims to have entries.
+    pub(crate) fn check_empty_machines(&self) -> Result<(), String> {
+        let ahead =
+            self.groups.iter().find_map(|group| Some(ahead_of_history(group.ids.id, group.machine_beyond_log()?, 0)));
+        ahead.map_or(Ok(()), Err)
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {

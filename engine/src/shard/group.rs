@@ -127,6 +127,9 @@ pub(crate) struct InFlightBatch {
     pub(crate) times: SlotTimes,
 }
 
+/// The position of [`GroupKind::session_id_prefix`] in the ids of sessions and of `Proposer`s.
+pub(crate) const PREFIX_SHIFT: u32 = 40;
+
 /// How a group came to exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GroupKind {
@@ -150,7 +153,7 @@ impl GroupKind {
     /// sessions. A session id is the slot that opened it, with the group's creation slot in the upper bits.
     pub(crate) fn session_id_prefix(self) -> u64 {
         match self {
-            Self::Dynamic(slot) => (slot.0 & ((1 << 22) - 1)) << 40,
+            Self::Dynamic(slot) => (slot.0 & ((1 << 22) - 1)) << PREFIX_SHIFT,
             Self::Static | Self::Catalog | Self::Vacant => 0,
         }
     }

@@ -1,7 +1,8 @@
 //! The table of a shard's groups, with its lookups by group number and by group uid (unique id).
 //!
 //! Invariants:
-//! - A [`GroupIdx`] stays valid for the life of the shard: a removed group leaves a tombstone.
+//! - A [`GroupIdx`] stays valid for the life of the shard: that of a removed group finds a tombstone.
+//! - The table does not grow with the number of removed groups: positions that were filled at run time are reused.
 //! - No lookup returns a tombstone. A lookup by uid skips frozen groups too, so peers' messages do not reach them.
 
 pub(crate) mod prefetch;
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
 use rustc_hash::FxHashMap;
+use synod_core::Slot;
 
 use super::context::Context;
 use super::group::{Group, GroupKind};
@@ -27,6 +29,14 @@ const SWEEP_NS: u64 = 250_000;
 
 pub(crate) struct Groups {
     all: Vec<Group>,
+    /// The current index of each position in `all`.
+    current: Vec<GroupIdx>,
+    /// Tombstones whose positions are not reusable yet.
+    tombstones: Vec<GroupIdx>,
+    /// Unused indexes of reusable positions.
+    free: Vec<GroupIdx>,
+    /// The tombstone for all indexes whose positions were reused.
+    outdated: Option<Box<Group>>,
     by_uid: FxHashMap<u128, GroupIdx>,
     /// The static groups that belong to this shard by default, each at its number divided by the node's shard count.
     by_number: Vec<Option<GroupIdx>>,
@@ -43,7 +53,11 @@ pub(crate) struct Groups {
 impl Groups {
     pub(crate) fn new(groups: Vec<Group>, shard_map: ShardMap, shard: usize) -> Self {
         let mut table = Self {
+            current: (0..groups.len()).map(GroupIdx::new).collect(),
             all: groups,
+            tombstones: Vec::new(),
+            free: Vec::new(),
+            outdated: None,
             by_uid: FxHashMap::default(),
             by_number: Vec::new(),
             others: FxHashMap::default(),
@@ -62,7 +76,7 @@ impl Groups {
 
     /// All group indexes, including those of removed groups. The iterator does not borrow the table.
     pub(crate) fn indexes(&self) -> impl Iterator<Item = GroupIdx> + use<> {
-        (0..self.all.len()).map(GroupIdx::new)
+        self.current.clone().into_iter()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Group> {
@@ -74,12 +88,12 @@ impl Groups {
     }
 
     pub(crate) fn indexed(&self) -> impl Iterator<Item = (GroupIdx, &Group)> {
-        self.indexes().zip(&self.all)
+        self.current.iter().copied().zip(&self.all)
     }
 
     /// The indexes of all groups and catalogs, without removed ones.
     pub(crate) fn live_groups(&self) -> impl Iterator<Item = GroupIdx> {
-        self.indexes().filter(|idx| !self[*idx].is_vacant())
+        self.indexed().filter(|(_, group)| !group.is_vacant()).map(|(idx, _)| idx)
     }
 
     /// Static and dynamic groups: no catalogs and no removed groups.
@@ -98,6 +112,31 @@ impl Groups {
     /// Like [`Self::find`], but `id` may also address a catalog.
     pub(crate) fn find_group_or_catalog(&self, id: GroupId) -> Option<GroupIdx> {
         catalog_number(id).map_or_else(|| self.find(id), |number| self.catalog(number))
+    }
+
+    /// The uid of the group that has this id, as far as the shard knows. The group need not have a replica here, and a
+    /// replica that [`Self::find`] returns may be of a dropped predecessor.
+    pub(crate) fn current_uid(&self, id: GroupId, cx: &Context) -> Option<u128> {
+        let local = self.find(id).map(|idx| &self[idx]);
+        if let Some(group) = local.filter(|group| !group.dropping || self.catalog_of(id).is_none()) {
+            return Some(group.ids.uid);
+        }
+        let created_slot = match self.catalog_of(id) {
+            _ if (1..=self.shard_map.groups).contains(&id) => Slot::ZERO,
+            Some((_, catalog)) => catalog.find(id)?.0,
+            None => cx.placement.away(id)?.created_slot,
+        };
+        Some(cx.config.uid_of_group(id, created_slot))
+    }
+
+    /// Like [`Self::find`], but not a dropped group that only waits for its state machine.
+    pub(crate) fn find_current(&self, id: GroupId, cx: &Context) -> Option<GroupIdx> {
+        self.find(id).filter(|idx| !self[*idx].dropping || self.current_uid(id, cx) == Some(self[*idx].ids.uid))
+    }
+
+    /// Whether a catalog on this shard lists a dynamic group that is not being dropped.
+    pub(crate) fn is_listed(&self, id: GroupId) -> bool {
+        self.catalog_of(id).and_then(|(_, catalog)| catalog.find(id)).is_some_and(|(_, group)| !group.dropping)
     }
 
     pub(crate) fn find_uid(&self, uid: u128) -> Option<GroupIdx> {
@@ -160,16 +199,35 @@ impl Groups {
 
     /// Adds a group, or a tombstone that reserves the index for a group that migrates here.
     pub(crate) fn push(&mut self, group: Group) -> GroupIdx {
-        let idx = GroupIdx::new(self.all.len());
-        self.all.push(group);
+        let idx =
+            self.free.pop().or(GroupIdx::new(self.all.len()).successor()).expect("a new position has a successor");
+        self.tombstones.extend(group.is_vacant().then_some(idx));
+        if let Some(tombstone) = self.all.get_mut(idx.position()) {
+            // The removed group's uid may be in use again, after a move back to this shard.
+            tombstone.ids.uid = u128::MAX;
+            self.outdated = Some(Box::new(std::mem::replace(tombstone, group)));
+            self.current[idx.position()] = idx;
+        } else {
+            self.all.push(group);
+            self.current.push(idx);
+        }
         self.register(idx);
         idx
+    }
+
+    /// Makes the tombstones' positions reusable, except those `reserved` for migrations. Called once the removed groups'
+    /// outcomes are delivered, which need their ids.
+    pub(crate) fn recycle(&mut self, is_reserved: impl Fn(GroupIdx) -> bool) {
+        let unused = self.tombstones.extract_if(.., |idx| !is_reserved(*idx));
+        // Indexing does not check the groups that the shard started with, so their positions are never reused.
+        self.free.extend(unused.filter(|idx| idx.initial_position() != idx.position()).filter_map(GroupIdx::successor));
     }
 
     /// Installs a migrated group at the index that its tombstone reserved.
     pub(crate) fn replace_tombstone(&mut self, idx: GroupIdx, group: Group) {
         assert!(self[idx].is_vacant() && self[idx].ids.uid == group.ids.uid, "the index was reserved");
         self[idx] = group;
+        self.tombstones.retain(|other| *other != idx);
         self.register(idx);
     }
 
@@ -185,6 +243,7 @@ impl Groups {
         }
         self.by_uid.remove(&uid);
         self[idx] = tombstone;
+        self.tombstones.push(idx);
     }
 
     /// Freezes a group while it migrates to another shard, or thaws it.
@@ -202,6 +261,7 @@ impl Groups {
     /// Drops all groups, and with them the callers that wait there. The table must not be used afterwards.
     pub(crate) fn abandon(&mut self) {
         self.all.clear();
+        self.current.clear();
     }
 
     /// Adds a group to the lookup tables, unless it is a tombstone.
@@ -230,13 +290,27 @@ impl Groups {
 impl Index<GroupIdx> for Groups {
     type Output = Group;
 
+    #[inline]
     fn index(&self, idx: GroupIdx) -> &Group {
-        &self.all[idx.position()]
+        if idx.initial_position() < self.all.len() {
+            &self.all[idx.initial_position()]
+        } else if self.current[idx.position()] == idx {
+            &self.all[idx.position()]
+        } else {
+            self.outdated.as_ref().expect("a position was reused")
+        }
     }
 }
 
 impl IndexMut<GroupIdx> for Groups {
+    #[inline]
     fn index_mut(&mut self, idx: GroupIdx) -> &mut Group {
-        &mut self.all[idx.position()]
+        if idx.initial_position() < self.all.len() {
+            &mut self.all[idx.initial_position()]
+        } else if self.current[idx.position()] == idx {
+            &mut self.all[idx.position()]
+        } else {
+            self.outdated.as_mut().expect("a position was reused")
+        }
     }
 }

@@ -16,6 +16,7 @@ use super::storage::pins::CursorStep;
 use super::writes::forwarding::submission::Submission;
 use super::writes::sessions::SessionRequest;
 use crate::api::batch::Entries;
+use crate::api::binding::Binding;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::limits::*;
 use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
@@ -72,8 +73,11 @@ pub(crate) enum ShardRequest {
     Submit(Submission),
     /// Open or close a session, or set the log's retention.
     Session { request: SessionRequest, submitted_ns: u64, reply: ProposalReply },
+    /// Bind later calls to the group that has the id now, if there is one.
+    Bind(Binding),
     /// Read committed entries.
     Read {
+        binding: Binding,
         from_index: u64,
         bytes_max: usize,
         wait_ns: u64,
@@ -92,8 +96,8 @@ pub(crate) enum ShardRequest {
     Resign { reply: Callback<bool> },
     /// Describe the group, or the shard's groups with ids above `after`.
     Info { after: GroupId, reply: ReplyTo<ReplyV1> },
-    /// Get the epoch at which this node accepts proposals for the group.
-    Epoch { reply: Callback<Option<Epoch>> },
+    /// Get the epoch at which this node accepts proposals for the group, and the prefix of the group's `Proposer` ids.
+    Epoch { reply: Callback<Option<(Epoch, u64)>> },
     /// Get the group's membership.
     Membership { reply: ReplyTo<Result<Membership, Rejection>> },
     /// Change the group's voters, if `version` is its current configuration version.
@@ -152,6 +156,8 @@ pub(crate) enum Notice {
     Forward(u64, u64, ClientRequest),
     /// Deliver a migration message to another shard of this node.
     Migration(usize, MigrationMessage),
+    /// Forget the readers' cursors in a dropped group: id and uid.
+    ForgetCursors(GroupId, u128),
 }
 
 /// A request to read a group's committed entries.

@@ -13,13 +13,16 @@ pub(crate) mod status;
 pub(crate) mod translation;
 
 use super::Shard;
+use super::catalog::lookups::needs_lookup;
+use super::catalog::migration::{MigrationBody, forward_calls};
 use super::group::{ProposalReply, ProposalRun};
 use super::leadership::membership::membership;
 use super::reads::read_index::IndexRead;
 use super::request::{ReadRequest, ShardRequest};
 use super::storage::pins::pause_trimming;
 use crate::api::groups::page_after;
-use crate::api::outcome::{GroupId, Rejection};
+use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::reads::ReadError;
 use crate::client::log_requests::LogRequest;
 
 impl Shard {
@@ -32,8 +35,38 @@ impl Shard {
         if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
             self.writes.refill().on_proposal();
         }
+        if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
+            return self.start_lookup(group, request, call);
+        }
         let request = if self.applier.scheduler().has_threads() { self.defer(group, request) } else { Some(request) };
         request.into_iter().for_each(|request| self.dispatch(group, request));
+    }
+
+    fn start_lookup(&mut self, group: GroupId, request: ShardRequest, call: (Option<u128>, u64)) {
+        let Self { cx, groups, peers, reads, catalog, clients, .. } = self;
+        match catalog.lookups().start((group, request), call, cx, groups, peers, reads) {
+            None => {}
+            Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),
+            Some(ShardRequest::Read { reply, .. }) => clients.send_response(reply, Err(ReadError::Overloaded), cx),
+            Some(ShardRequest::ReadPoint { reply, .. }) => {
+                self.complete_index_read(None, reply, Err(ReadError::Overloaded))
+            }
+            Some(_) => unreachable!("no other request needs a lookup"),
+        }
+    }
+
+    /// Handles the requests whose lookups have ended.
+    pub(super) fn resume_lookups(&mut self) {
+        if self.catalog.lookups().is_empty() {
+            return;
+        }
+        for (group, request) in self.catalog.lookups().take_done(&self.cx, &self.groups) {
+            match self.cx.placement.shard(group) {
+                shard if shard == self.cx.shard || self.cx.stopping => self.dispatch(group, request),
+                shard => forward_calls(group, shard, MigrationBody::Request(Box::new(request)), &mut self.cx),
+            }
+        }
+        self.serve_index_reads();
     }
 
     /// Like [`Self::on_request`], for a request that is not, or no longer, deferred.
@@ -56,7 +89,12 @@ impl Shard {
                 };
                 self.report_rejection(proposed);
             }
-            ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx),
+            ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx, &self.groups),
+            ShardRequest::Bind(binding) => {
+                if let Some(idx) = self.groups.find(group).filter(|idx| !self.groups[*idx].dropping) {
+                    binding.bind(self.groups[idx].ids.uid);
+                }
+            }
             ShardRequest::Session { request, submitted_ns, reply } => {
                 let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
                 let proposed = match self.groups.find(group) {
@@ -65,9 +103,9 @@ impl Shard {
                 };
                 self.report_rejection(proposed);
             }
-            ShardRequest::Read { from_index, bytes_max, wait_ns, whole, client, reply } => {
+            ShardRequest::Read { binding, from_index, bytes_max, wait_ns, whole, client, reply } => {
                 let wait_until_ns = deadline(wait_ns);
-                self.read(group, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client, reply });
+                self.read(group, &binding, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client, reply });
             }
             ShardRequest::ReadPart { index, part, reply } => self.read_part(group, index, part, reply),
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply } => {
@@ -79,7 +117,10 @@ impl Shard {
                 let infos = self.group_infos(group, after);
                 self.clients.send_response(reply, infos, &mut self.cx);
             }
-            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|idx| self.groups[idx].epoch())),
+            ShardRequest::Epoch { reply } => {
+                let group = self.groups.find(group).map(|idx| &self.groups[idx]);
+                reply(group.and_then(|group| Some((group.epoch()?, group.kind.session_id_prefix()))));
+            }
             ShardRequest::Membership { reply } => {
                 let membership = self
                     .groups

@@ -2,15 +2,16 @@
 
 use super::SimShard;
 use crate::api::batch::Entries;
+use crate::api::binding::Binding;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, GroupId};
-use crate::api::reads::{Consistency, ReadError, ReadPoint};
+use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::apply::job::ApplyJob;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::ShardRequest;
+use crate::shard::request::{ReplyTo, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// A job for an apply thread.
@@ -44,9 +45,7 @@ impl SimShard {
         timeout_ns: u64,
         reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
     ) {
-        let submission =
-            Submission::new(entries, self.shard.probe().cx.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
-        self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id)));
+        self.submit_bound((group, &SimBinding(Binding::default())), id, entries, timeout_ns, reply);
     }
 
     /// Like [`SimShard::query`], but also passes the read index or the error.
@@ -61,6 +60,55 @@ impl SimShard {
         self.shard.on_request(
             group,
             ShardRequest::ReadPoint { consistency, wait_ns, client: ClientLiveness::default(), reply },
+        );
+    }
+}
+
+/// Binds several calls to the group that the first of them finds.
+#[derive(Clone, Debug)]
+pub struct SimBinding(Binding);
+
+impl Default for SimBinding {
+    fn default() -> Self {
+        Self(Binding::on_first_use())
+    }
+}
+
+impl SimShard {
+    /// Like [`SimShard::submit`], for a client that may repeat the request at another node.
+    pub fn submit_bound(
+        &mut self,
+        (group, binding): (GroupId, &SimBinding),
+        id: Option<RequestId>,
+        entries: Entries,
+        timeout_ns: u64,
+        reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
+    ) {
+        let deadline_ns = self.shard.probe().cx.now_ns + timeout_ns;
+        let submission = Submission::new(entries, deadline_ns, SubmitReply::One(Box::new(reply)));
+        self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id).with_binding(binding.0.clone())));
+    }
+
+    /// One read of a [`Subscription`](crate::Subscription).
+    pub fn tail(
+        &mut self,
+        (group, binding): (GroupId, &SimBinding),
+        from_index: u64,
+        wait_ns: u64,
+        reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
+    ) {
+        let (client, reply) = (ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
+        self.shard.on_request(
+            group,
+            ShardRequest::Read {
+                binding: binding.0.clone(),
+                from_index,
+                bytes_max: 1 << 10,
+                wait_ns,
+                whole: true,
+                client,
+                reply,
+            },
         );
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
+use synod_transport::frame::Decoder;
 use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::recover::Recovery;
 
@@ -38,6 +39,11 @@ impl SimStoreOp {
     /// The operation's name, for traces.
     pub fn name(&self) -> &'static str {
         self.0.name()
+    }
+
+    /// Whether it writes a checkpoint.
+    pub fn is_write(&self) -> bool {
+        matches!(self.0, StoreOp::Write(_))
     }
 
     /// Whether it restores a state machine.
@@ -144,6 +150,19 @@ impl SimShard {
         self.shard.on_wake();
     }
 
+    /// Delivers a peer's bytes.
+    ///
+    /// # Panics
+    /// If they are damaged.
+    pub fn receive_bytes(&mut self, connection: u64, decoder: &mut Decoder, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            bytes = &bytes[decoder.push(bytes)..];
+            while let Some(frame) = decoder.next().expect("this network damages no bytes") {
+                self.receive(connection, &frame);
+            }
+        }
+    }
+
     /// Executes checkpoint store operations in order.
     pub fn run_store(&mut self, ops: impl IntoIterator<Item = SimStoreOp>) -> Vec<SimStoreDone> {
         let mut dones = Vec::new();
@@ -236,7 +255,7 @@ impl SimShard {
             Output::Notice(Notice::Registrations(list)) => outputs.registrations.extend(list),
             Output::Notice(Notice::Forward(connection, ..)) => panic!("connection {connection} is no client's"),
             // Simulators persist no cursors, and poll `needs`.
-            Output::Cursor { .. } | Output::Needs(..) => {}
+            Output::Cursor { .. } | Output::Notice(Notice::ForgetCursors(..)) | Output::Needs(..) => {}
         });
         outputs
     }

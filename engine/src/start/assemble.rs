@@ -1,6 +1,6 @@
 //! Builds a shard from its WAL: runs recovery on any segment source, then creates the groups and the WAL writer.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
@@ -146,6 +146,16 @@ fn replay(
     Ok((recoverer, Some(salvager), recovery))
 }
 
+/// The ids of this shard's catalogs' dynamic groups that have records in the WAL, including dropped groups.
+fn hosted_ids(recoverer: &Recoverer, config: &Config, shard: usize) -> BTreeSet<GroupId> {
+    let catalogs = config.shard_map().catalogs(shard).filter_map(|number| recoverer.group(config.catalog_uid(number)));
+    let listed = catalogs.flat_map(|catalog| &catalog.listed);
+    listed
+        .filter(|(slot, id)| recoverer.group(config.uid_of_group(**id, **slot)).is_some())
+        .map(|(_, id)| *id)
+        .collect()
+}
+
 /// Recovers a shard's WAL and builds its groups. The recovered data may not be durable yet: sync it before the shard
 /// starts.
 ///
@@ -184,6 +194,7 @@ pub(crate) fn assemble(
     let (mut groups, mut damage) = (Vec::new(), Vec::new());
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
     let absent = recoverer.absent(config);
+    let hosted = hosted_ids(&recoverer, config, place.shard);
     let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupIds { id, uid, home } = names;
 
@@ -191,10 +202,8 @@ pub(crate) fn assemble(
         if absent.contains(&uid) && !is(Bug::MovedReplicasComeBack) {
             // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
             // one.
-            if recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1)
-                && let Some(mut machine) = maker.machine(id).map_err(AssembleError::Refused)?
-            {
-                machine.dropped();
+            if kind == GroupKind::Static && recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1) {
+                maker.delete_data(id).map_err(AssembleError::Refused)?;
             }
             return Ok(CatalogState::default());
         }
@@ -264,6 +273,14 @@ pub(crate) fn assemble(
     for group in &mut groups {
         if let (GroupKind::Dynamic(slot), Some(directory)) = (group.kind, directories.get(&group.ids.home)) {
             group.dropping = directory.get(slot).is_some_and(|made| made.dropping);
+        }
+    }
+    // A crash may have come between a replica's removal and the deletion of its state machine's data.
+    let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
+    let is_removed = |id: &GroupId| !present.contains(id) && place.placement.away(*id).is_none();
+    for group in hosted.into_iter().filter(|id| is_removed(id) && !is(Bug::DroppedMachinesKeepTheirData)) {
+        if let Err(reason) = maker.delete_data(group) {
+            tracing::warn!(group, reason, "a removed group's data may be left");
         }
     }
     // Any remaining records belong to dropped groups.

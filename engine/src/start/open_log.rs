@@ -206,6 +206,10 @@ impl Opening<'_> {
                 log.display()
             )));
         }
+        // No group commits before every initial member has opened its first WAL.
+        if recovery.segments.is_empty() && self.peers.is_initial_member() && self.directory.is_founder(shard) {
+            shard_machine.check_empty_machines().map_err(AssembleError::Refused)?;
+        }
         Ok((shard_machine, recovery, store))
     }
 }

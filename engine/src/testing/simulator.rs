@@ -114,6 +114,7 @@ impl Simulator {
             let mut random = Random(Dice::new(dice.roll()));
             let entries = (0..self.entries).map(|_| (self.load)(&mut random)).collect();
             scenario::run(&checker, self.nodes, entries, dice);
+            lock(&checker).check_batch_boundaries();
         }));
         let mut checker = lock(&checker);
         if let Err(panic) = ended {

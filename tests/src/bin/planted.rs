@@ -32,13 +32,9 @@ struct Args {
 /// Runs a schedule with or without a bug, and returns why it failed, if it did.
 fn failure_of(schedule: &Schedule, bug: Option<Bug>) -> Option<String> {
     plant_everywhere(bug);
-    let failed = std::panic::catch_unwind(schedule.run).err();
+    let failed = schedules::failure_of(schedule.run).err();
     plant_everywhere(None);
-    let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast_ref::<&str>() {
-        Some(text) => (*text).to_owned(),
-        None => panic.downcast_ref().cloned().unwrap_or_else(|| "a panic".to_owned()),
-    };
-    failed.map(text)
+    failed
 }
 
 /// Reports and counts the schedules that fail even without a bug: their failures would prove nothing.

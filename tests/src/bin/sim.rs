@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use synod::simulation::marks;
+use synod_sim::database::{self, Feature};
+use synod_sim::pairs::Pairs;
 use synod_sim::placed;
+use synod_sim::schedules::failure_of;
 use synod_sim::sim::plan::{FAULTS, Plan, S};
 use synod_sim::sim::{kept, run, shrink, world::Report};
 use tracing_subscriber::EnvFilter;
@@ -49,6 +52,10 @@ struct Args {
     /// Simulate clusters of 3 to 12 nodes whose replicas move between nodes.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
     placement: bool,
+    /// Simulate a partitioned database, whose groups have state machines and are dropped and re-created. With --seed,
+    /// `RUST_LOG=debug` shows the calls and the nodes' logs.
+    #[arg(long, conflicts_with_all = ["plan", "print", "without", "placement"])]
+    database: bool,
     /// Print a node's load in a cluster of NODES nodes and GROUPS groups, with ENTRIES entries per group every 5 ms.
     #[arg(long, exclusive = true, num_args = 3, value_names = ["NODES", "GROUPS", "ENTRIES"], action = clap::ArgAction::Set)]
     cost: Vec<usize>,
@@ -56,7 +63,7 @@ struct Args {
     #[arg(long)]
     threads: Option<usize>,
     /// Run more seeds until every coverage mark (a rare branch in the product) is hit. Fail if ten times --seeds is not
-    /// enough.
+    /// enough. With --database: until all pairs of features have met that can.
     #[arg(long)]
     require_marks: bool,
     /// Determinism check: run one seed in this many twice, and require identical events.
@@ -79,6 +86,10 @@ impl Args {
         }
     }
 
+    fn threads(&self) -> usize {
+        self.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get()))
+    }
+
     fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         for fault in &self.without {
@@ -97,6 +108,7 @@ struct Sum {
     marks: BTreeMap<&'static str, (u64, u64)>,
     peaks: BTreeMap<&'static str, (u64, u64)>,
     failures: Vec<(u64, String)>,
+    pairs: Pairs,
 }
 
 impl Sum {
@@ -130,6 +142,9 @@ fn main() -> ExitCode {
         println!("{:?}", placed::cost(nodes.max(3), groups as u64, entries));
         return ExitCode::SUCCESS;
     }
+    if args.database {
+        return database(&args);
+    }
     if args.placement {
         return placement(&args);
     }
@@ -159,6 +174,60 @@ fn placement(args: &Args) -> ExitCode {
     status
 }
 
+fn print_pairs(never_met: &[(&str, &str)]) {
+    let pairs = Vec::from_iter(never_met.iter().map(|(one, other)| format!("{one} + {other}")));
+    println!("{} pairs never met in a run: {}", pairs.len(), pairs.join(", "));
+}
+
+fn database(args: &Args) -> ExitCode {
+    if let Some(seed) = args.seed {
+        tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().with_ansi(false).init();
+        println!("{:?}", database::run(seed));
+        return ExitCode::SUCCESS;
+    }
+    std::panic::set_hook(Box::new(|_| {}));
+    let names = |features: &[Feature]| Vec::from_iter(features.iter().map(|feature| feature.name()));
+    let (began, next, sum) = (Instant::now(), AtomicU64::new(args.from), Mutex::new(Sum::default()));
+    let sum = || sum.lock().expect("no holder panics");
+    let never_met = || sum().pairs.never_met(&names(Feature::ALL));
+    let lacks_pairs = || args.require_marks && never_met().len() > database::EXCLUSIONS.len();
+    let is_wanted =
+        |seed: &u64| !args.is_done(*seed, began) || *seed < args.from + args.seeds * MARKS_WITHIN && lacks_pairs();
+    let work = || {
+        for seed in std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(is_wanted) {
+            let result = failure_of(|| {
+                let report = database::run(seed);
+                assert!(!seed.is_multiple_of(args.twice_every) || report == database::run(seed), "a replay differs");
+                report
+            });
+            let mut sum = sum();
+            sum.seeds += 1;
+            match result {
+                Ok(report) => {
+                    sum.pairs.add(&names(&report.features));
+                    sum.events += report.events;
+                    sum.committed += report.rows;
+                    sum.simulated_ns += report.simulated_ns;
+                }
+                Err(failure) => {
+                    let line =
+                        format!("sim --database --seed {seed} fails: {}", failure.lines().next().unwrap_or_default());
+                    println!("{line}");
+                    args.record(&format!("# {line}"));
+                    sum.failures.push((seed, failure));
+                }
+            }
+            progress(&sum, args, began);
+        }
+    };
+    std::thread::scope(|scope| (0..args.threads()).for_each(|_| drop(scope.spawn(work))));
+    print_totals(&sum(), began.elapsed());
+    print_pairs(&never_met());
+    let failures = sum().failures.len();
+    println!("{failures} seeds fail");
+    if failures > 0 || lacks_pairs() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
 fn one(args: &Args, plan: &Plan) -> ExitCode {
     if args.print {
         println!("{plan:#?}");
@@ -180,7 +249,7 @@ fn one(args: &Args, plan: &Plan) -> ExitCode {
 fn many(args: &Args) -> ExitCode {
     // Panics are failures of seeds, and are reported at the end.
     std::panic::set_hook(Box::new(|_| {}));
-    let threads = args.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get()));
+    let threads = args.threads();
     let began = Instant::now();
     let again: Vec<_> =
         kept().into_iter().filter_map(|plan| run(&plan, false).err().map(|failure| (plan, failure))).collect();
@@ -213,7 +282,7 @@ fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>, began: Instant) {
                 return;
             }
         }
-        let plan = args.plan(seed);
+        let mut plan = args.plan(seed);
         let mut result = run(&plan, false);
         if seed.is_multiple_of(args.twice_every)
             && let Ok(report) = &result
@@ -224,7 +293,10 @@ fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>, began: Instant) {
         if let Err(failure) = &result {
             args.record(&format!("# {}\n{plan}", failure.replace('\n', " ")));
         }
-        sum.lock().expect("no holder panics").add(seed, result);
+        let mut sum = sum.lock().expect("no holder panics");
+        sum.pairs
+            .add(&Vec::from_iter(FAULTS.into_iter().filter(|fault| plan.mean_ns(fault).is_some_and(|ns| *ns > 0))));
+        sum.add(seed, result);
     }
 }
 
@@ -243,7 +315,7 @@ fn progress(sum: &Sum, args: &Args, began: Instant) {
     let _ = std::io::stderr().flush();
 }
 
-fn report_results(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
+fn print_totals(sum: &Sum, took: Duration) {
     if std::io::stderr().is_terminal() {
         eprintln!();
     }
@@ -255,6 +327,10 @@ fn report_results(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
         sum.committed,
         took.as_secs_f64()
     );
+}
+
+fn report_results(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
+    print_totals(sum, took);
     println!("what happened:");
     for (mark, (count, seeds)) in &sum.marks {
         println!("  {mark:<32} {count:>10} in {seeds} seeds");
@@ -273,6 +349,7 @@ fn report_results(args: &Args, sum: &Sum, took: Duration) -> ExitCode {
     if !never.is_empty() {
         println!("never taken: {}", never.join(", "));
     }
+    print_pairs(&sum.pairs.never_met(&FAULTS));
     let mut failures: Vec<_> = sum.failures.iter().collect();
     failures.sort_unstable();
     for (seed, failure) in failures.iter().take(5) {

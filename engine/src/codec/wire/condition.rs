@@ -5,6 +5,7 @@
 use crate::api::outcome::NodeId;
 
 const PRESENT: u64 = 1 << 63;
+const FORWARDS_UIDS: u64 = 1 << 62;
 const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
@@ -47,6 +48,8 @@ pub(crate) enum DiskSpeed {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Condition {
+    /// The sender accepts a group's uid in a forwarding frame.
+    pub(crate) forwards_uids: bool,
     /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
@@ -74,6 +77,7 @@ impl Condition {
         let flag = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
         let refusals = u64::from(self.refusals) << REFUSALS_SHIFT;
         PRESENT
+            | flag(self.forwards_uids, FORWARDS_UIDS)
             | u64::from(self.sync_us)
             | refusals
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
@@ -94,6 +98,7 @@ impl Condition {
         };
         let refusals = (number >> REFUSALS_SHIFT) as u8 & (REFUSES_UNTIL_TRIMMED | REFUSES_OTHERS);
         has(PRESENT).then_some(Self {
+            forwards_uids: has(FORWARDS_UIDS),
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
@@ -138,6 +143,7 @@ mod tests {
                     refusals: 2,
                     unreachable: NodeFilter::default(),
                     forwarding: true,
+                    forwards_uids: true,
                     apply_delays: false,
                 },
                 0x8000_021a_ffff_ffff,

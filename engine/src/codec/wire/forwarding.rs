@@ -1,8 +1,8 @@
 //! The messages that forward submitted entries to the leader. They are sent only to peers whose
 //! [condition](super::condition) advertises support, because earlier releases would close the connection.
 //!
-//! A frame's body is a length, then the group id and a [`ForwardMessage`] in the [compact] encoding, then optionally
-//! entries or responses, encoded as a batch.
+//! A frame's body is a length, then the group id, a [`ForwardMessage`] and optionally the group's uid in the [compact]
+//! encoding, then optionally entries or responses, encoded as a batch.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,9 @@ use crate::state::sessions::command::is_session;
 
 /// Wire frame kind: a [`ForwardMessage`].
 pub(crate) const FORWARDING: u8 = 52;
+
+/// A group's id and uid. Only messages with entries or responses have the uid, and not those to or from release 0.1.0.
+pub(crate) type GroupName = (GroupId, Option<u128>);
 
 /// New variants go last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -115,8 +118,8 @@ impl Obstacle {
 
 impl ForwardMessage {
     /// Appends a frame's body.
-    pub(crate) fn append(&self, group: GroupId, tail: &Entries, out: &mut Vec<u8>) {
-        let head = compact::encode(&(group, self));
+    pub(crate) fn append(&self, (group, uid): GroupName, tail: &Entries, out: &mut Vec<u8>) {
+        let head = uid.map_or_else(|| compact::encode(&(group, self)), |uid| compact::encode(&(group, self, uid)));
         out.extend_from_slice(&(head.len() as u32).to_le_bytes());
         out.extend_from_slice(&head);
         if !tail.is_empty() {
@@ -124,11 +127,13 @@ impl ForwardMessage {
         }
     }
 
-    pub(crate) fn decode(body: &[u8]) -> Result<(GroupId, Self, Entries), Malformed> {
+    pub(crate) fn decode(body: &[u8]) -> Result<(GroupName, Self, Entries), Malformed> {
         let parts = || {
             let (length, rest) = body.split_first_chunk::<4>()?;
             let (head, tail) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-            let (group, message): (GroupId, Self) = compact::decode(head)?;
+            let with_uid = compact::decode(head).map(|(group, message, uid)| ((group, Some(uid)), message));
+            let (group, message): (GroupName, Self) =
+                with_uid.or_else(|| compact::decode(head).map(|(group, message)| ((group, None), message)))?;
             let mut entries = Entries::new();
             if !tail.is_empty() {
                 let batch = Batch::decode(tail).ok()?;
@@ -175,7 +180,7 @@ mod tests {
 
     fn encoded(message: &ForwardMessage, tail: &Entries) -> Vec<u8> {
         let mut body = Vec::new();
-        message.append(9, tail, &mut body);
+        message.append((9, None), tail, &mut body);
         body
     }
 

@@ -9,7 +9,7 @@ use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Ou
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::node::mailbox::InlineProposal;
-use crate::shard::group::ProposalReply;
+use crate::shard::group::{PREFIX_SHIFT, ProposalReply};
 use crate::shard::request::ShardRequest;
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
@@ -100,8 +100,8 @@ impl Handle {
     /// When this node does not lead the group.
     pub fn proposer(&self, group: GroupId) -> Result<Proposer, Rejection> {
         let asked = self.request(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
-        let epoch = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
-        let number = NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed);
+        let (epoch, prefix) = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
+        let number = prefix | (NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed) % (1 << PREFIX_SHIFT));
         Ok(Proposer { handle: self.clone(), group, epoch, number, closed: false })
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::pending::expiry_ns;
 use super::{Handle, Pending, answered, nanoseconds, read_error};
+use crate::api::binding::Binding;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
@@ -28,7 +29,17 @@ impl Handle {
         from_index: u64,
         wait: Duration,
     ) -> Pending<Result<CommittedEntries, ReadError>> {
+        self.read_bound((group, Binding::default()), from_index, wait)
+    }
+
+    pub(super) fn read_bound(
+        &self,
+        (group, binding): (GroupId, Binding),
+        from_index: u64,
+        wait: Duration,
+    ) -> Pending<Result<CommittedEntries, ReadError>> {
         let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
+            binding,
             from_index: from_index.max(1),
             bytes_max: READ_BYTES_MAX,
             wait_ns: nanoseconds(wait),

@@ -5,16 +5,25 @@ use std::time::{Duration, Instant};
 use futures_util::Stream;
 
 use super::{Handle, POLL_PAUSE};
+use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, ReadError};
+use crate::api::shard_map::Target;
+use crate::shard::request::ShardRequest;
 
 /// The long-poll timeout of a subscription stream's reads. A dropped stream leaves its read on the shard this long.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
 impl Handle {
     /// Tails a group's log: yields every committed entry from `from_index` on, in order, indefinitely.
+    ///
+    /// The subscription is bound to the group that has the id now, or else to the first that it finds. After a drop it
+    /// fails with [`ReadError::UnknownGroup`], even if another group has the id by then.
     pub fn subscribe(&self, group: GroupId, from_index: u64) -> Subscription {
-        Subscription { handle: self.clone(), group, next_index: from_index.max(1) }
+        let binding = Binding::on_first_use();
+        // If the mailbox is full, the first read binds.
+        drop(self.request(Target::Group(group), (), |_| ShardRequest::Bind(binding.clone())));
+        Subscription { handle: self.clone(), group, binding, next_index: from_index.max(1) }
     }
 }
 
@@ -22,6 +31,7 @@ impl Handle {
 pub struct Subscription {
     handle: Handle,
     group: GroupId,
+    binding: Binding,
     next_index: u64,
 }
 
@@ -29,12 +39,12 @@ impl Subscription {
     /// Returns the next entries, waiting at most `timeout` for them. The result is empty on timeout.
     ///
     /// # Errors
-    /// When the log was trimmed past this cursor, or the node is stopping.
+    /// When the log was trimmed past this cursor, the group was dropped, or the node is stopping.
     pub fn next(&mut self, timeout: Duration) -> Result<CommittedEntries, ReadError> {
         let begin = Instant::now();
         let entries = loop {
             let left = timeout.saturating_sub(begin.elapsed());
-            match self.handle.read(self.group, self.next_index, left).wait() {
+            match self.handle.read_bound((self.group, self.binding.clone()), self.next_index, left).wait() {
                 Err(ReadError::Moving) if !left.is_zero() => std::thread::sleep(POLL_PAUSE.min(left)),
                 answer => break answer?,
             }
@@ -48,7 +58,7 @@ impl Subscription {
     pub fn into_stream(self) -> impl Stream<Item = Result<CommittedEntries, ReadError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold(self, |mut tail| async move {
             loop {
-                match tail.handle.read(tail.group, tail.next_index, STREAM_WAIT).await {
+                match tail.handle.read_bound((tail.group, tail.binding.clone()), tail.next_index, STREAM_WAIT).await {
                     Ok(read) if read.entries.is_empty() => {}
                     Ok(read) => {
                         tail.next_index += read.entries.len() as u64;

@@ -117,6 +117,7 @@ impl Driver {
                 Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
                 Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
                 Notice::Migration(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
+                Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
                 Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
             }
         }

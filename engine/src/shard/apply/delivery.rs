@@ -13,8 +13,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use synod_core::Slot;
 use synod_core::planted::{Bug, is};
+use synod_core::{Body, Slot};
 
 use super::Applier;
 use super::job::{ApplyJob, Delivery, Query, apply_error};
@@ -23,6 +23,7 @@ use super::stalls::SlowApplies;
 use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
+use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch};
@@ -198,6 +199,25 @@ impl Group {
         self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
+    /// Whether another thread uses, or is about to use, the state machine or a snapshot of it. Until that ends, the
+    /// group is not removed: the next state machine with the id would share its files.
+    pub(crate) fn is_machine_in_use(&self) -> bool {
+        let is_ignored = self.checkpoints.restoring && is(Bug::MachinesOutliveTheirGroups);
+        self.is_machine_busy() || self.checkpoints.is_in_progress() && !is_ignored
+    }
+
+    /// The state machine's last index, if that is beyond even the unchosen entries in this replica's log.
+    pub(crate) fn machine_beyond_log(&self) -> Option<u64> {
+        let log = self.replica.log();
+        let entries_in = |slot| match log.get(Slot(slot)).map(|entry| &entry.value.body) {
+            Some(Body::Batch(batch)) => u64::from(batch.header().entries),
+            _ => 0,
+        };
+        let unapplied: u64 = (self.apply.slot.0 + 1..=log.last().0).map(entries_in).sum();
+        Some(self.durable_index())
+            .filter(|index| *index >= self.apply.next_index + unapplied && !is(Bug::MachinesMayBeAhead))
+    }
+
     /// The first index that the state machine has not applied.
     pub(crate) fn applied_next(&self) -> u64 {
         self.delivery.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.delivery.machine_next)
@@ -221,6 +241,15 @@ impl Group {
         let boundary = self.apply.entry_boundary();
         self.delivery.reassembling_from.map_or(boundary, |first| boundary.min(first.prev()))
     }
+}
+
+/// The fatal error for a state machine with entries that its group has never committed.
+pub(crate) fn ahead_of_history(group: GroupId, durable_index: u64, last_index: u64) -> String {
+    format!(
+        "the state machine of group {group} reports durable index {durable_index}, but the group's history ends at \
+         index {last_index}, so new entries would be skipped. Its data is from another cluster, or from before a \
+         repair: delete the data, or give all replicas the same data with durable index {last_index}"
+    )
 }
 
 impl Applier {

@@ -50,6 +50,8 @@ impl Applier {
                      requesting one from the other nodes"
                 );
                 group.checkpoints.needs_fetch = true;
+            } else if group.dropping || group.replica.configuration().is_end() {
+                // `dropped` may have deleted the data just before a crash.
             } else if group.checkpoints.supported {
                 cx.fail(group.describe_missing_state());
             } else {

@@ -13,7 +13,8 @@
 //! - A group is deleted only on a command in the catalog's log, which is proposed only once the group's final slot is
 //!   known to be chosen. Absence from the catalog is not enough.
 //! - The catalog's log is never applied twice, so a deleted group never returns under the same uid.
-//! - A group index is not reused until restart: a stale index finds a tombstone.
+//! - A state machine deletes its data only once the drop is durable and no other thread uses the state machine. Until
+//!   then the WAL keeps the group's records, from which a restart learns to finish the deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -104,6 +105,15 @@ impl GroupFactory {
         factory(id).map_err(|error| format!("cannot create the state machine of group {id}: {error}"))
     }
 
+    /// Deletes the data under an id that has no state machine on this node now.
+    ///
+    /// # Errors
+    /// If the user's factory fails.
+    pub(crate) fn delete_data(&self, id: GroupId) -> Result<(), String> {
+        self.machine(id)?.into_iter().for_each(|mut machine| machine.dropped());
+        Ok(())
+    }
+
     /// Creates an empty state machine for a group with nothing in the WAL. Existing data is deleted: it belongs to an
     /// earlier group with the same id, or will be replicated again.
     ///
@@ -111,9 +121,7 @@ impl GroupFactory {
     /// If the state machine is still not empty, or the user's factory fails.
     pub(crate) fn new_machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
         // The node may have crashed before the earlier group's state machine deleted its data.
-        if let Some(mut old) = self.machine(id)? {
-            old.dropped();
-        }
+        self.delete_data(id)?;
         match self.machine(id)? {
             Some(machine) if machine.durable_index() > 0 => Err(format!(
                 "the state machine of new group {id} is already at index {}: delete its data, which belongs to an \
@@ -159,8 +167,8 @@ pub(crate) struct DynamicGroups {
     /// Groups that are being dropped.
     pub(super) dropping: BTreeMap<(u64, Slot), GroupIdx>,
     pub(super) commands: Vec<PendingGroupCommand>,
-    /// The number of tombstones left by deleted groups.
-    pub(super) dropped: usize,
+    /// Dropped groups that still have their state machines, each with the WAL frame that records the drop.
+    pub(super) lingering: BTreeMap<GroupIdx, u64>,
     /// When to retry the command that removes a dropped group from the catalog.
     pub(super) finish_drop_retry_ns: BTreeMap<(u64, Slot), u64>,
 }
@@ -190,7 +198,7 @@ impl DynamicGroups {
             deleting: None,
             dropping: BTreeMap::new(),
             commands: Vec::new(),
-            dropped: 0,
+            lingering: BTreeMap::new(),
             finish_drop_retry_ns: BTreeMap::new(),
         };
         for (idx, group) in groups.iter().enumerate() {
@@ -240,6 +248,11 @@ impl DynamicGroups {
     /// Schedules a reconciliation after a migration ends: catalog changes were ignored during the migration.
     pub(super) fn on_migration_ended(&mut self, number: u64) {
         self.changed.insert(number);
+    }
+
+    /// Whether a dropped group's state machine, if any, may delete its data now.
+    pub(super) fn may_delete(&self, idx: GroupIdx, groups: &Groups, storage: &Storage) -> bool {
+        !groups[idx].is_machine_in_use() && self.lingering.get(&idx).is_none_or(|frame| storage.is_durable(*frame))
     }
 
     /// Schedules a retry of the catalogs whose reconciliation is incomplete.
@@ -373,7 +386,11 @@ impl Catalog {
             {
                 timed_out.then_some(Err(GroupError::Ending))
             }
-            (Some(Ok(_)), Some(created)) if catalog.get(created).is_none() => Some(Ok(describe(created, true))),
+            (Some(Ok(_)), Some(created)) if catalog.get(created).is_none() => {
+                // Wait for this node's deletion, but not for a state machine that may hang.
+                let is_near = |idx| self.dynamic.lingering.contains_key(&idx) && !groups[idx].is_machine_in_use();
+                (timed_out || !groups.find(id).is_some_and(is_near)).then(|| Ok(describe(created, true)))
+            }
             (Some(Ok(_)), Some(_)) => timed_out.then_some(Err(GroupError::Ending)),
             (None, _) => timed_out.then_some(Err(GroupError::Unknown)),
         }

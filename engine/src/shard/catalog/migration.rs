@@ -48,7 +48,7 @@ use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::Notice;
+use crate::shard::request::{Notice, ShardRequest};
 use crate::shard::storage::Storage;
 use crate::shard::storage::pins::Pins;
 use crate::shard::writes::forwarding::submitter::Submitter;
@@ -98,6 +98,7 @@ impl std::fmt::Debug for MigrationMessage {
             MigrationBody::DropStatus { .. } => "fate",
             MigrationBody::FinalSlotChosen { .. } => "ended",
             MigrationBody::Submitter(_) => "submitter",
+            MigrationBody::Request(_) => "request",
         };
         write!(f, "move {} of group {}: {kind}", self.number, self.group)
     }
@@ -127,6 +128,8 @@ pub(crate) enum MigrationBody {
     FinalSlotChosen { created_slot: Slot },
     /// To the group's new shard: entries that were submitted on its old shard.
     Submitter(Box<Submitter>),
+    /// To the shard that has the group's id now: a request that has waited for a [lookup](super::lookups).
+    Request(Box<ShardRequest>),
 }
 
 /// How far the drop of a dynamic group has progressed.
@@ -170,7 +173,7 @@ pub(crate) struct Migrations {
     arriving: BTreeMap<GroupId, Arriving>,
     check_due_ns: u64,
     /// When each failed migration may be retried.
-    retry_ns: BTreeMap<GroupId, u64>,
+    pub(super) retry_ns: BTreeMap<GroupId, u64>,
     meta_deletions: Vec<MetaDeletion>,
     /// Migrated groups that a local catalog no longer lists, and the WAL frame that records this.
     dropped_frames: BTreeMap<(u64, Slot), u64>,
@@ -297,7 +300,15 @@ impl Catalog {
 
     /// Whether a group's deletion or migration is not durable yet.
     pub(crate) fn needs_old_segments(&self) -> bool {
-        self.dynamic.deleting.is_some() || self.is_migrating() || !self.migrations.meta_deletions.is_empty()
+        self.dynamic.deleting.is_some()
+            || !self.dynamic.lingering.is_empty()
+            || self.is_migrating()
+            || !self.migrations.meta_deletions.is_empty()
+    }
+
+    /// Whether this index is reserved for a group that migrates here.
+    pub(crate) fn is_arriving(&self, idx: GroupIdx) -> bool {
+        self.migrations.arriving.values().any(|arriving| arriving.idx == idx)
     }
 
     /// Whether any group is migrating to or from this shard.
@@ -316,9 +327,9 @@ fn migration_message(group: GroupId, number: u64, body: MigrationBody, cx: &Cont
     MigrationMessage { group, number, from: cx.shard, body }
 }
 
-/// Forwards submitted entries to their group's new shard.
-pub(crate) fn forward_submitter(group: GroupId, to: usize, submitter: Submitter, cx: &mut Context) {
-    post_message(to, migration_message(group, 0, MigrationBody::Submitter(Box::new(submitter)), cx), cx);
+/// Passes calls on to their group's new shard.
+pub(crate) fn forward_calls(group: GroupId, to: usize, calls: MigrationBody, cx: &mut Context) {
+    post_message(to, migration_message(group, 0, calls, cx), cx);
 }
 
 /// Asks the driver to deliver a message to another shard.

@@ -11,7 +11,7 @@ use super::dynamic_groups::{FINISH_DROP_RETRY_NS, PendingGroupCommand, describe_
 use super::migration::DropStatus;
 use super::receipts::token_entries;
 use crate::api::groups::{CATALOG_IDS_START, GroupChange, GroupError, GroupOutcome, MadeGroup};
-use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_DROPPED_MAX};
+use crate::api::limits::GROUP_ORDERS_MAX;
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Outcome, Overload, Rejection, TransferError};
 use crate::api::reads::ReadError;
@@ -19,7 +19,7 @@ use crate::data_dir::peers::Genesis;
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind, PendingWork, ProposalReply, ProposalRun};
-use crate::shard::request::ReplyTo;
+use crate::shard::request::{Notice, ReplyTo};
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogCommand, TargetShard};
 use crate::state::group_idx::GroupIdx;
@@ -92,13 +92,17 @@ impl Shard {
             .filter(|&(slot, id)| !dynamic.by_slot.contains_key(&(number, slot)) && !has_migrated(slot, id))
             .filter(|&(_, id)| catalog.assignment(id).is_none())
             .collect();
-        // Defer a group that is migrating or on an apply thread, and a new group whose id is still in use.
-        let is_in_job = |idx: GroupIdx| groups[idx].is_machine_in_job();
+        for idx in gone.iter().filter(|idx| groups[**idx].has_machine()) {
+            dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
+        }
+
+        // Defer a group that is migrating or waits for its state machine, and a new group whose id is still in use.
+        let stays = |idx: GroupIdx| !dynamic.may_delete(idx, groups, &self.storage);
         let is_busy = |id: GroupId| {
-            migrations.is_migrating(id) || cx.placement.away(id).is_some() || groups.find(id).is_some_and(is_in_job)
+            migrations.is_migrating(id) || cx.placement.away(id).is_some() || groups.find(id).is_some_and(stays)
         };
         let changes = gone.len() + new.len();
-        gone.retain(|idx| !migrations.is_migrating(groups[*idx].ids.id) && !is_in_job(*idx));
+        gone.retain(|idx| !migrations.is_migrating(groups[*idx].ids.id) && !stays(*idx));
         new.retain(|(_, id)| !is_busy(*id));
         if gone.len() + new.len() < changes {
             dynamic.unfinished.insert(number);
@@ -106,12 +110,10 @@ impl Shard {
         // Dropped groups of which only the entry in the `meta` file is left.
         let orphans = dynamic.migrated_home.range(keys.clone()).map(|((_, slot), (id, _))| (*slot, *id));
         let orphans: Vec<_> = orphans.filter(|(slot, _)| slot <= applied && catalog.get(*slot).is_none()).collect();
-        // The state machine deletes its data before the WAL forgets the group, so a crash repeats the call.
-        for idx in &gone {
-            if let Some(machine) = groups[*idx].delivery.machine_mut() {
-                machine.dropped();
-            }
-        }
+        let is_unlisted =
+            |id| id > cx.shard_map.groups && cx.shard_map.catalog(id) == number && catalog.find(id).is_none();
+        self.writes.forwarding().forget_groups(is_unlisted);
+
         if (!gone.is_empty() || !new.is_empty() || !orphans.is_empty()) && !is(Bug::GroupsAreNotRecorded) {
             let frame = self.storage.persist_catalog_slot(&groups[catalog_idx]);
             if !gone.is_empty() || !orphans.is_empty() {
@@ -128,7 +130,7 @@ impl Shard {
                 self.start_group(idx);
             }
         }
-        let is_dropping = |slot| self.groups[catalog_idx].apply.catalog.get(slot).is_some_and(|group| group.dropping);
+        let is_dropping = |slot| self.groups[catalog_idx].apply.catalog.get(slot).is_none_or(|group| group.dropping);
         let dropping = self.catalog.dynamic.by_slot.range(keys).filter(|((_, slot), _)| is_dropping(*slot));
         let dropping: Vec<GroupIdx> = dropping.map(|(_, idx)| *idx).collect();
         dropping.into_iter().for_each(|idx| self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes));
@@ -137,6 +139,7 @@ impl Shard {
     /// Starts a replica that [`Catalog::add_group`] has added.
     pub(super) fn start_group(&mut self, idx: GroupIdx) {
         self.connect_group(idx);
+        self.reads.audit_machine(idx, &self.cx, &mut self.groups, &mut self.peers);
         if self.cx.started {
             self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
         }
@@ -150,7 +153,7 @@ impl Shard {
         }
     }
 
-    /// Deletes a dynamic group: fails its pending requests and leaves a tombstone.
+    /// Deletes a dynamic group: its state machine's data, its pending requests and its replica.
     fn delete_group(&mut self, idx: GroupIdx) {
         let group = &mut self.groups[idx];
         let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only dynamic groups are deleted") };
@@ -158,13 +161,19 @@ impl Shard {
         debug_assert!(!self.catalog.migrations.is_migrating(id), "a deletion waits for the migration to end");
         tracing::info!(group = id, uid = format!("{uid:032x}"), "group dropped");
         group.dropping = true;
+        if let Some(machine) = group.delivery.machine_mut() {
+            machine.dropped();
+        }
+        if group.cursors().next().is_some() {
+            self.cx.notices.push(Notice::ForgetCursors(id, uid));
+        }
         let has_migrated = group.migration > 0;
         let change = MembershipError::Rejected(Rejection::UnknownGroup);
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
         self.catalog.dynamic.unregister((home, slot));
         self.catalog.dynamic.factory.replica_ids.forget(uid);
         self.peers.iter_mut().for_each(|peer| peer.replica_ids.forget(uid));
-        self.catalog.dynamic.dropped += 1;
+        self.writes.forwarding().forget_groups(|other| other == id);
         if has_migrated {
             self.catalog.schedule_meta_deletion(idx, id, slot);
         }
@@ -178,14 +187,9 @@ impl Shard {
         };
         match status {
             _ if self.catalog.migrations.is_migrating(id) => {}
-            DropStatus::Dropped if self.groups[idx].is_machine_in_job() => {}
-            DropStatus::Dropping => self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes),
-            DropStatus::Dropped => {
-                // As on the home shard, the state machine deletes its data before the node forgets the group.
-                if let Some(machine) = self.groups[idx].delivery.machine_mut() {
-                    machine.dropped();
-                }
-                self.delete_group(idx);
+            DropStatus::Dropped if !self.groups[idx].is_machine_in_use() => self.delete_group(idx),
+            DropStatus::Dropping | DropStatus::Dropped => {
+                self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes)
             }
         }
     }
@@ -201,6 +205,8 @@ impl Shard {
         let Self { cx, groups, peers, clients, storage, .. } = self;
         let GroupIds { id, uid, home } = groups[idx].ids;
         storage.account_departure(&groups[idx]);
+        self.catalog.dynamic.lingering.remove(&idx);
+        self.catalog.migrations.retry_ns.remove(&id);
         self.leadership.cancel_election(idx, groups);
         self.catalog.forget_placement(idx, groups, peers);
         self.writes.fail_in_flight(idx, groups);
@@ -227,8 +233,15 @@ impl Shard {
 
     /// Advances the groups that are being dropped. Called on ticks.
     pub(crate) fn step_drops(&mut self) {
+        let dynamic = &mut self.catalog.dynamic;
+        if dynamic.lingering.keys().any(|idx| dynamic.may_delete(*idx, &self.groups, &self.storage)) {
+            dynamic.retry_unfinished();
+        }
         for (key, idx) in self.catalog.dynamic.dropping.clone() {
             let replica = &self.groups[idx].replica;
+            if self.catalog.dynamic.lingering.contains_key(&idx) {
+                continue;
+            }
             if replica.configuration().is_end() {
                 self.report_final_slot(key, idx);
             } else if replica.epoch().is_some() {
@@ -372,9 +385,6 @@ impl Shard {
             (GroupChange::Create(..), None) if catalog.is_full() => return Err(GroupError::TooMany),
             (GroupChange::Create(_, phase_2), None) if !is_valid(phase_2) => {
                 return Err(GroupError::Quorum { phase_2, voters });
-            }
-            (GroupChange::Create(..), None) if self.catalog.dynamic.dropped >= GROUPS_DROPPED_MAX => {
-                return Err(GroupError::UsedUp);
             }
             (GroupChange::Create(_, phase_2), None) => (CatalogCommand::Create { id, phase_2 }, None),
             (GroupChange::Drop(..), Some((slot, _))) => (CatalogCommand::BeginDrop { made: slot }, Some(slot)),

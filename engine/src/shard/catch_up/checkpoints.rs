@@ -18,7 +18,7 @@ use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::checkpoint::writing::WriteRequest;
-use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
+use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
@@ -539,34 +539,9 @@ impl CatchUp {
 
     /// Deletes a removed group's checkpoints and fails its waiters.
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
-        let removals = checkpoints.retained.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
-        self.checkpoints.ops.extend(removals);
         self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
+        self.checkpoints.ops.extend(checkpoints.supported.then_some(StoreOp::RemoveGroup { uid }));
         checkpoints.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
-    }
-
-    /// Cleans up after a checkpoint store operation whose group has been removed.
-    pub(super) fn on_store_for_removed_group(&mut self, done: StoreDone, groups: &Groups) {
-        let Some(idx) = done.group() else { return };
-        let uid = groups[idx].ids.uid;
-        let kept = match done {
-            StoreDone::Written { result, .. } => {
-                self.checkpoints.writing.remove(&idx);
-                result.ok()
-            }
-            StoreDone::Finished { result, .. } => result.ok(),
-            StoreDone::Restored { mut machine, .. } => {
-                machine.dropped();
-                None
-            }
-            StoreDone::Read { .. } | StoreDone::Begun { .. } | StoreDone::Appended { .. } | StoreDone::Scrubbed(_) => {
-                None
-            }
-            StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::MigrationPersisted { .. } => None,
-        };
-        if let Some(kept) = kept {
-            self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });
-        }
     }
 
     /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.

@@ -231,11 +231,10 @@ impl Shard {
         match done {
             // These completions belong to migrations, in which the group may be a tombstone.
             StoreDone::Exported { group, result } => self.on_exported(group, result),
-            StoreDone::Imported { group, result } => catalog.on_imported(group, result, cx, groups, storage, catch_up),
+            StoreDone::Imported { group, result } => catalog.on_imported(group, result, cx, storage, catch_up),
             StoreDone::MigrationPersisted { group, result } => catalog.on_meta_written(group, result, cx),
-            done if done.group().is_some_and(|idx| groups[idx].is_vacant()) => {
-                catch_up.on_store_for_removed_group(done, groups)
-            }
+            // A step of a removed group's fetch. The store deletes the files after it.
+            done if done.group().is_some_and(|idx| groups[idx].is_vacant()) => {}
             StoreDone::Written { group, result } => self.on_written(group, result),
             StoreDone::Read { request, result } => catch_up.on_checkpoint_read(request, result, cx, groups, peers),
             StoreDone::Begun { group, part, result } => catch_up.on_fetch_begun(group, part, result, cx, groups, peers),

@@ -25,6 +25,25 @@ impl Shard {
         Probe { cx, groups, peers, storage, leadership }
     }
 
+    /// The names of the structures that hold state of dynamic groups.
+    pub(crate) fn memory_of_dynamic_groups(&mut self) -> Vec<&'static str> {
+        let (config, statics) = (&self.cx.config, self.cx.shard_map.groups);
+        let mut overrides = self.peers.iter().flat_map(|peer| peer.replica_ids.named().map(|(uid, _)| uid));
+        let mut incarnations =
+            self.peers.iter().filter(|peer| peer.connection.is_some()).flat_map(|peer| peer.incarnations.keys());
+        let mut indexed =
+            self.storage.writer().segments().flat_map(|segment| self.storage.index().segment_slots(segment.generation));
+        let uses = [
+            ("groups", self.groups.user_groups().any(|group| group.ids.id > statics)),
+            ("migrated groups", !self.cx.placement.migrated_dynamic_groups().is_empty()),
+            ("forwarding", self.writes.forwarding().last_group() > Some(statics)),
+            ("peers' replica ids", overrides.any(|uid| config.is_dynamic_uid(uid))),
+            ("peers' incarnations", incarnations.any(|uid| config.is_dynamic_uid(*uid))),
+            ("the WAL's index", indexed.any(|(uid, _)| config.is_dynamic_uid(uid))),
+        ];
+        uses.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+    }
+
     /// Enables the code paths for thousands of groups.
     pub(crate) fn crowd(&mut self) {
         self.leadership.force_many_groups();

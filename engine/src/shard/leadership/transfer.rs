@@ -214,6 +214,7 @@ impl Leadership {
             refusals,
             unreachable: peers.unreachable(cx),
             forwarding: true,
+            forwards_uids: true,
             apply_delays: true,
         }
     }

@@ -65,6 +65,10 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.apply_delays)
     }
 
+    pub(crate) fn forwards_uids(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.forwards_uids)
+    }
+
     pub(crate) fn is_leaving(&self) -> bool {
         self.condition.is_some_and(|condition| condition.leaving)
     }

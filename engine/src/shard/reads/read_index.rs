@@ -26,7 +26,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
 use crate::shard::leadership::leases::{confirm_leader, confirmed_round, lease_state, may_lease, on_leader_confirmed};
@@ -49,6 +49,8 @@ pub(crate) enum IndexReadReply {
     Callback(Box<dyn FnOnce(Result<ReadPoint, ReadError>) + Send>),
     /// A closure that reads the state machine.
     Query(Box<dyn FnOnce(AtReadIndex<'_>) + Send>),
+    /// The shard itself, which checks that the group has committed its state machine's durable index.
+    Audit(u64),
 }
 
 /// The request that a read is waiting on.
@@ -119,6 +121,30 @@ impl Reads {
         debug_assert!(self.read_index.waiting < POINT_READS_MAX);
         self.read_index.waiting += 1;
         self.subscribe_to_hints(idx, cx, groups, peers);
+    }
+
+    /// Starts a read for the shard's own use. Returns false if too many reads wait: half of the limit is left for callers.
+    pub(crate) fn start_own_read(
+        &mut self,
+        idx: GroupIdx,
+        (until_ns, reply): (u64, IndexReadReply),
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) -> bool {
+        let has_room = self.read_index.waiting < POINT_READS_MAX / 2;
+        if has_room {
+            let read = IndexRead::new(Consistency::Quorum, until_ns, ClientLiveness::default(), reply);
+            self.queue_index_read(idx, read, cx, groups, peers);
+        }
+        has_room
+    }
+
+    /// A state machine may start ahead of its replica's log, after a power failure or a lost WAL, but not ahead of its group.
+    pub(crate) fn audit_machine(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+        if let Some(index) = groups[idx].machine_beyond_log() {
+            self.start_own_read(idx, (u64::MAX, IndexReadReply::Audit(index)), cx, groups, peers);
+        }
     }
 
     /// Schedules the requests that waiting reads need: a confirmation round on the leader, otherwise a ReadIndex
@@ -267,6 +293,11 @@ impl Reads {
     }
 }
 
+/// The last applied index. A catalog's commands have no indexes, so its reads count slots.
+pub(super) fn read_position(group: &Group) -> u64 {
+    if group.kind == GroupKind::Catalog { group.apply.slot.0 } else { group.apply.next_index - 1 }
+}
+
 /// On the leader, assigns a read index to reads covered by the lease or a confirmed round. Returns whether any read
 /// used the lease.
 pub(super) fn assign_read_indexes(
@@ -284,6 +315,8 @@ pub(super) fn assign_read_indexes(
     for read in reads.iter_mut().filter(|read| read.read_index.is_none()) {
         match (read.consistency, read.sent) {
             (Consistency::Stale | Consistency::AtLeast(_), _) => continue,
+            // This leader was elected after its state machine was opened, and has not committed an entry yet.
+            _ if matches!(read.reply, IndexReadReply::Audit(_)) => {}
             (Consistency::Linearizable, _) if leased => {
                 mark(Mark::LeaseRead);
                 by_lease = true;
@@ -295,7 +328,7 @@ pub(super) fn assign_read_indexes(
             }
             _ => continue,
         }
-        read.read_index = Some((group.apply.next_index - 1, ballot));
+        read.read_index = Some((read_position(group), ballot));
     }
     by_lease
 }

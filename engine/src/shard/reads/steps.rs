@@ -8,7 +8,9 @@ use super::entries::{read_memory, response_to};
 use super::hints::send_hint_now;
 use super::read_index::{
     IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
+    read_position,
 };
+use crate::api::binding::Binding;
 use crate::api::limits::{LOG_READS_MAX, POINT_READS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::{Epoch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
@@ -17,6 +19,7 @@ use crate::codec::wire::read_index::{ListEntry, ListHeader};
 use crate::codec::wire::{Malformed, read_index};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
+use crate::shard::apply::delivery::ahead_of_history;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
@@ -71,7 +74,7 @@ impl Shard {
 
     /// Queues a linearizable read, to be served at the end of this event loop turn at the earliest.
     pub(crate) fn start_index_read(&mut self, id: GroupId, read: IndexRead) {
-        let error = match self.groups.find(id) {
+        let error = match self.groups.find_current(id, &self.cx) {
             None => self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers),
             Some(_) if self.cx.stopping => ReadError::Stopping,
             Some(_) if self.cx.is_witness() => ReadError::Witness,
@@ -99,7 +102,7 @@ impl Shard {
         debug_assert!(reads.len() <= self.reads.read_index.waiting);
         let by_lease = assign_read_indexes(&self.groups[idx], &mut reads, &self.cx, &self.peers, &self.leadership);
         let group = &self.groups[idx];
-        let applied = group.apply.next_index - 1;
+        let applied = read_position(group);
         // An entry counts as applied only once the state machine has applied it.
         let machine_next =
             if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
@@ -110,7 +113,9 @@ impl Shard {
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
             // The follower waits for its own state machine.
-            (IndexReadReply::Peer(..), _) => read.read_index.map(|(index, ballot)| point(index, Some(ballot))),
+            (IndexReadReply::Peer(..) | IndexReadReply::Audit(_), _) => {
+                read.read_index.map(|(index, ballot)| point(index, Some(ballot)))
+            }
             // A checkpoint is awaited or restored, so the state machine's data is unreadable, even in external storage.
             _ if is_restoring => None,
             (IndexReadReply::Query(_), _) if defers_queries => None,
@@ -182,7 +187,7 @@ impl Shard {
                     read.read_index = Some((entry.number, entry.ballot));
                 }
             }
-            if self.groups[idx].apply.next_index <= entry.number {
+            if read_position(&self.groups[idx]) < entry.number {
                 // A voter receives the missing entries anyway, but a non-voter would not fetch them until later.
                 let leader = self.peers.member_id_of(&self.groups[idx], peer);
                 self.redirect_learner(idx, leader);
@@ -191,7 +196,7 @@ impl Shard {
     }
 
     /// Responds to a read. `idx` is `None` if the read failed.
-    fn complete_index_read(
+    pub(crate) fn complete_index_read(
         &mut self,
         idx: Option<GroupIdx>,
         reply: IndexReadReply,
@@ -199,6 +204,13 @@ impl Shard {
     ) {
         match reply {
             IndexReadReply::Callback(reply) => reply(result),
+            IndexReadReply::Audit(durable_index) => {
+                if let (Some(idx), Ok(point)) = (idx, result)
+                    && point.index < durable_index
+                {
+                    self.cx.fail(ahead_of_history(self.groups[idx].ids.id, durable_index, point.index));
+                }
+            }
             IndexReadReply::Query(query) => {
                 match (idx.filter(|idx| self.groups[*idx].delivery.machine().is_some()), result) {
                     (Some(idx), Ok(point)) if self.applier.scheduler().has_threads() => {
@@ -251,9 +263,10 @@ impl Shard {
     }
 
     /// Reads committed entries, or waits for them.
-    pub(crate) fn read(&mut self, id: GroupId, mut request: ReadRequest) {
+    pub(crate) fn read(&mut self, id: GroupId, binding: &Binding, mut request: ReadRequest) {
         request.bytes_max = request.bytes_max.min(READ_BYTES_MAX);
-        let Some(idx) = self.groups.find(id) else {
+        let is_meant = |idx: &GroupIdx| binding.bind(self.groups[*idx].ids.uid) || is(Bug::SubscriptionsFollowTheId);
+        let Some(idx) = self.groups.find_current(id, &self.cx).filter(is_meant) else {
             let error = self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers);
             return self.clients.send_response(request.reply, Err(error), &mut self.cx);
         };

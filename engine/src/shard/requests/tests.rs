@@ -3,6 +3,7 @@
 use synod_transport::Decoder;
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
+use crate::api::binding::Binding;
 use crate::api::groups::directory_group;
 use crate::api::limits::{GROUPS_TOLD_MAX, LOG_READS_MAX};
 use crate::api::outcome::{Committed, ExecutedBatch};
@@ -110,7 +111,15 @@ fn wait_for_ever(shard: &mut Shard, id: u64) {
     let reply = ReplyTo::Callback(Box::new(drop));
     shard.on_request(
         1,
-        ShardRequest::Read { from_index: 1, bytes_max, wait_ns, whole: false, client: client.clone(), reply },
+        ShardRequest::Read {
+            binding: Binding::default(),
+            from_index: 1,
+            bytes_max,
+            wait_ns,
+            whole: false,
+            client: client.clone(),
+            reply,
+        },
     );
     let (consistency, reply) = (Consistency::AtLeast(1), IndexReadReply::Callback(Box::new(|_| ())));
     shard.on_request(1, ShardRequest::ReadPoint { consistency, wait_ns, client, reply });

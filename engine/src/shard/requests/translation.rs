@@ -1,5 +1,6 @@
 //! Translates client requests into [`ShardRequest`]s.
 
+use crate::api::binding::Binding;
 use crate::api::groups::GroupChange;
 use crate::api::outcome::Rejection;
 use crate::api::reads::{ReadError, ReadPoint};
@@ -148,6 +149,7 @@ fn translate_v1(
             reply: caller.proposal_reply(),
         },
         Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
+            binding: Binding::default(),
             from_index,
             bytes_max: bytes_max as usize,
             wait_ns: nanoseconds(wait_ms),

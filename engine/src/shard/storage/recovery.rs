@@ -65,6 +65,8 @@ pub(crate) struct RecoveredGroup {
     copies: CompactedValues,
     /// All values up to this slot are compaction copies.
     pub(crate) copied_to: Slot,
+    /// For a catalog: every dynamic group that it has listed in this WAL, by creation slot.
+    pub(crate) listed: BTreeMap<Slot, u64>,
 }
 
 /// The Paxos values of one WAL frame, which are charged equal shares of its padding.
@@ -340,6 +342,7 @@ impl RecoveredGroup {
                     // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
                     // and its own values for those slots were never chosen.
                     self.apply = summary.apply;
+                    self.listed.extend(self.apply.catalog.iter().map(|(slot, group)| (slot, group.id)));
                     if !self.arriving {
                         self.reclaimed_to = self.apply.slot;
                     }
@@ -432,6 +435,8 @@ impl RecoveredGroup {
                 if !value.is_stub() {
                     self.indexes.push(slot, batch.header().slots(), first_index);
                 }
+            } else if let Some(created) = self.apply.catalog.get(slot) {
+                self.listed.insert(slot, created.id);
             } else if let Some(before) = before.filter(|before| before.len() > self.apply.sessions.len()) {
                 self.apply.sessions = before;
             }

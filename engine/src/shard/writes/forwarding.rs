@@ -7,6 +7,7 @@
 //!
 //! Invariants:
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
+//! - A submitter is bound to one group's uid: its entries never reach the next group with the id.
 //! - `Forwarding::bytes` is the sum over all submitters.
 
 pub(crate) mod idempotent;
@@ -17,6 +18,7 @@ pub(crate) mod submitter;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use synod_core::planted::{Bug, is};
 use synod_transport::frame::append_frame_with;
 use synod_transport::outbox::Chunk;
 
@@ -25,7 +27,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, Position, Verdict};
+use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
@@ -101,6 +103,18 @@ impl Forwarding {
         self.watches.retain(|(_, other), _| *other != connection);
     }
 
+    /// Frees the state of groups that are gone. A submitter with submissions fails them in its next step.
+    pub(crate) fn forget_groups(&mut self, is_gone: impl Fn(GroupId) -> bool) {
+        self.submitters.retain(|key, _| !is_gone(key.0) || self.active.contains(key));
+        self.watches.retain(|(group, _), _| !is_gone(*group));
+    }
+
+    /// The highest id for which there is any state.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn last_group(&self) -> Option<GroupId> {
+        self.submitters.keys().chain(self.watches.keys()).map(|(group, _)| *group).max()
+    }
+
     /// Passes an event to all of a group's submitters, and schedules them.
     fn notify(&mut self, group: GroupId, mut event: impl FnMut(&mut Submitter)) {
         for (key, submitter) in self.submitters.range_mut((group, 0)..=(group, u64::MAX)) {
@@ -114,14 +128,16 @@ impl Forwarding {
     /// Passes state machine responses to the group's submitters. `batch` is the session and sequence number.
     fn on_responses(
         &mut self,
-        group: GroupId,
+        (group, uid): GroupName,
         batch: (u64, u64),
         position: Position,
         mut responses: Vec<Option<Vec<u8>>>,
     ) {
         let mut completed = self.completed;
         self.notify(group, |submitter| {
-            if let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses) {
+            if uid.is_none_or(|uid| uid == submitter.uid)
+                && let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses)
+            {
                 completed = (completed.0 + callers, created_ns);
             }
         });
@@ -131,7 +147,7 @@ impl Forwarding {
     /// The submitter, if any, that awaits the responses to a batch applied here.
     fn find_watcher(
         &mut self,
-        group: GroupId,
+        (group, uid): (GroupId, u128),
         session: u64,
         sequence: u64,
         position: Position,
@@ -140,7 +156,7 @@ impl Forwarding {
         if self
             .submitters
             .range_mut(keys.clone())
-            .any(|(_, submitter)| submitter.on_chosen(session, sequence, position))
+            .any(|(_, submitter)| submitter.uid == uid && submitter.on_chosen(session, sequence, position))
         {
             return Some(SubmitterOrigin::Here);
         }
@@ -169,7 +185,13 @@ impl Forwarding {
 
 impl Writes {
     /// Queues a submission with the group's submitter, or fails it if a queue limit is reached.
-    pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context) {
+    pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context, groups: &Groups) {
+        let uid = match groups.current_uid(group, cx) {
+            _ if cx.stopping => return submission.fail(Rejection::Stopping.into()),
+            Some(uid) if submission.binding().bind(uid) => uid,
+            Some(_) => return submission.fail(Rejection::GroupDropped.into()),
+            None => return submission.fail(Rejection::UnknownGroup.into()),
+        };
         let config = &cx.config;
         let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
         if submission.id.is_some() {
@@ -178,14 +200,16 @@ impl Writes {
             submission.deadline_ns = submission.deadline_ns.min(last_ns);
         }
         let Forwarding { submitters, active, due, bytes, .. } = &mut self.forwarding;
-        let submitter = submitters.entry((group, 0)).or_default();
+        let submitter = submitters.entry((group, 0)).or_insert_with(|| Submitter::new(uid));
+        if submitter.uid != uid && !is(Bug::SubmissionsFollowTheId) {
+            *bytes -= submitter.bytes();
+            std::mem::replace(submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
+        }
         if submitter.is_idle() {
             active.insert((group, 0));
         }
         due.insert((group, 0));
-        if cx.stopping {
-            submission.fail(Rejection::Stopping.into());
-        } else if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX {
+        if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX {
             submission.fail(Overload::Group.rejection().into());
         } else if *bytes + submission.bytes() > SHARD_QUEUE_BYTES_MAX {
             submission.fail(Overload::Memory.rejection().into());
@@ -276,13 +300,20 @@ fn locate(
 pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, peers: &mut Peers) {
     if peers[peer].fitness.supports_forwarding() {
         let mut body = Vec::new();
-        message.append(group, &Entries::new(), &mut body);
+        message.append((group, None), &Entries::new(), &mut body);
         peers.push_wire_frame(peer, FORWARDING, &body);
     }
 }
 
 /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
-fn send_forwarding_with(peer: usize, group: GroupId, message: &ForwardMessage, tail: &Entries, peers: &mut Peers) {
+fn send_forwarding_with(
+    peer: usize,
+    (id, uid): (GroupId, u128),
+    message: &ForwardMessage,
+    tail: &Entries,
+    peers: &mut Peers,
+) {
+    let group = (id, peers[peer].fitness.forwards_uids().then_some(uid));
     let mut frame = Vec::with_capacity(tail.body_bytes() + 128);
     append_frame_with(&mut frame, FORWARDING, 0, |out| message.append(group, tail, out));
     let _ = peers[peer].outbox.push_bulk([Chunk::Owned(frame)]);

@@ -20,7 +20,7 @@ use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
 use crate::metrics::SlotTimes;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, InFlightBatch, OpenBatch, ProposalReply, ProposalRun, ProposalRuns};
+use crate::shard::group::{Group, InFlightBatch, OpenBatch, PREFIX_SHIFT, ProposalReply, ProposalRun, ProposalRuns};
 use crate::shard::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 
@@ -218,8 +218,11 @@ impl Writes {
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
     pub(crate) fn proposer_is_open(&mut self, handle: u64, idx: GroupIdx, epoch: Epoch, groups: &Groups) -> bool {
-        let open = groups[idx].epoch() == Some(epoch) && !self.proposals.closed_proposers.contains(&handle)
-            || is(Bug::HandlesStayOpen);
+        // The next group with the id may be led at the same epoch.
+        let is_same_group = (handle ^ groups[idx].kind.session_id_prefix()) >> PREFIX_SHIFT == 0;
+        let open =
+            groups[idx].epoch() == Some(epoch) && is_same_group && !self.proposals.closed_proposers.contains(&handle)
+                || is(Bug::HandlesStayOpen);
         if !open {
             mark(Mark::HandleRefused);
             self.close_proposer(handle);

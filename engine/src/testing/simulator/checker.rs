@@ -290,6 +290,46 @@ impl Checker {
         self.fail(check, format!("{what}\n     found: {found}\n  expected: {expected}"));
     }
 
+    /// Replicas get the same batches, so they agree even if the state depends on the batches' boundaries. But timing decides
+    /// those boundaries, and an export drops them.
+    pub(super) fn check_batch_boundaries(&mut self) {
+        if self.has_failed() {
+            return;
+        }
+        // A state machine may store the slot, or skip a slot that it has seen.
+        let Some((index, detail)) =
+            self.replay_singly(|_, index| index).and_then(|_| self.replay_singly(|slot, _| slot))
+        else {
+            return;
+        };
+        self.position = (None, index);
+        self.fail(Check::Determinism, format!("the state depends on how entries are grouped into batches\n{detail}"));
+    }
+
+    /// Applies each entry as a batch, in the slot that `slot_of` derives from its slot and index. Returns the first
+    /// index at which the state differs from the reference, and the difference.
+    fn replay_singly(&self, slot_of: fn(u64, u64) -> u64) -> Option<(u64, String)> {
+        let mut machine = (self.subject.open)(&Disk::default()).ok()?;
+        for (first_index, (slot, body)) in &self.log {
+            let batch =
+                CommittedBatch::new(*slot, *first_index, Batch::decode(body).expect("the checker has encoded it"));
+            for (index, entry) in batch.iter() {
+                let end = (entry.len() as u32).to_le_bytes();
+                if let Err(error) =
+                    machine.apply(&CommittedBatch::new(slot_of(*slot, index), index, Batch::of_one(&end, entry)))
+                {
+                    return Some((index, format!("  one by one: {error}")));
+                }
+            }
+            let (found, expected) = ((self.subject.state)(&*machine), &*self.states[&last_index(&batch)]);
+            if !found.equals(expected) {
+                let [found, expected] = excerpts([format!("{found:?}"), format!("{expected:?}")]);
+                return Some((last_index(&batch), format!("  one by one: {found}\n  in batches: {expected}")));
+            }
+        }
+        None
+    }
+
     /// The state of a fresh state machine that has applied the log up to `index`.
     fn replay(&self, index: u64) -> Result<Box<dyn State>, MachineError> {
         let mut machine = (self.subject.open)(&Disk::default())?;

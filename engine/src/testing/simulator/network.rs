@@ -72,20 +72,13 @@ impl World {
         }
     }
 
-    pub(super) fn receive(&mut self, (from, to): (NodeId, NodeId), connection: u64, mut bytes: &[u8]) {
+    pub(super) fn receive(&mut self, (from, to): (NodeId, NodeId), connection: u64, bytes: &[u8]) {
         let is_open = self.network.streams.get(&(from, to)).is_some_and(|stream| stream.connection == connection);
         if !is_open || self.network.separates(from, to) {
             return;
         }
         let mut stream = self.network.streams.remove(&(from, to)).expect("it is open");
-        self.with_shard(to, |shard| {
-            while !bytes.is_empty() {
-                bytes = &bytes[stream.decoder.push(bytes)..];
-                while let Some(frame) = stream.decoder.next().expect("this network damages no bytes") {
-                    shard.receive(connection, &frame);
-                }
-            }
-        });
+        self.with_shard(to, |shard| shard.receive_bytes(connection, &mut stream.decoder, bytes));
         self.network.streams.insert((from, to), stream);
     }
 

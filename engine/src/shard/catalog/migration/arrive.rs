@@ -16,7 +16,6 @@ use crate::shard::catalog::Catalog;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
-use crate::shard::groups::Groups;
 use crate::shard::storage::Storage;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
 use crate::state::catalog::InitialConfig;
@@ -158,11 +157,9 @@ impl Catalog {
         idx: GroupIdx,
         result: Result<CheckpointInfo, String>,
         cx: &mut Context,
-        groups: &Groups,
         storage: &mut Storage,
         catch_up: &mut CatchUp,
     ) {
-        let uid = groups[idx].ids.uid;
         match (self.arriving_at(idx), result) {
             (Some((_, arriving)), Ok(kept)) => (arriving.checkpoint, arriving.importing) = (Some(kept), false),
             (Some((id, arriving)), Err(reason)) => {
@@ -170,8 +167,7 @@ impl Catalog {
                 self.abort_arrival(id, number, &reason, cx, storage, catch_up);
             }
             // The migration was aborted in the meantime.
-            (None, Ok(kept)) => catch_up.store_ops().push(StoreOp::Remove { uid, slot: kept.slot().0 }),
-            (None, Err(_)) => {}
+            (None, _) => {}
         }
     }
 
@@ -209,12 +205,9 @@ impl Catalog {
         if matches!(arriving.stage, ArrivalStage::Committing { .. }) {
             return;
         }
-        let Arriving { idx, from, ids, checkpoint, .. } =
-            self.migrations.arriving.remove(&id).expect("the group is arriving");
+        let Arriving { idx, from, ids, .. } = self.migrations.arriving.remove(&id).expect("the group is arriving");
         storage.forget_records(idx, ids.uid);
-        if let Some(kept) = checkpoint {
-            catch_up.store_ops().push(StoreOp::Remove { uid: ids.uid, slot: kept.slot().0 });
-        }
+        catch_up.store_ops().push(StoreOp::RemoveGroup { uid: ids.uid });
         post_message(from, migration_message(id, number, MigrationBody::Aborted { reason: reason.into() }, cx), cx);
     }
 }

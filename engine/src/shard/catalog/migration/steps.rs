@@ -137,6 +137,7 @@ impl Shard {
             MigrationBody::DropStatus { created_slot, status } => self.on_drop_status(group, created_slot, status),
             MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
             MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
+            MigrationBody::Request(request) => self.on_request(group, *request),
         }
     }
 
@@ -419,7 +420,7 @@ impl Shard {
             self.catalog.dynamic.unregister((home, slot));
         }
         self.catalog.dynamic.factory.replica_ids.forget(uid);
-        self.catalog.migrations.retry_ns.remove(&id);
+        self.writes.forwarding().forget_groups(|other| other == id);
         let message = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
         post_message(to, message, &mut self.cx);
     }

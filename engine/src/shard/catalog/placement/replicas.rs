@@ -21,9 +21,7 @@ impl Catalog {
     ) -> bool {
         let persist = || storage.persist_catalog_slot(&groups[catalog_idx]);
         let frame = *self.placing.evicting.entry(idx).or_insert_with(persist);
-        // A state machine that is returned after the eviction would delete the next incarnation's data.
-        let group = &groups[idx];
-        !group.checkpoints.is_in_progress() && !group.is_machine_in_job() && storage.is_durable(frame)
+        !groups[idx].is_machine_in_use() && storage.is_durable(frame)
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.

@@ -438,7 +438,8 @@ impl Shard {
         self.catalog.placing.cursor_updates.extend(cursors);
         let group = &mut self.groups[idx];
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
-        if let Some(machine) = group.delivery.machine_mut().filter(|_| group.apply.next_index > 1) {
+        let owns_data = group.apply.next_index > 1 || group.kind != GroupKind::Static;
+        if let Some(machine) = group.delivery.machine_mut().filter(|_| owns_data) {
             machine.dropped();
         }
         if let GroupKind::Dynamic(slot) = group.kind {

@@ -25,6 +25,7 @@ use crate::state::sessions::command::is_session;
 pub(crate) struct ForwardedAttempt {
     pub(super) origin: SubmitterOrigin,
     pub(super) group: GroupId,
+    pub(super) uid: u128,
     pub(super) attempt: Attempt,
     /// The positions of the entries that `before_propose` rejected.
     pub(in crate::shard::writes) refused: Vec<u32>,
@@ -61,11 +62,12 @@ impl Writes {
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let ForwardedAttempt { origin, group, attempt, refused } = forwarded;
+        let ForwardedAttempt { origin, group, uid, attempt, refused } = forwarded;
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
-            let responses = groups.find(group).and_then(|idx| cached_responses(&groups[idx], committed, cx));
+            let idx = groups.find(group).filter(|idx| groups[*idx].ids.uid == uid);
+            let responses = idx.and_then(|idx| cached_responses(&groups[idx], committed, cx));
             let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_responses(group, &watched, committed, responses.unwrap_or_default(), peers);
+            return self.send_responses((group, uid), &watched, committed, responses.unwrap_or_default(), peers);
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -150,7 +152,8 @@ impl Writes {
         cx: &Context,
     ) -> Option<ProposalRun> {
         let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
-        let origin = self.forwarding.find_watcher(group.ids.id, session, sequence, position(committed))?;
+        let origin =
+            self.forwarding.find_watcher((group.ids.id, group.ids.uid), session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
         (0..u64::from(committed.count))
             .for_each(|next| group.delivery.responses().expect(committed.first_index + next));
@@ -170,12 +173,12 @@ impl Writes {
         if group.has_skipped(committed) {
             responses.clear();
         }
-        self.send_responses(group.ids.id, watched, committed, responses, peers);
+        self.send_responses((group.ids.id, group.ids.uid), watched, committed, responses, peers);
     }
 
     fn send_responses(
         &mut self,
-        id: GroupId,
+        (id, uid): (GroupId, u128),
         watched: &WatchedBatch,
         committed: Committed,
         responses: Vec<Option<Vec<u8>>>,
@@ -183,11 +186,13 @@ impl Writes {
     ) {
         let (WatchedBatch { origin, session, sequence }, position) = (*watched, position(committed));
         match origin {
-            SubmitterOrigin::Here => self.forwarding.on_responses(id, (session, sequence), position, responses),
+            SubmitterOrigin::Here => {
+                self.forwarding.on_responses((id, Some(uid)), (session, sequence), position, responses)
+            }
             SubmitterOrigin::Peer(connection) => {
                 if let Some(peer) = peers.peer_by_connection(connection) {
                     let message = ForwardMessage::Applied { session, sequence, position };
-                    send_forwarding_with(peer, id, &message, &pack_answers(&responses), peers);
+                    send_forwarding_with(peer, (id, uid), &message, &pack_answers(&responses), peers);
                 }
             }
         }

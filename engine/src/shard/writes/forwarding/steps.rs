@@ -1,6 +1,8 @@
 //! Forwarding's steps that span components: sending the submitters' attempts, handling peers' messages, and proposing
 //! an attempt on the leader.
 
+use synod_core::planted::{Bug, is};
+
 use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
 use super::submitter::Submitter;
 use super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, request_watches, route, send_forwarding, send_forwarding_with};
@@ -8,10 +10,10 @@ use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, Rejection};
 use crate::codec::wire::Malformed;
-use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Verdict, unpack_answers};
+use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
-use crate::shard::catalog::migration::forward_submitter;
+use crate::shard::catalog::migration::{MigrationBody, forward_calls};
 use crate::shard::group::{ProposalReply, ProposalRun};
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::request::ShardRequest;
@@ -35,7 +37,7 @@ impl Shard {
             if home != self.cx.shard && self.groups.find(group).is_none() {
                 self.writes.forwarding.active.remove(&key);
                 if !submitter.is_idle() {
-                    forward_submitter(group, home, submitter, &mut self.cx);
+                    forward_calls(group, home, MigrationBody::Submitter(Box::new(submitter)), &mut self.cx);
                 }
                 continue;
             }
@@ -53,10 +55,23 @@ impl Shard {
 
     fn step_submitter(&mut self, group: GroupId, submitter: &mut Submitter) {
         let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
-        if self.groups.find(group).is_none()
-            && self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers) == Rejection::UnknownGroup
-        {
-            return submitter.fail_all(Rejection::UnknownGroup.into());
+        let Self { cx, groups, peers, catalog, .. } = &*self;
+        match groups.current_uid(group, cx) {
+            Some(uid) if uid == submitter.uid || is(Bug::SubmissionsFollowTheId) => submitter.uid = uid,
+            _ => return submitter.fail_all(Rejection::GroupDropped.into()),
+        }
+        let has_route = match groups.find(group) {
+            Some(idx) => groups[idx].ids.uid == submitter.uid,
+            None => catalog.absent_rejection(group, cx, groups, peers) != Rejection::UnknownGroup,
+        };
+        if !has_route && groups.is_listed(group) {
+            // The new group's replica starts once its predecessor is deleted.
+            submitter.on_no_route();
+            return submitter.expire(now_ns);
+        } else if !has_route {
+            let is_static = group <= cx.shard_map.groups;
+            return submitter
+                .fail_all(if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped }.into());
         }
         let idx = self.groups.find(group).filter(|_| !self.cx.is_witness());
         submitter.idempotent.finish(
@@ -97,16 +112,16 @@ impl Shard {
             match route.peer {
                 Some((peer, _)) => {
                     let message = ForwardMessage::Propose(attempt);
-                    send_forwarding_with(peer, group, &message, &entries, &mut self.peers);
+                    send_forwarding_with(peer, (group, submitter.uid), &message, &entries, &mut self.peers);
                 }
-                None => self.on_attempt(SubmitterOrigin::Here, group, attempt, entries),
+                None => self.on_attempt(SubmitterOrigin::Here, (group, Some(submitter.uid)), attempt, entries),
             }
         }
     }
 
     /// Handles a forwarding message from a peer.
     pub(crate) fn on_forwarding(&mut self, peer: usize, connection: u64, body: &[u8]) -> Result<(), Malformed> {
-        let (group, message, tail) = ForwardMessage::decode(body)?;
+        let ((group, uid), message, tail) = ForwardMessage::decode(body)?;
         let (now_ns, node) = (self.cx.now_ns, self.peers[peer].node);
         let idx =
             self.groups.find(group).filter(|idx| self.peers.is_counterpart(&self.groups[*idx], &self.peers[peer]));
@@ -125,7 +140,7 @@ impl Shard {
             }),
             ForwardMessage::Propose(attempt) => {
                 idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
-                self.on_attempt(SubmitterOrigin::Peer(connection), group, attempt, tail);
+                self.on_attempt(SubmitterOrigin::Peer(connection), (group, uid), attempt, tail);
             }
             ForwardMessage::Outcome { attempt, verdict } => {
                 self.writes.forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
@@ -137,20 +152,23 @@ impl Shard {
                 }
             }
             ForwardMessage::Applied { session, sequence, position } => {
-                self.writes.forwarding.on_responses(group, (session, sequence), position, unpack_answers(&tail));
+                self.writes.forwarding.on_responses((group, uid), (session, sequence), position, unpack_answers(&tail));
             }
         }
         Ok(())
     }
 
     /// Proposes a forwarded batch, or replies to its sender at once.
-    fn on_attempt(&mut self, origin: SubmitterOrigin, group: GroupId, attempt: Attempt, entries: Entries) {
+    fn on_attempt(&mut self, origin: SubmitterOrigin, (group, uid): GroupName, attempt: Attempt, entries: Entries) {
         let Self { cx, groups, peers, storage, applier, writes, .. } = self;
-        if groups.leader_epoch(group) != Some(attempt.epoch) {
+        // The next group with the id may be led at the same epoch.
+        let local =
+            groups.find(group).map(|idx| groups[idx].ids.uid).filter(|local| uid.is_none_or(|uid| uid == *local));
+        let Some(uid) = local.filter(|_| groups.leader_epoch(group) == Some(attempt.epoch)) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
-        }
+        };
         let reply =
-            ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, attempt, refused: Vec::new() }));
+            ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new() }));
         if let Some((key, idx)) = attempt.request().zip(groups.find(group)) {
             let status = groups[idx].apply.request_status(key);
             let verdict = match status {

@@ -1,6 +1,7 @@
 //! The entries and the callback of one submit call.
 
 use crate::api::batch::Entries;
+use crate::api::binding::Binding;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::request::Callback;
@@ -35,6 +36,7 @@ impl SubmitReply {
 pub(crate) struct Submission {
     pub(super) entries: Entries,
     pub(super) id: Option<RequestKey>,
+    binding: Binding,
     pub(super) deadline_ns: u64,
     /// `None` once the caller has its outcome, such as a timeout.
     pub(super) reply: Option<SubmitReply>,
@@ -44,11 +46,23 @@ pub(crate) struct Submission {
 
 impl Submission {
     pub(crate) fn new(entries: Entries, deadline_ns: u64, reply: SubmitReply) -> Self {
-        Self { entries, id: None, deadline_ns, reply: Some(reply), is_unmergeable: false }
+        Self { entries, id: None, binding: Binding::default(), deadline_ns, reply: Some(reply), is_unmergeable: false }
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
         Self { id: id.map(|id| RequestKey::new(id, &self.entries)), ..self }
+    }
+
+    pub(crate) fn with_binding(self, binding: Binding) -> Self {
+        Self { binding, ..self }
+    }
+
+    pub(crate) fn binding(&self) -> &Binding {
+        &self.binding
+    }
+
+    pub(crate) fn deadline_ns(&self) -> u64 {
+        self.deadline_ns
     }
 
     /// Approximate memory use.

@@ -101,6 +101,8 @@ struct SubmitterSession {
 
 #[derive(Default)]
 pub(crate) struct Submitter {
+    /// The group that all submissions are for.
+    pub(super) uid: u128,
     queue: VecDeque<Submission>,
     in_flight: VecDeque<SequencedBatch>,
     /// Memory used by queued and by in-flight submissions.
@@ -129,6 +131,10 @@ pub(crate) struct Submitter {
 }
 
 impl Submitter {
+    pub(super) fn new(uid: u128) -> Self {
+        Self { uid, ..Self::default() }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.queued_bytes + self.in_flight_bytes + self.idempotent.bytes()
     }

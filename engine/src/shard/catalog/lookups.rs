@@ -1,0 +1,133 @@
+//! Calls that wait to learn which group has their id.
+//!
+//! A node's catalog may lag behind an acknowledged create. So before the node tells a caller that a dynamic group is
+//! unknown or dropped, it makes a linearizable read of the catalog: a *lookup*.
+//!
+//! Invariant: a call waits no longer than its timeout, and the waiting calls' memory is bounded.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use synod_core::planted::{Bug, is};
+
+use crate::api::groups::CATALOG_IDS_START;
+use crate::api::limits::SHARD_QUEUE_BYTES_MAX;
+use crate::api::outcome::GroupId;
+use crate::api::reads::Consistency;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::reads::Reads;
+use crate::shard::reads::read_index::IndexReadReply;
+use crate::shard::request::ShardRequest;
+
+/// Each turn visits all lookups.
+const LOOKUPS_MAX: usize = 4096;
+
+struct Lookup {
+    id: GroupId,
+    /// The group that the call is bound to.
+    uid: Option<u128>,
+    deadline_ns: u64,
+    /// The read of the catalog has ended.
+    is_read: Arc<AtomicBool>,
+    request: ShardRequest,
+}
+
+#[derive(Default)]
+pub(crate) struct Lookups {
+    waiting: Vec<Lookup>,
+    bytes: usize,
+}
+
+/// The uid that a call is bound to and its deadline, if the call needs a lookup and has time for one.
+pub(crate) fn needs_lookup(
+    id: GroupId,
+    request: &ShardRequest,
+    cx: &Context,
+    groups: &Groups,
+) -> Option<(Option<u128>, u64)> {
+    let (uid, deadline_ns) = match request {
+        _ if id <= cx.shard_map.groups || id >= CATALOG_IDS_START || cx.stopping => return None,
+        ShardRequest::Submit(submission) => (submission.binding().uid(), submission.deadline_ns()),
+        ShardRequest::Read { binding, wait_ns, .. } => (binding.uid(), cx.now_ns.saturating_add(*wait_ns)),
+        ShardRequest::ReadPoint { consistency, wait_ns, .. } if *consistency != Consistency::Stale => {
+            (None, cx.now_ns.saturating_add(*wait_ns))
+        }
+        _ => return None,
+    };
+    (!is_known(id, uid, cx, groups) && deadline_ns > cx.now_ns && !is(Bug::StaleCatalogsAnswer))
+        .then_some((uid, deadline_ns))
+}
+
+/// Whether the shard can serve or redirect a call without a lookup.
+fn is_known(id: GroupId, uid: Option<u128>, cx: &Context, groups: &Groups) -> bool {
+    match groups.find(id).map(|idx| &groups[idx]) {
+        Some(group) => uid.map_or(!group.dropping, |uid| uid == group.ids.uid),
+        None => {
+            let is_elsewhere = groups.assignment_of(id).is_some_and(|assignment| !assignment.wants(cx.node));
+            is_elsewhere && groups.is_listed(id) && uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid))
+        }
+    }
+}
+
+impl Lookup {
+    fn is_done(&self, cx: &Context, groups: &Groups) -> bool {
+        let Self { id, uid, .. } = *self;
+        // A new replica waits for its predecessor's state machine. A submitter waits for that replica by itself.
+        let awaits_replica = || {
+            let is_meant = uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid));
+            groups.is_listed(id) && is_meant && !matches!(self.request, ShardRequest::Submit(_))
+        };
+        cx.stopping
+            || cx.now_ns >= self.deadline_ns
+            || cx.placement.shard(id) != cx.shard
+            || is_known(id, uid, cx, groups)
+            || self.is_read.load(Ordering::Relaxed) && !awaits_replica()
+    }
+}
+
+impl Lookups {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Starts a lookup. Returns the request if too many wait.
+    pub(crate) fn start(
+        &mut self,
+        (id, request): (GroupId, ShardRequest),
+        (uid, deadline_ns): (Option<u128>, u64),
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+        reads: &mut Reads,
+    ) -> Option<ShardRequest> {
+        if self.waiting.len() >= LOOKUPS_MAX || self.bytes + request.weight() > SHARD_QUEUE_BYTES_MAX {
+            return Some(request);
+        }
+        let is_read = Arc::<AtomicBool>::default();
+        // Without the catalog, the call waits until the migrated group is gone, and then goes to the catalog's shard.
+        if let Some((catalog, _)) = groups.catalog_of(id) {
+            let is_read = Arc::clone(&is_read);
+            let reply = IndexReadReply::Callback(Box::new(move |_| is_read.store(true, Ordering::Relaxed)));
+            if !reads.start_own_read(catalog, (deadline_ns, reply), cx, groups, peers) {
+                return Some(request);
+            }
+        }
+        self.bytes += request.weight();
+        self.waiting.push(Lookup { id, uid, deadline_ns, is_read, request });
+        None
+    }
+
+    /// Takes the calls whose lookups have ended, with the rest of their timeouts.
+    pub(crate) fn take_done(&mut self, cx: &Context, groups: &Groups) -> Vec<(GroupId, ShardRequest)> {
+        let resume = |Lookup { id, deadline_ns, mut request, .. }| {
+            self.bytes -= request.weight();
+            if let ShardRequest::Read { wait_ns, .. } | ShardRequest::ReadPoint { wait_ns, .. } = &mut request {
+                *wait_ns = deadline_ns.saturating_sub(cx.now_ns);
+            }
+            (id, request)
+        };
+        self.waiting.extract_if(.., |lookup| lookup.is_done(cx, groups)).map(resume).collect()
+    }
+}

@@ -1,0 +1,21 @@
+//! Simulates a partitioned database on Synod: groups with state machines are created, moved, dropped and re-created
+//! under the same ids, while callers write, read and subscribe at every node.
+//!
+//! The checks are the promises that a database sees, and use no knowledge of Paxos. Shards sleep until the time that
+//! they ask for, as in production.
+//!
+//! - `features`: what a seed turns on.
+//! - `cluster` and `network`: the nodes, and the schedule of their events.
+//! - `machine`: the state machines, and the history against which they are checked.
+//! - `calls`: the callers, and the checks of their outcomes.
+//! - `script`: the phases of a run, its admin commands and its faults.
+
+mod calls;
+mod cluster;
+mod features;
+mod machine;
+mod network;
+mod script;
+
+pub use features::{EXCLUSIONS, Feature};
+pub use script::{Report, run};
