@@ -91,10 +91,11 @@ pub fn recode_submission(body: &[u8]) -> Option<Vec<u8>> {
 pub fn submission_specimens() -> Vec<Vec<u8>> {
     let (id, committed) = (RequestId { client: 7, sequence: 1 }, Committed { slot: 5, first_index: 6, count: 3 });
     let entries = Entries::one(b"an entry").expect("it is small");
-    let requests = [SubmitRequest::Submit { group: 9, id, deadline_ns: 4, entries }, SubmitRequest::Terms { group: 9 }];
+    let requests =
+        [SubmitRequest::Submit { group: 9, uid: None, id, deadline_ns: 4, entries }, SubmitRequest::Terms { group: 9 }];
     let responses = [
         SubmitResponse::Executed(committed, vec![Answer::Bytes(b"an answer".to_vec()), Answer::None, Answer::Omitted]),
-        SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }),
+        SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: false }),
         SubmitResponse::AnswersLost(Some(committed)),
         SubmitResponse::NeedsUpgrade(2),
         SubmitResponse::Part { is_last: false, bytes: b"a part".to_vec() },

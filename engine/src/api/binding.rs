@@ -12,6 +12,10 @@ impl Binding {
         Self(Some(Arc::default()))
     }
 
+    pub(crate) fn to(uid: u128) -> Self {
+        Self(Some(Arc::new(uid.into())))
+    }
+
     pub(crate) fn uid(&self) -> Option<u128> {
         self.0.as_ref()?.get().copied()
     }

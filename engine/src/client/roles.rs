@@ -50,7 +50,7 @@ impl LogRequest {
 impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
-            Self::Terms { .. } | Self::Submit { .. } => Access::Write,
+            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } => Access::Write,
         }
     }
 }

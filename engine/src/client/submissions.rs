@@ -9,6 +9,11 @@ use crate::api::submit::RequestId;
 
 const TERMS: u64 = 111;
 const SUBMIT: u64 = 112;
+const SUBMIT_TO: u64 = 113;
+const UID: u64 = 114;
+
+/// As the group of [`SubmitRequest::Terms`]: the client understands [`Terms::knows_uids`]. Release `4b983c3` ignores it.
+pub(crate) const KNOWS_UIDS: GroupId = GroupId::MAX;
 
 const REPLY_TERMS: u64 = 8;
 const EXECUTED: u64 = 9;
@@ -17,6 +22,7 @@ const NEEDS_UPGRADE: u64 = 11;
 const ID_REUSED: u64 = 12;
 const ID_OUTDATED: u64 = 13;
 const PART: u64 = 14;
+const REPLY_UID: u64 = 32;
 
 /// Maximum total size of the state machine's results for one batch.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
@@ -27,11 +33,15 @@ const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
-    /// Requests the node's clock and retry window ([`Terms`]). The group only selects the shard.
+    /// Requests the node's clock and retry window ([`Terms`]). The group is ignored, except [`KNOWS_UIDS`].
     Terms { group: GroupId },
     /// The deadline is absolute, on the node's clock. A relative timeout would restart at a node that resumes from a
     /// pause with the request in its socket, possibly after the group has forgotten the request id.
-    Submit { group: GroupId, id: RequestId, deadline_ns: u64, entries: Entries },
+    ///
+    /// With a uid, any other group with the id rejects the entries.
+    Submit { group: GroupId, uid: Option<u128>, id: RequestId, deadline_ns: u64, entries: Entries },
+    /// Requests a dynamic group's uid, from any node.
+    Uid { group: GroupId },
 }
 
 /// A node's clock and retry window, which a client needs in order to submit there.
@@ -40,6 +50,8 @@ pub(crate) struct Terms {
     pub(crate) clock_ns: u64,
     /// How long after its first attempt a request may be retried.
     pub(crate) repeat_ns: u64,
+    /// The node accepts [`SubmitRequest::Uid`], and submissions with a uid.
+    pub(crate) knows_uids: bool,
 }
 
 /// A state machine's result for one entry.
@@ -55,6 +67,8 @@ pub(crate) enum Answer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SubmitResponse {
     Terms(Terms),
+    /// `None` if the node knows no such group, or the group is being dropped.
+    Uid(Option<u128>),
     /// The log position, and the state machine's result for each entry.
     Executed(Committed, Vec<Answer>),
     AnswersLost(Option<Committed>),
@@ -71,7 +85,7 @@ pub(crate) enum SubmitResponse {
 impl SubmitRequest {
     pub(crate) fn group(&self) -> GroupId {
         match self {
-            Self::Terms { group } | Self::Submit { group, .. } => *group,
+            Self::Terms { group } | Self::Uid { group } | Self::Submit { group, .. } => *group,
         }
     }
 
@@ -79,9 +93,12 @@ impl SubmitRequest {
         let mut out = Vec::new();
         match self {
             Self::Terms { group } => put(&mut out, &[TERMS, *group]),
-            Self::Submit { group, id, deadline_ns, entries } => {
+            Self::Uid { group } => put(&mut out, &[UID, *group]),
+            Self::Submit { group, uid, id, deadline_ns, entries } => {
+                put(&mut out, &[if uid.is_some() { SUBMIT_TO } else { SUBMIT }, *group]);
+                uid.iter().for_each(|uid| put(&mut out, &split_u128(*uid)));
                 let [low, high] = split_u128(id.client);
-                put(&mut out, &[SUBMIT, *group, low, high, id.sequence.into(), *deadline_ns]);
+                put(&mut out, &[low, high, id.sequence.into(), *deadline_ns]);
                 entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
             }
         }
@@ -92,12 +109,14 @@ impl SubmitRequest {
         let rest = &mut body;
         match (take(rest)?, take(rest)?) {
             (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
-            (SUBMIT, group) => {
+            (UID, group) if rest.is_empty() => Some(Self::Uid { group }),
+            (kind @ (SUBMIT | SUBMIT_TO), group) => {
+                let uid = if kind == SUBMIT_TO { Some(join_u128(take(rest)?, take(rest)?)) } else { None };
                 let id =
                     RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
                 let (deadline_ns, mut entries) = (take(rest)?, Entries::new());
                 Batch::decode(rest).ok()?.iter().try_for_each(|entry| entries.push(entry)).ok()?;
-                fits(&entries).then_some(Self::Submit { group, id, deadline_ns, entries })
+                fits(&entries).then_some(Self::Submit { group, uid, id, deadline_ns, entries })
             }
             _ => None,
         }
@@ -150,7 +169,14 @@ impl SubmitResponse {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         match self {
-            Self::Terms(Terms { clock_ns, repeat_ns }) => put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns]),
+            Self::Terms(Terms { clock_ns, repeat_ns, knows_uids }) => {
+                put(&mut out, &[REPLY_TERMS, *clock_ns, *repeat_ns]);
+                put(&mut out, knows_uids.then_some(1).as_slice());
+            }
+            Self::Uid(uid) => {
+                put(&mut out, &[REPLY_UID]);
+                uid.iter().for_each(|uid| put(&mut out, &split_u128(*uid)));
+            }
             Self::Executed(committed, answers) => {
                 put(&mut out, &[EXECUTED, committed.slot, committed.first_index, answers.len() as u64]);
                 for answer in answers {
@@ -179,7 +205,13 @@ impl SubmitResponse {
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let rest = &mut body.strip_prefix(&MAGIC)?;
         let response = match take(rest)? {
-            REPLY_TERMS => Self::Terms(Terms { clock_ns: take(rest)?, repeat_ns: take(rest)? }),
+            REPLY_TERMS => Self::Terms(Terms {
+                clock_ns: take(rest)?,
+                repeat_ns: take(rest)?,
+                knows_uids: !rest.is_empty() && take(rest).filter(|flag| *flag == 1)? == 1,
+            }),
+            REPLY_UID if rest.is_empty() => Self::Uid(None),
+            REPLY_UID => Self::Uid(Some(join_u128(take(rest)?, take(rest)?))),
             EXECUTED => {
                 let committed = take_position(rest)?;
                 Self::Executed(committed, (0..committed.count).map(|_| take_answer(rest)).collect::<Option<_>>()?)
@@ -224,22 +256,33 @@ mod tests {
         numbers.iter().flat_map(|number| number.to_le_bytes()).chain(tail.iter().copied()).collect()
     }
 
-    fn submit(entries: Entries) -> SubmitRequest {
-        SubmitRequest::Submit { group: 9, id: RequestId { client: 2 << 64 | 1, sequence: 3 }, deadline_ns: 4, entries }
+    fn submit(uid: Option<u128>, entries: Entries) -> SubmitRequest {
+        SubmitRequest::Submit {
+            group: 9,
+            uid,
+            id: RequestId { client: 2 << 64 | 1, sequence: 3 },
+            deadline_ns: 4,
+            entries,
+        }
     }
 
     #[test]
     fn requests_have_their_golden_bytes() {
         for (request, golden) in [
             (SubmitRequest::Terms { group: 9 }, bytes(&[111, 9], b"")),
-            (submit(Entries::one(b"hi").unwrap()), bytes(&[112, 9, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi")),
+            (SubmitRequest::Uid { group: 9 }, bytes(&[114, 9], b"")),
+            (
+                submit(Some(8 << 64 | 7), Entries::one(b"hi").unwrap()),
+                bytes(&[113, 9, 7, 8, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi"),
+            ),
+            (submit(None, Entries::one(b"hi").unwrap()), bytes(&[112, 9, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi")),
         ] {
             assert_eq!(request.encode(), golden);
             assert_eq!(SubmitRequest::decode(&golden).unwrap().encode(), golden);
             assert!(Request::decode(&golden).is_err() && LogRequest::decode(&golden).is_none());
         }
         for entries in [Entries::new(), Entries::one(&vec![0; ENTRY_BYTES_MAX + 1]).unwrap()] {
-            assert!(SubmitRequest::decode(&submit(entries).encode()).is_none());
+            assert!(SubmitRequest::decode(&submit(None, entries).encode()).is_none());
         }
     }
 
@@ -247,7 +290,10 @@ mod tests {
     fn responses_have_their_golden_bytes() {
         let answers = vec![Answer::None, Answer::Omitted, Answer::Bytes(b"hi".to_vec())];
         for (response, golden) in [
-            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }), bytes(&[8, 1, 2], b"")),
+            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: false }), bytes(&[8, 1, 2], b"")),
+            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: true }), bytes(&[8, 1, 2, 1], b"")),
+            (SubmitResponse::Uid(None), bytes(&[32], b"")),
+            (SubmitResponse::Uid(Some(8 << 64 | 7)), bytes(&[32, 7, 8], b"")),
             (SubmitResponse::Executed(AT, answers), bytes(&[9, 5, 6, 3], b"\0\0\0\0\x01\0\0\0\x04\0\0\0hi")),
             (SubmitResponse::AnswersLost(None), bytes(&[10], b"")),
             (SubmitResponse::AnswersLost(Some(AT)), bytes(&[10, 5, 6, 3], b"")),

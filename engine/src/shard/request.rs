@@ -75,6 +75,8 @@ pub(crate) enum ShardRequest {
     Session { request: SessionRequest, submitted_ns: u64, reply: ProposalReply },
     /// Bind later calls to the group that has the id now, if there is one.
     Bind(Binding),
+    /// Get the uid of the group that has the id now, with or without a replica here, unless it is being dropped.
+    Uid { reply: Callback<Option<u128>> },
     /// Read committed entries.
     Read {
         binding: Binding,

@@ -90,6 +90,11 @@ impl Shard {
                 self.report_rejection(proposed);
             }
             ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx, &self.groups),
+            ShardRequest::Uid { reply } => {
+                let is_live = self.groups.is_listed(group)
+                    || self.groups.find(group).is_some_and(|idx| !self.groups[idx].dropping);
+                reply(self.groups.current_uid(group, &self.cx).filter(|_| is_live));
+            }
             ShardRequest::Bind(binding) => {
                 if let Some(idx) = self.groups.find(group).filter(|idx| !self.groups[*idx].dropping) {
                     binding.bind(self.groups[idx].ids.uid);

@@ -1,11 +1,13 @@
 //! Clients of a group that is dropped, and created again under the same id.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use synod::Entries;
 use synod::client::{AsyncClient, Client, ErrorKind};
-use synod_sim::{Cluster, PATIENCE, wait_until};
+use synod::{CommittedBatch, Consistency, Entries, MachineError, Options, RequestId, StateMachine};
+use synod_sim::relay::Relay;
+use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
 fn recreate(client: &mut Client) {
     client.drop_group(9).unwrap();
@@ -40,4 +42,42 @@ async fn readers_and_sessions_end_with_their_group_and_new_writes_find_the_next(
     client.drop_group(9).unwrap();
     assert_eq!(writer.submit(9, b"late").await.unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(client.open_session(9).unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+/// Holds back the response to the first entry.
+struct Stalls(Arc<Relay>, Arc<std::sync::Once>);
+
+impl StateMachine for Stalls {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        self.1.call_once(|| self.0.stand_still(true));
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn the_retry_of_a_write_does_not_reach_the_next_group() {
+    let mut cluster = Cluster::prepare(1, |_| ());
+    let mut relayed = cluster.configs[0].cluster();
+    let relay = Arc::new(Relay::start(free_addresses(1)[0], relayed.members[0].address));
+    relayed.members[0].address = relay.address();
+    let (stalled, once) = (Arc::clone(&relay), Arc::new(std::sync::Once::new()));
+    let machines: synod::MachineFactory =
+        Arc::new(move |_| Ok(Some(Box::new(Stalls(Arc::clone(&stalled), Arc::clone(&once))))));
+    cluster.start_with(1, Options { machines: Some(machines), ..Options::default() });
+    let (mut client, writer) = (Client::new(cluster.configs[0].cluster()), AsyncClient::new(relayed).unwrap());
+    client.create_group(9, 0).unwrap();
+    let mut write = Box::pin(writer.submit_once(9, RequestId { client: 1, sequence: 1 }, b"once"));
+    while cluster.node(1).info(9).is_none_or(|info| info.next_index == 1) {
+        assert!(tokio::time::timeout(Duration::from_millis(10), &mut write).await.is_err());
+    }
+    recreate(&mut client);
+    // The client gives up on the silent connection, and so on the response, within this call.
+    writer.with_timeout(Duration::from_secs(5)).submit(1, b"probe").await.unwrap_err();
+    relay.stand_still(false);
+    assert_eq!(write.await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(writer.read_index(9, Consistency::Linearizable).await.unwrap(), 0);
 }

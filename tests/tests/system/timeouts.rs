@@ -94,6 +94,7 @@ const HANDLE_CALLS: &[Case<Handle>] = cases! { node:
     node.submit_batch_once(1, ID, entry(1), TIMEOUT).wait() == Err(SubmitError::Unknown),
     node.read_index(1, Consistency::Linearizable, TIMEOUT).wait() == Err(ReadError::TimedOut),
     block_on(node.query(2, Consistency::Stale, TIMEOUT, |_: &Empty| ())) == Err(ReadError::TimedOut),
+    node.subscribe(1, 1).next(TIMEOUT).is_ok_and(|read| read.entries.is_empty()),
     node.wait_leader(1, TIMEOUT).is_none(),
     block_on(node.wait_leader_async(1, TIMEOUT)).is_none(),
     node.transfer(1, 2, TIMEOUT).wait() == Err(TransferError::TimedOut),

@@ -22,7 +22,7 @@ use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
-use crate::client::submissions::{RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms};
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
@@ -249,7 +249,7 @@ impl<'a> Task<'a> {
                 Request::Info { group, behind: 0 }.encode()
             }
             // Open only after the first pong, so that no submission is in flight if an older node disconnects.
-            Purpose::Submissions => SubmitRequest::Terms { group }.encode(),
+            Purpose::Submissions => SubmitRequest::Terms { group: KNOWS_UIDS }.encode(),
         };
         let mut ticks = tokio::time::interval(PING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

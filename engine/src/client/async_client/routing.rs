@@ -39,6 +39,8 @@ pub(super) struct Router {
 struct Route {
     /// The nodes to try, best first, and the time of the lookup.
     nodes: Mutex<Option<(Vec<NodeId>, Instant)>>,
+    /// The uid of a dynamic group, as last reported.
+    uid: Mutex<Option<u128>>,
     /// Held during a lookup, so that concurrent calls share its result.
     lookup: tokio::sync::Mutex<()>,
 }
@@ -100,6 +102,14 @@ impl Router {
     /// Whether the group can be dropped, and its id reused.
     pub(super) fn is_dynamic(&self, group: GroupId) -> bool {
         group > self.static_groups
+    }
+
+    pub(super) fn cached_uid(&self, group: GroupId) -> Option<u128> {
+        *lock(&self.route(group).uid)
+    }
+
+    pub(super) fn cache_uid(&self, group: GroupId, uid: Option<u128>) {
+        *lock(&self.route(group).uid) = uid;
     }
 
     fn route(&self, group: GroupId) -> Arc<Route> {

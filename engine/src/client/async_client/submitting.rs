@@ -2,7 +2,7 @@
 //!
 //! Invariants: every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may
 //! have taken effect, so the group still remembers the id. An error claims "no effect" only if every attempt was
-//! rejected or never sent.
+//! rejected or never sent. All attempts that may take effect name one uid, so none reaches a later group with the id.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -43,6 +43,10 @@ pub(super) struct Submission {
 struct Progress {
     /// The send time of the first attempt that may have taken effect.
     in_doubt_since_ns: Option<u64>,
+    /// The dynamic group that the attempts are for.
+    uid: Option<u128>,
+    /// The uid is from an earlier call, so its group may have been replaced before this call began.
+    is_uid_cached: bool,
     /// Set once a node reports the entries as committed, with their position if known.
     committed: Option<Option<Committed>>,
 }
@@ -54,7 +58,7 @@ impl Submission {
 
     /// Retries until `deadline`. May be called again after an error, with a later deadline.
     pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<Answered, CallError> {
-        let attempt = |connection| self.attempt(connection, deadline);
+        let attempt = |connection| self.attempt(router, connection, deadline);
         let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
         outcome.map_err(|error| match *lock(&self.progress) {
             Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
@@ -69,12 +73,46 @@ impl Submission {
         lock(&self.progress).in_doubt_since_ns.is_some()
     }
 
-    async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
+    /// The uid for an attempt; `None` for a static group, and at a node of release `4b983c3`.
+    async fn bind(&self, router: &Router, connection: &Connection) -> Attempted<Option<u128>> {
+        let group = self.group;
+        if !router.is_dynamic(group) {
+            return Ok(None);
+        }
+        // The terms are known once the connection is open.
+        drop(connection.reserve(0).await.map_err(not_connected)?);
+        if !connection.terms().map_err(not_connected)?.knows_uids {
+            return Ok(None);
+        }
+        if let Some(uid) = lock(&self.progress).uid {
+            return Ok(Some(uid));
+        }
+        let cached = router.cached_uid(group);
+        let uid = match cached {
+            Some(uid) => uid,
+            None => fetch_uid(connection, group).await.map_err(Failure::transient)?,
+        };
+        router.cache_uid(group, Some(uid));
+        let mut progress = lock(&self.progress);
+        (progress.uid, progress.is_uid_cached) = (Some(uid), cached.is_some());
+        Ok(Some(uid))
+    }
+
+    /// Forgets the uid of a dropped group. Returns whether the submission may look for the group that has the id now.
+    fn unbind(&self, router: &Router) -> bool {
+        router.cache_uid(self.group, None);
+        let mut progress = lock(&self.progress);
+        let may_rebind = progress.is_uid_cached && progress.in_doubt_since_ns.is_none();
+        progress.uid.take_if(|_| may_rebind).is_some()
+    }
+
+    async fn attempt(&self, router: &Router, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
+        let uid = self.bind(router, &connection).await?;
         let answers_bytes = self.entries.len() * self.answer_bytes;
         let reservation =
             connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
-        let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;
+        let Terms { clock_ns, repeat_ns, .. } = connection.terms().map_err(not_connected)?;
         let (sent_ns, earlier) = (now_ns(), lock(&self.progress).in_doubt_since_ns);
         let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
             let text = "no node has given the outcome within half of `request_id_seconds`";
@@ -83,7 +121,7 @@ impl Submission {
         let wait = deadline.left().min(ATTEMPT_TIMEOUT).min(Duration::from_nanos(left_ns));
         let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
         let request =
-            SubmitRequest::Submit { group: self.group, id: self.id, deadline_ns, entries: self.entries.clone() };
+            SubmitRequest::Submit { group: self.group, uid, id: self.id, deadline_ns, entries: self.entries.clone() };
 
         lock(&self.progress).in_doubt_since_ns = earlier.or(Some(sent_ns));
         let response = connection.send(reservation, request.encode(), wait).await;
@@ -112,10 +150,20 @@ impl Submission {
             Response::Submit(SubmitResponse::IdOutdated) => {
                 CallError::new(ErrorKind::Other, SubmitError::IdOutdated).into()
             }
+            Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.unbind(router) => {
+                Failure::Transient(CallError::no_group(self.group), Duration::ZERO)
+            }
             Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(self.group, rejection),
             Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(self.group)),
             response => Failure::transient(connection.unexpected(&response)),
         })
+    }
+}
+
+async fn fetch_uid(connection: &Connection, group: GroupId) -> Result<u128, CallError> {
+    match connection.query(SubmitRequest::Uid { group }.encode(), 0, Duration::ZERO).await? {
+        Response::Submit(SubmitResponse::Uid(uid)) => uid.ok_or_else(|| CallError::no_group(group)),
+        response => Err(connection.unexpected(&response)),
     }
 }
 

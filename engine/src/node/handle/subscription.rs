@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::Stream;
 
-use super::{Handle, POLL_PAUSE};
+use super::pending::GRACE;
+use super::{Handle, POLL_PAUSE, Pending};
 use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, ReadError};
@@ -23,7 +24,7 @@ impl Handle {
         let binding = Binding::on_first_use();
         // If the mailbox is full, the first read binds.
         drop(self.request(Target::Group(group), (), |_| ShardRequest::Bind(binding.clone())));
-        Subscription { handle: self.clone(), group, binding, next_index: from_index.max(1) }
+        Subscription { handle: self.clone(), group, binding, reading: None, next_index: from_index.max(1) }
     }
 }
 
@@ -32,6 +33,8 @@ pub struct Subscription {
     handle: Handle,
     group: GroupId,
     binding: Binding,
+    /// A read that has outlasted its call. The next call takes it over, so that short timeouts still make progress.
+    reading: Option<Pending<Result<CommittedEntries, ReadError>>>,
     next_index: u64,
 }
 
@@ -44,9 +47,18 @@ impl Subscription {
         let begin = Instant::now();
         let entries = loop {
             let left = timeout.saturating_sub(begin.elapsed());
-            match self.handle.read_bound((self.group, self.binding.clone()), self.next_index, left).wait() {
-                Err(ReadError::Moving) if !left.is_zero() => std::thread::sleep(POLL_PAUSE.min(left)),
-                answer => break answer?,
+            let is_resumed = self.reading.is_some();
+            let read = || self.handle.read_bound((self.group, self.binding.clone()), self.next_index, left);
+            match self.reading.take().unwrap_or_else(read).wait_timeout(left.saturating_add(GRACE)) {
+                Ok(Err(ReadError::Moving)) if !left.is_zero() => std::thread::sleep(POLL_PAUSE.min(left)),
+                Ok(Ok(read)) if is_resumed && read.entries.is_empty() => {}
+                Ok(Err(ReadError::TimedOut)) if is_resumed => {}
+                overdue @ (Ok(Err(ReadError::TimedOut)) | Err(_)) => {
+                    self.reading = overdue.err();
+                    let next_index = self.next_index;
+                    break CommittedEntries { first_index: next_index, next_index, ..CommittedEntries::default() };
+                }
+                Ok(answer) => break answer?,
             }
         };
         self.next_index += entries.entries.len() as u64;
@@ -60,6 +72,7 @@ impl Subscription {
             loop {
                 match tail.handle.read_bound((tail.group, tail.binding.clone()), tail.next_index, STREAM_WAIT).await {
                     Ok(read) if read.entries.is_empty() => {}
+                    Err(ReadError::TimedOut) => {}
                     Ok(read) => {
                         tail.next_index += read.entries.len() as u64;
                         return Ok(Some((read, tail)));

@@ -6,7 +6,7 @@ use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
-use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
 use crate::client::texts::MALFORMED;
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::shard::Shard;
@@ -28,11 +28,15 @@ impl Shard {
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
-            Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
+            Some(ClientRequest::Submit(SubmitRequest::Terms { group })) => {
                 // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
                 // leader.
                 let repeat_ns = self.cx.config.request_id_seconds.saturating_mul(500_000_000);
-                let terms = SubmitResponse::Terms(Terms { clock_ns: self.cx.now_ns, repeat_ns });
+                let terms = SubmitResponse::Terms(Terms {
+                    clock_ns: self.cx.now_ns,
+                    repeat_ns,
+                    knows_uids: group == KNOWS_UIDS,
+                });
                 self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
             }
             Some(decoded) => {

@@ -9,7 +9,7 @@ use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::{ClientRequest, Response};
 use crate::client::placement;
 use crate::client::protocol::{ReplyV1, Request};
-use crate::client::submissions::SubmitRequest;
+use crate::client::submissions::{SubmitRequest, SubmitResponse};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::clients::submissions::submit_response;
@@ -111,9 +111,16 @@ impl Shard {
         match request {
             ClientRequest::V1(request) => translate_v1(request, caller, &self.cx, &self.clients, &self.writes),
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
-            ClientRequest::Submit(SubmitRequest::Submit { id, deadline_ns, entries, .. }) => {
+            ClientRequest::Submit(SubmitRequest::Submit { uid, id, deadline_ns, entries, .. }) => {
                 let reply = SubmitReply::Batch(caller.callback_with(submit_response));
-                Ok(ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(Some(id))))
+                Ok(ShardRequest::Submit(
+                    Submission::new(entries, deadline_ns, reply)
+                        .with_id(Some(id))
+                        .with_binding(uid.map(Binding::to).unwrap_or_default()),
+                ))
+            }
+            ClientRequest::Submit(SubmitRequest::Uid { .. }) => {
+                Ok(ShardRequest::Uid { reply: caller.callback_with(|uid| Response::Submit(SubmitResponse::Uid(uid))) })
             }
             ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("handled on the connection's shard"),
         }
