@@ -160,6 +160,19 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
 }
 
 #[test]
+fn status_tells_this_release_from_the_previous_one() {
+    let Some(Releases { previous, .. }) = releases() else { return };
+    let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
+    [1, 2].into_iter().for_each(|node| cluster.serve_as(&previous, node));
+    cluster.serve(3);
+    cluster.wait_whole();
+    let table = String::from_utf8(cluster.run("status --nodes").success()).unwrap();
+    let versions = table.lines().skip(1).take(3).map(|line| line.split_whitespace().nth(1).unwrap());
+    let is_upgraded = Vec::from_iter(versions.map(|version| version == env!("CARGO_PKG_VERSION")));
+    assert_eq!(is_upgraded, [false, false, true], "raise the version after each release:\n{table}");
+}
+
+#[test]
 fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
     let Some(Releases { bb8ef8d, second, .. }) = releases() else { return };
     let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
