@@ -21,7 +21,7 @@ mod metrics;
 mod tests;
 mod tls;
 pub(crate) mod typed_file;
-mod uids;
+pub(crate) mod uids;
 mod validation;
 
 pub use cluster_file::{Cluster, ClusterConfig, Member};

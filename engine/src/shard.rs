@@ -59,6 +59,7 @@ use crate::state::payload::Payload;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
+use catalog::migration::relay::relay_for_repair;
 use catalog::placement::on_greeting;
 use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
@@ -482,6 +483,7 @@ impl Shard {
                 if header.uid == wire::placement::GREETING {
                     on_greeting(peer, &self.cx, &mut self.peers);
                 }
+                relay_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
                 // The group is unknown here, which does not prove that it was dropped.
                 continue;
             };

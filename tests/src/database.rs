@@ -19,3 +19,13 @@ mod script;
 
 pub use features::{EXCLUSIONS, Feature};
 pub use script::{Report, run};
+use synod_core::planted::Bug;
+
+/// The planted bugs that this simulator's seeds must catch.
+pub const BUGS: [Bug; 5] = [
+    Bug::MachinesOutliveTheirGroups,
+    Bug::DroppedMachinesKeepTheirData,
+    Bug::SubmissionsFollowTheId,
+    Bug::SubscriptionsFollowTheId,
+    Bug::StaleCatalogsAnswer,
+];

@@ -2,8 +2,10 @@
 
 use synod::simulation::SimShard;
 use synod::{Consistency, GroupId, GroupOutcome, Outcome, ProposeError};
+use synod_wal::Expect;
 
 use crate::disk::Dice;
+use crate::disk::harm::{Harm, records};
 use crate::schedules::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, Told, answer};
 use crate::sim::machine::{Kind, hash_after};
@@ -336,6 +338,29 @@ fn a_group_moves_although_its_checkpoint_has_rotted() {
     cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
 }
 
+/// Node 1 restarts with a damaged record. By then the good copies are on the other shard.
+fn a_group_moves_although_a_record_has_rotted() {
+    let mut cluster = led();
+    cluster.run_until("nothing is committed", |cluster| {
+        cluster.propose(2);
+        cluster.acknowledged(2) == 2
+    });
+    cluster.world.run(2000);
+    (0..SHARDS).for_each(|at| cluster.world.kill(at));
+    let node = &mut cluster.world.nodes[0];
+    let stored = records(&node.disk, Expect { shard: 0, incarnation: node.replica, segment_bytes: 64 << 10 });
+    let first = stored.iter().find(|of| of.header.body_len as usize > entry(1).len()).expect("an entry's record");
+    Harm::BodyBit.apply(&mut node.disk, first, &mut Dice::new(1));
+    cluster.run_until("the others do not migrate", |cluster| {
+        (1..3).for_each(|node| drop(cluster.migrate(node, 1)));
+        (1..3).all(|node| cluster.shard_of(node, GROUP) == 1)
+    });
+    cluster.start(0);
+    cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
+    cluster.world.run(1000);
+    assert_eq!(cluster.world.machine_state(GROUP, 0), cluster.world.machine_state(GROUP, 2));
+}
+
 /// Node 3 has four shards, two of which share the replica id that votes in the group. Node 1 must address the one that
 /// hosts the group.
 fn one_shard_of_a_node_does_not_stand_for_another() {
@@ -376,4 +401,5 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_voter_that_moves_stays_bound shows MovedVotersAreFree,
     a_group_that_stays_after_all_follows_nobody_who_is_gone,
     a_group_moves_although_its_checkpoint_has_rotted shows DamagedCheckpointsStay,
+    a_group_moves_although_a_record_has_rotted shows RepairsStayOnTheirShard,
 };

@@ -13,6 +13,7 @@ mod epochs;
 mod frames;
 mod growth;
 mod idle;
+mod incarnations;
 mod lane;
 mod links;
 mod load;
@@ -67,6 +68,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .chain([
             damage::SCHEDULES,
             embedding::SCHEDULES,
+            incarnations::SCHEDULES,
             links::SCHEDULES,
             on_demand::SCHEDULES,
             request_ids::SCHEDULES,

@@ -235,6 +235,8 @@ bugs! {
     StaleCatalogsAnswer,
     /// A state machine that is ahead of its group's history skips the entries up to its durable index.
     MachinesMayBeAhead,
+/// A damaged replica cannot reach the replicas that have migrated to another shard.
+RepairsStayOnTheirShard,
     /// A leader keeps its leadership although its disk is much slower than its followers'.
     SlowDisksKeepTheLead,
     /// A disk counts as slow although the other disks are no faster.

@@ -150,6 +150,13 @@ impl Placement {
         self.migrated().iter().filter_map(made).collect()
     }
 
+    /// The shard of the dynamic group that a catalog created in `slot`. Visits all migrated groups.
+    pub(crate) fn shard_of_created(&self, catalog: u64, slot: Slot) -> usize {
+        let away = self.migrated();
+        let found = away.iter().find(|(id, to)| to.created_slot == slot && self.shard_map.catalog(**id) == catalog);
+        found.map_or_else(|| self.shard_map.shard_of(catalog), |(_, to)| to.shard)
+    }
+
     /// The shard that handles requests for `target`.
     pub(crate) fn shard_for(&self, target: Target) -> usize {
         match target {
@@ -241,6 +248,11 @@ impl ReplicaIds {
     /// Removes the override of a group's replica id.
     pub(crate) fn forget(&mut self, uid: u128) {
         self.named.remove(&uid);
+    }
+
+    /// Removes the overrides that were withdrawn with the id 0, except those of the groups that are `in_use`.
+    pub(crate) fn forget_withdrawn(&mut self, in_use: impl Fn(u128) -> bool) {
+        self.named.retain(|uid, replica| *replica != 0 || in_use(*uid));
     }
 
     /// A group's replica id, if it is overridden.

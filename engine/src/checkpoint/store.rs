@@ -338,7 +338,6 @@ impl Store {
     }
 
     fn remove_group(&mut self, uid: u128) {
-        self.checked.retain(|(other, _), _| *other != uid);
         if let Err(error) = self.remove_groups(|other| other == uid) {
             tracing::warn!(%error, "failed to delete a removed group's checkpoints: the next start retries");
         }

@@ -10,6 +10,14 @@ use crate::api::outcome::GroupId;
 /// An odd factor is invertible: it keeps one cluster's uids distinct, and scatters those of different clusters.
 const SCATTER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
+/// Where a group's uid comes from.
+pub(crate) enum Origin {
+    /// A static group's id, or a catalog's number counted down from the highest id.
+    Config(GroupId),
+    /// The number of a catalog, and the slot in which it created the group.
+    Catalog(u64, Slot),
+}
+
 impl Config {
     /// A static group's uid: the same on all nodes, and different in every other cluster.
     pub(crate) fn group_uid(&self, group: GroupId) -> u128 {
@@ -36,16 +44,26 @@ impl Config {
         }
     }
 
+    pub(crate) fn origin_of(&self, uid: u128) -> Origin {
+        let name = self.name_in(uid);
+        match (name >> 64) as u64 {
+            0 => Origin::Config(name as u64),
+            slot => Origin::Catalog(name as u64, Slot(slot)),
+        }
+    }
+
     /// Whether a uid belongs to a dynamic group.
     pub(crate) fn is_dynamic_uid(&self, uid: u128) -> bool {
-        self.name_in(uid) >> 64 != 0
+        matches!(self.origin_of(uid), Origin::Catalog(..))
     }
 
     /// The number of the catalog that has this uid, or that created the group with this uid.
     #[cfg(feature = "simulation")]
     pub(crate) fn catalog_of(&self, uid: u128) -> u64 {
-        let name = self.name_in(uid);
-        if name >> 64 == 0 { u64::MAX - name as u64 } else { name as u64 }
+        match self.origin_of(uid) {
+            Origin::Config(id) => u64::MAX - id,
+            Origin::Catalog(number, _) => number,
+        }
     }
 
     /// The inverse of [`Config::uid_of`].

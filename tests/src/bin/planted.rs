@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use clap::Parser;
 use synod_core::planted::{ALL_BUGS, Bug, plant};
+use synod_sim::database;
 use synod_sim::schedules::{self, Schedule};
 use synod_sim::sim::plan::Plan;
 use synod_sim::sim::run;
@@ -53,6 +54,15 @@ fn remembered() -> BTreeMap<String, u64> {
     text.lines().filter_map(of).collect()
 }
 
+/// Runs a seed of the simulator that reaches the bug.
+fn run_seed(bug: Option<Bug>, seed: u64) -> Result<(), String> {
+    if bug.is_some_and(|bug| database::BUGS.contains(&bug)) {
+        schedules::failure_of(|| drop(database::run(seed)))
+    } else {
+        run(&Plan::draw_rough(seed), false).map(drop)
+    }
+}
+
 /// How a bug is caught.
 enum Caught {
     /// By these schedules.
@@ -77,7 +87,7 @@ fn catch(args: &Args, bug: Bug, remembered: Option<u64>) -> Caught {
     }
     if let Some(seed) = remembered {
         plant_everywhere(Some(bug));
-        if let Err(failure) = run(&Plan::draw_rough(seed), false) {
+        if let Err(failure) = run_seed(Some(bug), seed) {
             return Caught::BySeed(seed, failure);
         }
     }
@@ -178,7 +188,7 @@ fn hunt(args: &Args, bug: Option<Bug>) -> Option<(u64, String)> {
                     if seed >= args.from + args.seeds {
                         return;
                     }
-                    if let Err(failure) = run(&Plan::draw_rough(seed), false) {
+                    if let Err(failure) = run_seed(bug, seed) {
                         caught.lock().expect("no holder panics").get_or_insert((seed, failure));
                     }
                 }

@@ -69,7 +69,8 @@ pub(super) struct Calls {
     open: BTreeMap<u64, Call>,
     /// The last number of a call or a row.
     number: u64,
-    responses: (mpsc::Sender<(u64, Response)>, mpsc::Receiver<(u64, Response)>),
+    sender: mpsc::Sender<(u64, Response)>,
+    responses: mpsc::Receiver<(u64, Response)>,
     /// The acknowledged rows with their indexes, in the order of their acknowledgements.
     acknowledged: Vec<(Row, u64)>,
     answered: BTreeSet<Row>,
@@ -85,10 +86,12 @@ pub(super) struct Calls {
 
 impl Calls {
     pub(super) fn new() -> Self {
+        let (sender, responses) = mpsc::channel();
         Self {
             open: BTreeMap::new(),
             number: 0,
-            responses: mpsc::channel(),
+            sender,
+            responses,
             acknowledged: Vec::new(),
             answered: BTreeSet::new(),
             rejected: Vec::new(),
@@ -127,7 +130,7 @@ impl Calls {
         if !cluster.runs(at) {
             return;
         }
-        let (number, sender) = (self.next_number(), self.responses.0.clone());
+        let (number, sender) = (self.next_number(), self.sender.clone());
         let timeout_ns = cluster.failover_ns() * [1, 3, 8][cluster.below(3) as usize];
         let (deadline_ns, boot) = (cluster.now_ns + timeout_ns, cluster.boot(at.0));
         let (acknowledged, drops) = (self.acknowledged.len(), self.drops(id));
@@ -251,7 +254,7 @@ impl Calls {
 
     /// Checks the new responses, and the calls that have none.
     pub(super) fn check(&mut self, cluster: &mut Cluster) {
-        while let Ok((number, response)) = self.responses.1.try_recv() {
+        while let Ok((number, response)) = self.responses.try_recv() {
             let call = self.open.remove(&number).expect("a call has one response");
             tracing::debug!(ms = cluster.now_ms(), number, ?response);
             self.on_response(cluster, &call, response);

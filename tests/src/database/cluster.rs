@@ -5,13 +5,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use synod::simulation::{
-    Files, SimFiles, SimJob, SimMoves, SimPass, SimPlace, SimShard, SimStoreDone, SimStoreOp, member,
+    Files, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPlace, SimShard, SimStoreDone, SimStoreOp, member,
 };
 use synod::{Config, GroupId};
+use synod_wal::Expect;
 
 use super::features::{Feature, Features};
 use super::machine::{Row, Shared};
 use super::network::Network;
+use crate::disk::harm::{Harm, records};
 use crate::disk::{Dice, Outcome, SimDisk};
 use crate::shards::MS;
 
@@ -51,6 +53,7 @@ struct Node {
     volumes: Vec<(SimDisk, SimFiles)>,
     /// How often the node has lost its WALs.
     losses: u128,
+    has_rotted: bool,
     boot: u64,
     /// Empty while the node is down.
     threads: Vec<Thread>,
@@ -110,6 +113,7 @@ impl Cluster {
                 config,
                 volumes: empty_volumes(shards),
                 losses: 0,
+                has_rotted: false,
                 boot: 0,
                 threads: Vec::new(),
             }
@@ -366,7 +370,15 @@ impl Cluster {
         self.nodes[node].boot += 1;
         self.nodes[node].moves = self.nodes[node].moves.started(&self.nodes[node].config);
         for shard in 0..self.shards() {
-            let Some(shard) = self.recover((node, shard)) else { return self.crash(node) };
+            let shard = match self.recover((node, shard)) {
+                Ok(Some(shard)) => shard,
+                Ok(None) => return self.crash(node),
+                Err(NoShard::Damaged(_)) if self.nodes[node].has_rotted => {
+                    self.lose_wals(node);
+                    return self.start(node);
+                }
+                Err(reason) => panic!("node {} does not start: {reason}", node + 1),
+            };
             let thread =
                 Thread { shard, store_ops: VecDeque::new(), is_turn_due: false, wake: (0, 0), blocked_until_ns: 0 };
             self.nodes[node].threads.push(thread);
@@ -377,7 +389,7 @@ impl Cluster {
         }
     }
 
-    fn recover(&mut self, at: At) -> Option<SimShard> {
+    fn recover(&mut self, at: At) -> Result<Option<SimShard>, NoShard> {
         let founders =
             |shard| (shard, (0..self.nodes()).map(|node| (node as u64 + 1, first_replica((node, shard)))).collect());
         let place = SimPlace {
@@ -400,14 +412,14 @@ impl Cluster {
         let host = &mut database.hosts[at.0];
         host.is_starting = false;
         if host.has_failed || host.is_dead {
-            return None;
+            return Ok(None);
         }
-        let (mut shard, _) = recovered.unwrap_or_else(|reason| panic!("node {} does not start: {reason}", at.0 + 1));
+        let (mut shard, _) = recovered?;
         database.bind(at.0, |id| shard.uid(id));
         if database.features.uses(Feature::ApplyThreads) {
             shard.use_apply_threads(2000);
         }
-        Some(shard)
+        Ok(Some(shard))
     }
 
     /// Kills a node's process, or cuts its power.
@@ -427,11 +439,35 @@ impl Cluster {
         (0..self.shards()).for_each(|shard| self.close((node, shard), |_, _| true));
     }
 
+    /// Ends a node's process, and flips a bit of a checkpoint or a WAL record.
+    pub(super) fn rot(&mut self, node: usize) {
+        self.crash(node);
+        let shard = self.dice.below(self.shards());
+        let expect =
+            Expect { shard: shard as u32, incarnation: self.replica((node, shard)), segment_bytes: SEGMENT_BYTES };
+        self.nodes[node].has_rotted = true;
+        let (disk, files) = &mut self.nodes[node].volumes[shard];
+        if self.dice.below(3) == 0 && files.rot(&mut self.dice) {
+            return tracing::info!(node = node + 1, shard, "a checkpoint rots");
+        }
+        // Damage in the last frames looks like a torn write.
+        let mut stored = records(disk, expect);
+        let last = stored.last().map_or(0, |record| record.frame);
+        stored.retain(|record| record.frame + 4 <= last);
+        if !stored.is_empty() {
+            let (record, harm) =
+                (stored[self.dice.below(stored.len())], [Harm::HeaderBit, Harm::BodyBit][self.dice.below(2)]);
+            tracing::info!(node = node + 1, shard, ?record, ?harm, "a record rots");
+            harm.apply(disk, &record, &mut self.dice);
+        }
+    }
+
     pub(super) fn lose_wals(&mut self, node: usize) {
         self.crash(node);
         tracing::info!(node = node + 1, "the WALs are lost");
         self.nodes[node].volumes = empty_volumes(self.shards());
         self.nodes[node].losses += 1;
+        self.nodes[node].has_rotted = false;
         (0..self.shards()).for_each(|shard| self.nodes[node].moves.renew(shard, self.replica((node, shard))));
     }
 }

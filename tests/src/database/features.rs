@@ -75,6 +75,8 @@ features! {
     Crashes,
     /// A node loses its WALs and checkpoints, but keeps its state machines' data.
     LostWal,
+    /// A bit flips in one node's WAL or checkpoints.
+    BitRot,
     /// A node is cut off.
     Partitions,
     /// Two nodes cannot reach each other, but both reach the others.
@@ -84,7 +86,8 @@ features! {
 }
 
 /// The pairs that no run has. `docs/internals/simulator.md` explains each.
-pub const EXCLUSIONS: [(Feature, Feature); 1] = [(Feature::FewReplicas, Feature::LostWal)];
+pub const EXCLUSIONS: [(Feature, Feature); 2] =
+    [(Feature::FewReplicas, Feature::BitRot), (Feature::FewReplicas, Feature::LostWal)];
 
 /// The features that a seed allows, and those that have occurred.
 pub(super) struct Features {

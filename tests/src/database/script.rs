@@ -62,7 +62,7 @@ pub fn run(seed: u64) -> Report {
 struct Run {
     cluster: Cluster,
     calls: Calls,
-    /// The only node that loses WALs, and the one that stays faulty in the second phase.
+    /// The only node that loses data, and the one that stays faulty in the second phase.
     victim: usize,
 }
 
@@ -194,7 +194,7 @@ impl Run {
     fn inject_fault(&mut self) {
         let cluster = &mut self.cluster;
         let (node, nodes) = (cluster.any_node(), cluster.nodes());
-        match cluster.below(12) {
+        match cluster.below(14) {
             0 if cluster.uses(Feature::Crashes) => {
                 (0..nodes).for_each(|node| cluster.crash(node));
                 self.heal();
@@ -214,6 +214,7 @@ impl Run {
             }
             9..11 if cluster.uses(Feature::MissingLink) => cluster.cut(node, (node + 1) % nodes),
             11 if cluster.uses(Feature::Hangs) => cluster.hanging = Some(node),
+            12.. if cluster.uses(Feature::BitRot) => cluster.rot(self.victim),
             _ => {}
         }
     }

@@ -193,7 +193,7 @@ impl World {
     }
 
     /// The only node whose checkpoints are corrupted.
-    pub(super) fn rotting_node(&self) -> usize {
+    fn rotting_node(&self) -> usize {
         (self.plan.seed / 2) as usize % self.plan.nodes
     }
 

@@ -62,11 +62,6 @@ impl World {
                 self.after(down, Event::Start { node });
                 return Ok(());
             }
-            if self.lost.checkpoint && node == self.rotting_node() && reason.contains("restored from a checkpoint") {
-                // The checkpoint was corrupted after it was verified. The process exits with an error and restarts.
-                self.crash_for_a_while(node, false);
-                return Ok(());
-            }
             return Err(format!("node {} stopped: {reason}", node + 1));
         }
         let (ops, again) = (process.shards[shard].take_disk_ops(), process.shards[shard].wants_turn());

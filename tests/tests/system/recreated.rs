@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use synod::client::{AsyncClient, Client, ErrorKind};
-use synod::{CommittedBatch, Consistency, Entries, MachineError, Options, RequestId, StateMachine};
+use synod::{
+    CommittedBatch, Consistency, Entries, MachineError, Options, ProposeError, ReadError, RequestId, StateMachine,
+};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
 
@@ -42,6 +44,62 @@ async fn readers_and_sessions_end_with_their_group_and_new_writes_find_the_next(
     client.drop_group(9).unwrap();
     assert_eq!(writer.submit(9, b"late").await.unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(client.open_session(9).unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[test]
+fn every_node_serves_a_group_as_soon_as_its_creation_is_acknowledged() {
+    let cluster = Cluster::start(3, |_| ());
+    let mut client = Client::new(cluster.configs[0].cluster());
+    client.create_group(9, 0).unwrap();
+    for _ in 0..5 {
+        let writes = [1, 2, 3].map(|node| cluster.node(node).submit(9, b"row", PATIENCE));
+        let mut indexes = writes.map(|write| write.wait().unwrap().committed.first_index);
+        indexes.sort_unstable();
+        assert_eq!(indexes, [1, 2, 3]);
+        recreate(&mut client);
+    }
+}
+
+#[test]
+fn a_handles_subscription_proposer_and_cursor_end_with_their_group() {
+    let cluster = Cluster::start(1, |_| ());
+    let (mut client, node) = (Client::new(cluster.configs[0].cluster()), cluster.node(1));
+    client.create_group(9, 0).unwrap();
+    node.submit(9, b"old", PATIENCE).wait().unwrap();
+    let (mut tail, mut unused, mut proposer) = (node.subscribe(9, 1), node.subscribe(9, 1), node.proposer(9).unwrap());
+    assert_eq!(tail.next(PATIENCE).unwrap().entries.concatenated(), b"old");
+    node.place_reader(9, "indexer", 1).wait().unwrap();
+
+    recreate(&mut client);
+    (0..2).for_each(|_| drop(node.submit(9, b"new", PATIENCE).wait().unwrap()));
+    assert_eq!(tail.next(PATIENCE).unwrap_err(), ReadError::UnknownGroup(9));
+    assert_eq!(unused.next(PATIENCE).unwrap_err(), ReadError::UnknownGroup(9));
+    assert!(matches!(proposer.propose(Entries::one(b"late").unwrap()).wait(), Err(ProposeError::Rejected(_))));
+    assert!(node.readers(9).unwrap().is_empty());
+    assert_eq!(node.subscribe(9, 1).next(PATIENCE).unwrap().entries.concatenated(), b"newnew");
+}
+
+/// Has data from another cluster.
+struct Restored;
+
+impl StateMachine for Restored {
+    fn durable_index(&self) -> u64 {
+        5
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_new_cluster_refuses_state_machines_that_have_entries() {
+    let mut cluster = Cluster::prepare(1, |_| ());
+    let options = Options { machines: Some(Arc::new(|_| Ok(Some(Box::new(Restored))))), ..Options::default() };
+    let error = synod::Node::start(cluster.configs[0].clone(), options).err().unwrap().to_string();
+    assert!(error.contains("reports durable index 5"), "{error}");
+    cluster.start_node(1);
+    assert_eq!(cluster.node(1).submit(1, b"first", PATIENCE).wait().unwrap().committed.first_index, 1);
 }
 
 /// Holds back the response to the first entry.

@@ -61,3 +61,10 @@ fn idle_placed_groups_cost_no_packet() {
     let (few, many) = (placed::cost(9, 9, 0), placed::cost(9, 1500, 0));
     assert!(many.sent * 10 <= few.sent * 11 && many.written == 0, "{few:?} {many:?}");
 }
+
+#[test]
+fn a_partitioned_database_keeps_its_promises() {
+    let runs: Vec<_> = (1..=8).map(synod_sim::database::run).collect();
+    assert!(runs.iter().map(|run| run.rows).sum::<u64>() > 1000, "{runs:?}");
+    assert_eq!(synod_sim::database::run(1), runs[0], "a seed happens again");
+}

@@ -130,6 +130,7 @@ mod tests {
                     refusals: 1,
                     unreachable: NodeFilter::default(),
                     forwarding: false,
+                    forwards_uids: false,
                     apply_delays: false,
                 },
                 0x8000_0105_0000_0007,
@@ -146,7 +147,7 @@ mod tests {
                     forwards_uids: true,
                     apply_delays: false,
                 },
-                0x8000_021a_ffff_ffff,
+                0xc000_021a_ffff_ffff,
             ),
         ];
         for (condition, number) in golden {

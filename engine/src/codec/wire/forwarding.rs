@@ -219,6 +219,14 @@ mod tests {
     }
 
     #[test]
+    fn a_uid_follows_the_message() {
+        let mut body = Vec::new();
+        ForwardMessage::Watch { session: 3 }.append((9, Some(300)), &Entries::new(), &mut body);
+        assert_eq!(body, [5, 0, 0, 0, 9, 5, 3, 0xac, 2]);
+        assert_eq!(ForwardMessage::decode(&body).unwrap().0, (9, Some(300)));
+    }
+
+    #[test]
     fn a_peer_cannot_forward_a_command() {
         let attempt = Attempt { number: 1, epoch: 2, session: u64::MAX, sequence: 4 };
         assert!(

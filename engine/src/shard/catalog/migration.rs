@@ -25,6 +25,7 @@
 
 pub(crate) mod arrive;
 pub(crate) mod depart;
+pub(crate) mod relay;
 pub(crate) mod steps;
 
 use std::collections::BTreeMap;
@@ -37,7 +38,7 @@ use synod_wal::record::RecordHeader;
 use super::Catalog;
 use super::placement::layout::redirect;
 use crate::api::machine::StateMachine;
-use crate::api::outcome::{GroupId, Rejection};
+use crate::api::outcome::{GroupId, NodeId, Rejection};
 use crate::api::reads::ReadError;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::export::Exported;
@@ -99,6 +100,7 @@ impl std::fmt::Debug for MigrationMessage {
             MigrationBody::FinalSlotChosen { .. } => "ended",
             MigrationBody::Submitter(_) => "submitter",
             MigrationBody::Request(_) => "request",
+            MigrationBody::Relayed { .. } => "relayed",
         };
         write!(f, "move {} of group {}: {kind}", self.number, self.group)
     }
@@ -130,6 +132,8 @@ pub(crate) enum MigrationBody {
     Submitter(Box<Submitter>),
     /// To the shard that has the group's id now: a request that has waited for a [lookup](super::lookups).
     Request(Box<ShardRequest>),
+    /// To the hosting shard: another node's record for a [repair](relay).
+    Relayed { node: NodeId, uid: u128, record: Vec<u8> },
 }
 
 /// How far the drop of a dynamic group has progressed.
@@ -295,6 +299,15 @@ impl Catalog {
     pub(crate) fn send_replica_ids(&self, peer: usize, peers: &mut Peers) {
         for (uid, replica) in self.dynamic.factory.replica_ids.named() {
             peers.send_replica_id(peer, uid, replica);
+        }
+    }
+
+    /// Forgets this node's replica id in a migrated group that leaves the shard, and has the peers forget it too.
+    pub(super) fn withdraw_replica_id(&mut self, uid: u128, peers: &mut Peers) {
+        let replica_ids = &mut self.dynamic.factory.replica_ids;
+        if replica_ids.override_of(uid).is_some() {
+            replica_ids.forget(uid);
+            (0..peers.len()).for_each(|peer| peers.send_replica_id(peer, uid, 0));
         }
     }
 

@@ -171,7 +171,7 @@ impl Shard {
         let change = MembershipError::Rejected(Rejection::UnknownGroup);
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
         self.catalog.dynamic.unregister((home, slot));
-        self.catalog.dynamic.factory.replica_ids.forget(uid);
+        self.catalog.withdraw_replica_id(uid, &mut self.peers);
         self.peers.iter_mut().for_each(|peer| peer.replica_ids.forget(uid));
         self.writes.forwarding().forget_groups(|other| other == id);
         if has_migrated {

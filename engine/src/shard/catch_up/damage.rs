@@ -41,9 +41,10 @@ impl CatchUp {
         self.damage.checkpoints.extend(checkpoints);
     }
 
-    /// Whether a checkpoint of the group awaits its replacement.
-    pub(crate) fn has_damaged_checkpoint(&self, uid: u128) -> bool {
-        self.damage.checkpoints.range((uid, Slot::ZERO)..).next().is_some_and(|(next, _)| *next == uid)
+    /// Whether a checkpoint of slots that the replica has applied awaits its replacement.
+    pub(crate) fn has_damaged_checkpoint(&self, group: &Group) -> bool {
+        let uid = group.ids.uid;
+        self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
     }
 
     /// Replaces an unreadable checkpoint.

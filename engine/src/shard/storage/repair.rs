@@ -155,6 +155,10 @@ impl Storage {
         }
     }
 
+    pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {
+        self.repairs.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
+    }
+
     /// The state of the repair that a read of these slots from the WAL must wait for, if any.
     pub(crate) fn repair_of_slots(&self, idx: GroupIdx, slots: Range<u64>, group: &Group) -> Option<RepairState> {
         let GroupRepair { damage, search, .. } = self.repairs.groups.get(&idx)?;

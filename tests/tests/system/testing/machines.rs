@@ -12,6 +12,7 @@ pub(super) enum Flaw {
     None,
     // Of a cache.
     EvictsInHashOrder,
+    StampsBatches,
     CheckpointOmitsKey,
     ViewIsNotFrozen,
     RestoreMerges,
@@ -69,7 +70,7 @@ impl StateMachine for Cache {
             if entry == POISON {
                 return Err("the cache is poisoned".into());
             }
-            keys.insert(entry[0], index as u8);
+            keys.insert(entry[0], if self.flaw == Flaw::StampsBatches { batch.first_index } else { index } as u8);
             if keys.len() > CACHE_KEYS_MAX {
                 let oldest = keys.iter().min_by_key(|(key, value)| (**value, **key));
                 let evicted =

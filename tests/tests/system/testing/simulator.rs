@@ -86,6 +86,11 @@ fn a_machine_that_iterates_a_hash_map_is_caught() {
 }
 
 #[test]
+fn a_machine_that_depends_on_batch_boundaries_is_caught() {
+    caught(&cache(Flaw::StampsBatches), Check::Determinism);
+}
+
+#[test]
 fn a_machine_that_reports_an_unsynced_index_is_caught_and_the_failure_replays() {
     let simulator = counter(Flaw::ReportsUnsyncedIndex);
     let failure = caught(&simulator, Check::DurableIndex);

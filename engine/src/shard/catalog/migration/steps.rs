@@ -43,6 +43,9 @@ impl Shard {
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
+        for peer in self.peers.iter_mut() {
+            peer.replica_ids.forget_withdrawn(|uid| self.groups.find_uid(uid).is_some());
+        }
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
             for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
@@ -138,6 +141,13 @@ impl Shard {
             MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
             MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
             MigrationBody::Request(request) => self.on_request(group, *request),
+            MigrationBody::Relayed { node, uid, record } => {
+                if let Some(peer) =
+                    self.groups.find_uid(uid).and_then(|idx| self.peers.peer_on(&self.groups[idx], node))
+                {
+                    self.on_records(peer, &record).expect("the relaying shard has decoded the record");
+                }
+            }
         }
     }
 
@@ -270,7 +280,8 @@ impl Shard {
             && to < self.cx.shards
             && to != self.cx.shard
             && !group.frozen
-            && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
+// A frozen group is not repaired.
+&& !self.storage.has_damaged_records(idx) && !self.catch_up.has_damaged_checkpoint(group) && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
         if !may_start
             || self.cx.stopping
@@ -330,7 +341,7 @@ impl Shard {
             if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
                 let group = &self.groups[idx];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
-                    _ if self.catch_up.has_damaged_checkpoint(group.ids.uid) => {
+                    _ if self.catch_up.has_damaged_checkpoint(group) => {
                         self.abort_departure(id, number, "its damaged checkpoint is not replaced yet")
                     }
                     Some(kept) => {
@@ -419,7 +430,7 @@ impl Shard {
         if let GroupKind::Dynamic(slot) = kind {
             self.catalog.dynamic.unregister((home, slot));
         }
-        self.catalog.dynamic.factory.replica_ids.forget(uid);
+        self.catalog.withdraw_replica_id(uid, &mut self.peers);
         self.writes.forwarding().forget_groups(|other| other == id);
         let message = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
         post_message(to, message, &mut self.cx);

@@ -66,7 +66,7 @@ impl Shard {
         };
         if !has_route && groups.is_listed(group) {
             // The new group's replica starts once its predecessor is deleted.
-            submitter.on_no_route();
+            submitter.on_no_route(false);
             return submitter.expire(now_ns);
         } else if !has_route {
             let is_static = group <= cx.shard_map.groups;

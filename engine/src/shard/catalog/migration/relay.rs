@@ -1,0 +1,46 @@
+//! Lets a damaged replica reach the replicas that have migrated without it.
+//!
+//! A replica migrates only once its records and its checkpoint are repaired, but its shard's connections end at the
+//! shard that the other replicas have left. So a shard passes the requests and responses of a repair on to the shard of
+//! its node that hosts the group.
+//!
+//! Invariant: no vote is relayed. Chosen values and checkpoints are true whichever replica sends them.
+
+use synod_core::Message;
+use synod_core::planted::{Bug, is};
+
+use super::{MigrationBody, migration_message, post_message};
+use crate::api::outcome::NodeId;
+use crate::codec::wire::{Incoming, REPAIR_REQUEST_BYTES};
+use crate::config::uids::Origin;
+use crate::shard::context::Context;
+
+/// Passes on a node's record for a group that is not on this shard, if a repair may need the record.
+pub(crate) fn relay_for_repair(node: NodeId, uid: u128, incoming: &Incoming, record: &[u8], cx: &mut Context) {
+    let serves_repair = matches!(
+        incoming,
+        Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
+            | Incoming::State(_)
+            | Incoming::Checkpoint(_)
+            | Incoming::Damaged(_)
+            | Incoming::Doubtful
+    );
+    if serves_repair
+        && !is(Bug::RepairsStayOnTheirShard)
+        && let Some(host) = host_of(uid, cx).filter(|host| *host != cx.shard)
+    {
+        post_message(
+            host,
+            migration_message(0, 0, MigrationBody::Relayed { node, uid, record: record.to_vec() }, cx),
+            cx,
+        );
+    }
+}
+
+/// The only shard of this node that can have the group.
+fn host_of(uid: u128, cx: &Context) -> Option<usize> {
+    match cx.config.origin_of(uid) {
+        Origin::Config(id) => (1..=cx.shard_map.groups).contains(&id).then(|| cx.placement.shard(id)),
+        Origin::Catalog(number, slot) => Some(cx.placement.shard_of_created(number, slot)),
+    }
+}
