@@ -25,7 +25,6 @@ use std::sync::{Arc, Mutex};
 use synod_core::{Body, Slot};
 use synod_transport::frame::Frame;
 use synod_wal::record::{RecordHeader, Records, body_crc};
-use synod_wal::recover::SegmentSource;
 
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;

@@ -70,7 +70,8 @@ impl<'a> CommittedBatch<'a> {
 pub trait StateMachine: std::any::Any + Send {
     /// The last index whose effect this state machine has persisted; 0 if it is in memory. Later entries are replayed
     /// after a restart, and the log up to this index may be trimmed. The index may be past the end of the log, if a
-    /// power failure lost the log's tail but not the state machine's data. It may fall inside a batch only if
+    /// power failure lost the log's tail but not the state machine's data. An index that the group has never reached stops the
+    /// node. The index may fall inside a batch only if
     /// [`StateMachine::skips_what_it_holds`] returns true.
     fn durable_index(&self) -> u64;
 

@@ -79,6 +79,11 @@ impl Groups {
         self.current.clone().into_iter()
     }
 
+    /// The current index of a position below [`Self::len`].
+    pub(crate) fn index_at(&self, position: usize) -> GroupIdx {
+        self.current[position]
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Group> {
         self.all.iter()
     }

@@ -60,10 +60,10 @@ impl Shard {
         if self.catalog.lookups().is_empty() {
             return;
         }
-        for (group, request) in self.catalog.lookups().take_done(&self.cx, &self.groups) {
+        for (group, call) in self.catalog.lookups().take_done(&self.cx, &self.groups) {
             match self.cx.placement.shard(group) {
-                shard if shard == self.cx.shard || self.cx.stopping => self.dispatch(group, request),
-                shard => forward_calls(group, shard, MigrationBody::Request(Box::new(request)), &mut self.cx),
+                shard if shard == self.cx.shard || self.cx.stopping => self.dispatch(group, call.resume(&self.cx)),
+                shard => forward_calls(group, shard, MigrationBody::Request(Box::new(call)), &mut self.cx),
             }
         }
         self.serve_index_reads();

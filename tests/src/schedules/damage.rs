@@ -301,6 +301,19 @@ fn the_scrub_finds_damage_that_nobody_reads() {
     }
 }
 
+fn the_scrub_covers_a_recreated_group() {
+    let mut world = cluster(Setup::default(), |config| config.scrub_mib_per_second = 16);
+    for creates in [true, false, true] {
+        let told = world.change_groups(0, 9, creates, 5000);
+        world.run_until(5000, |_| told.lock().unwrap().is_some());
+        world.run(1000);
+    }
+    fill(&mut world, 9, 1..=ENTRIES);
+    ALL.into_iter().for_each(|at| harm_entry(&mut world, at, Harm::ALL[at], 4 + at as u64));
+    wait_intact(&mut world);
+    check_healed(&mut world, 9, ENTRIES);
+}
+
 fn an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment() {
     let mut world = cluster(Setup::default(), |config| config.retain_mib = 0);
     fill(&mut world, 1, 1..=ENTRIES);
@@ -367,6 +380,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     an_old_gap_costs_no_vote_after_a_crash,
     a_reader_gets_a_damaged_entry_repaired,
     the_scrub_finds_damage_that_nobody_reads shows TheWalIsNotScrubbed,
+    the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,

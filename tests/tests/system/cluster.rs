@@ -244,22 +244,25 @@ impl StateMachine for Holds {
 /// What a leader applies may have been chosen by others' votes before its own log has it: a power cut can leave its state
 /// machine ahead of its log.
 #[test]
-fn a_state_machine_may_stand_before_the_end_of_its_log() {
-    let mut cluster = Cluster::start(1, |_| {});
-    for sequence in 1..=3 {
+fn a_state_machine_may_be_ahead_of_its_replicas_log() {
+    let mut cluster = Cluster::start(3, |_| {});
+    for sequence in 1..=5 {
+        if sequence == 4 {
+            cluster.stop_node(3);
+        }
         cluster.commit(1, 1, sequence, &Entries::one(b"early").unwrap());
     }
-    cluster.stop_node(1);
     let seen = Arc::new(Mutex::new(Vec::new()));
     let machine = Arc::clone(&seen);
     let machines: MachineFactory = Arc::new(move |_| {
         Ok(Some(Box::new(Holds { durable: 5, seen: Arc::clone(&machine) }) as Box<dyn StateMachine>))
     });
     let options = Options { machines: Some(machines), ..Options::default() };
-    cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone(), options).expect("it starts"));
-    for sequence in 4..=7 {
+    cluster.nodes[2] = Some(Node::start(cluster.configs[2].clone(), options).expect("it starts"));
+    for sequence in 6..=7 {
         cluster.commit(1, 1, sequence, &Entries::one(b"late").unwrap());
     }
+    synod_sim::wait_until("node 3 applies", || seen.lock().expect("no holder panics").contains(&7));
     assert_eq!(*seen.lock().expect("no holder panics"), [6, 7]);
 }
 

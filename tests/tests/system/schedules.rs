@@ -39,6 +39,7 @@ tests! {
     an_old_gap_costs_no_vote_after_a_crash,
     a_reader_gets_a_damaged_entry_repaired,
     the_scrub_finds_damage_that_nobody_reads,
+    the_scrub_covers_a_recreated_group,
     an_entry_without_a_good_copy_fails_its_readers_and_keeps_its_segment,
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,

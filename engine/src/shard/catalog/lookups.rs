@@ -28,10 +28,25 @@ struct Lookup {
     id: GroupId,
     /// The group that the call is bound to.
     uid: Option<u128>,
-    deadline_ns: u64,
     /// The read of the catalog has ended.
     is_read: Arc<AtomicBool>,
+    call: WaitingCall,
+}
+
+/// A request whose timeout has begun.
+pub(crate) struct WaitingCall {
     request: ShardRequest,
+    deadline_ns: u64,
+}
+
+impl WaitingCall {
+    /// The request, with the rest of its timeout.
+    pub(crate) fn resume(mut self, cx: &Context) -> ShardRequest {
+        if let ShardRequest::Read { wait_ns, .. } | ShardRequest::ReadPoint { wait_ns, .. } = &mut self.request {
+            *wait_ns = self.deadline_ns.saturating_sub(cx.now_ns);
+        }
+        self.request
+    }
 }
 
 #[derive(Default)]
@@ -77,10 +92,10 @@ impl Lookup {
         // A new replica waits for its predecessor's state machine. A submitter waits for that replica by itself.
         let awaits_replica = || {
             let is_meant = uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid));
-            groups.is_listed(id) && is_meant && !matches!(self.request, ShardRequest::Submit(_))
+            groups.is_listed(id) && is_meant && !matches!(self.call.request, ShardRequest::Submit(_))
         };
         cx.stopping
-            || cx.now_ns >= self.deadline_ns
+            || cx.now_ns >= self.call.deadline_ns
             || cx.placement.shard(id) != cx.shard
             || is_known(id, uid, cx, groups)
             || self.is_read.load(Ordering::Relaxed) && !awaits_replica()
@@ -115,19 +130,16 @@ impl Lookups {
             }
         }
         self.bytes += request.weight();
-        self.waiting.push(Lookup { id, uid, deadline_ns, is_read, request });
+        self.waiting.push(Lookup { id, uid, is_read, call: WaitingCall { request, deadline_ns } });
         None
     }
 
-    /// Takes the calls whose lookups have ended, with the rest of their timeouts.
-    pub(crate) fn take_done(&mut self, cx: &Context, groups: &Groups) -> Vec<(GroupId, ShardRequest)> {
-        let resume = |Lookup { id, deadline_ns, mut request, .. }| {
-            self.bytes -= request.weight();
-            if let ShardRequest::Read { wait_ns, .. } | ShardRequest::ReadPoint { wait_ns, .. } = &mut request {
-                *wait_ns = deadline_ns.saturating_sub(cx.now_ns);
-            }
-            (id, request)
+    /// Takes the calls whose lookups have ended.
+    pub(crate) fn take_done(&mut self, cx: &Context, groups: &Groups) -> Vec<(GroupId, WaitingCall)> {
+        let release = |Lookup { id, call, .. }| {
+            self.bytes -= call.request.weight();
+            (id, call)
         };
-        self.waiting.extract_if(.., |lookup| lookup.is_done(cx, groups)).map(resume).collect()
+        self.waiting.extract_if(.., |lookup| lookup.is_done(cx, groups)).map(release).collect()
     }
 }

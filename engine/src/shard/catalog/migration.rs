@@ -36,6 +36,7 @@ use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::Catalog;
+use super::lookups::WaitingCall;
 use super::placement::layout::redirect;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{GroupId, NodeId, Rejection};
@@ -49,7 +50,7 @@ use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::{Notice, ShardRequest};
+use crate::shard::request::Notice;
 use crate::shard::storage::Storage;
 use crate::shard::storage::pins::Pins;
 use crate::shard::writes::forwarding::submitter::Submitter;
@@ -131,7 +132,7 @@ pub(crate) enum MigrationBody {
     /// To the group's new shard: entries that were submitted on its old shard.
     Submitter(Box<Submitter>),
     /// To the shard that has the group's id now: a request that has waited for a [lookup](super::lookups).
-    Request(Box<ShardRequest>),
+    Request(Box<WaitingCall>),
     /// To the hosting shard: another node's record for a [repair](relay).
     Relayed { node: NodeId, uid: u128, record: Vec<u8> },
 }

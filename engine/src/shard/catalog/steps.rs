@@ -123,6 +123,7 @@ impl Shard {
         for (slot, id) in orphans {
             self.catalog.dynamic.migrated_home.remove(&(number, slot));
             self.catalog.schedule_meta_deletion(catalog_idx, id, slot);
+            self.catalog.withdraw_replica_id(self.cx.config.uid_of_group(id, slot), &mut self.peers);
         }
         gone.into_iter().for_each(|idx| self.delete_group(idx));
         for (slot, id) in new {

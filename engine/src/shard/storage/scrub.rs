@@ -11,7 +11,6 @@ use super::Storage;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
-use crate::state::group_idx::GroupIdx;
 
 /// The size of one read. Adjacent records of this size bypass the page cache.
 const READ_BYTES: u64 = 256 << 10;
@@ -79,7 +78,7 @@ impl Storage {
         }
         let (mut locations, mut bytes, mut visits): (Vec<RecordPlace>, _, _) = (Vec::new(), 0, 0);
         while pass.group < groups.len() && bytes < READ_BYTES && visits < VISITS_MAX {
-            let group = &groups[GroupIdx::new(pass.group)];
+            let group = &groups[groups.index_at(pass.group)];
             let slot = pass.slot.max(group.retention.reclaimed_to);
             visits += 1;
             let value = index.get(group.ids.uid, slot.0).map(|location| location.record());

@@ -140,7 +140,7 @@ impl Shard {
             MigrationBody::DropStatus { created_slot, status } => self.on_drop_status(group, created_slot, status),
             MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
             MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
-            MigrationBody::Request(request) => self.on_request(group, *request),
+            MigrationBody::Request(call) => self.on_request(group, call.resume(&self.cx)),
             MigrationBody::Relayed { node, uid, record } => {
                 if let Some(peer) =
                     self.groups.find_uid(uid).and_then(|idx| self.peers.peer_on(&self.groups[idx], node))

@@ -130,12 +130,14 @@ impl Leadership {
         let delays = &mut self.transfers.apply_delays;
         if delays.cursor >= groups.len() {
             delays.cursor = 0;
+            delays.samples.retain(|idx, _| !groups[*idx].is_vacant());
             delays.reports.retain(|_, report| cx.now_ns < report.until_ns);
         }
         let start = delays.cursor;
         delays.cursor += groups.len().div_ceil(SWEEP_TICKS).clamp(SWEEP_GROUPS_MIN, LIST_ENTRIES_MAX);
         let mut lists: BTreeMap<usize, Vec<ListEntry>> = BTreeMap::new();
-        for idx in (start..delays.cursor.min(groups.len())).map(GroupIdx::new) {
+        for position in start..delays.cursor.min(groups.len()) {
+            let idx = groups.index_at(position);
             let (delays, group) = (&mut self.transfers.apply_delays, &groups[idx]);
             if let Some(delay_ns) = delays.sample(idx, group, cx.now_ns) {
                 delays.record(group.ids.uid, cx.node, delay_ns, cx.now_ns);

@@ -74,7 +74,6 @@ impl Shard {
             storage.search_copies(idx, &mut repair, &groups[idx], cx, peers);
             if repair.search.state() == RepairState::Failed
                 && storage.trim_damage(&repair, &mut groups[idx], cx) == Some(TrimBlocker::StateMachine)
-                && groups[idx].checkpoints.is_periodic()
             {
                 // The state machine may hold the last good copy.
                 catch_up.schedule_checkpoint(idx, cx, groups);

@@ -137,6 +137,8 @@ impl Shard {
             }
             ForwardMessage::Leads { epoch } => self.writes.forwarding.notify(group, |submitter| {
                 submitter.located = submitter.located.filter(|(_, known)| *known > epoch).or(Some((node, epoch)));
+                // A replica that was migrating has dropped the watch.
+                submitter.watching.clear();
             }),
             ForwardMessage::Propose(attempt) => {
                 idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));

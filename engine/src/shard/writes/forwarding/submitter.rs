@@ -440,6 +440,7 @@ impl Submitter {
         };
         while let Some(i) = self.in_flight.iter().position(is_lost) {
             self.remove(i).fail_matching(|_| true);
+            self.watching.clear();
         }
     }
 
