@@ -276,6 +276,7 @@ impl Shard {
             return;
         }
         self.storage.replenish_spares(&self.cx, &self.peers);
+        self.peers.adapt_to_links(!self.storage.is_memory_low(), &mut self.cx);
 
         // Detect failures, elect leaders, and maintain leadership.
         self.check_peer_timeouts();
@@ -330,7 +331,7 @@ impl Shard {
             return 0;
         }
         let peers = self.peers.iter().flat_map(|peer| {
-            let lost = (!peer.lost).then_some(peer.heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS));
+            let lost = (!peer.lost).then_some(peer.heartbeat_ns + peer.timeouts(&self.cx).scaled(PEER_LOST_NS));
             lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
         });
         let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);

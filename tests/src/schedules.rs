@@ -17,6 +17,7 @@ mod incarnations;
 mod lane;
 mod links;
 mod load;
+mod long_links;
 mod on_demand;
 mod request_ids;
 mod slow_disks;
@@ -70,6 +71,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             embedding::SCHEDULES,
             incarnations::SCHEDULES,
             links::SCHEDULES,
+            long_links::SCHEDULES,
             on_demand::SCHEDULES,
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,

@@ -17,9 +17,11 @@ use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::record::Records;
 
 mod datagrams;
+mod distance;
 mod tls;
 
 pub use datagrams::InFlightDatagram;
+pub use distance::Distance;
 pub use synod::simulation::member;
 
 /// A millisecond, in nanoseconds.
@@ -200,6 +202,8 @@ pub struct Shards {
     pub still: Vec<usize>,
     wires: BTreeMap<(usize, usize), (Vec<u8>, Decoder)>,
     encryption: tls::Encryption,
+    /// Without it, messages take no time.
+    pub distance: Option<Distance>,
     /// The first this many nodes use UDP heartbeats.
     lanes: usize,
     /// Datagrams in flight.
@@ -225,6 +229,7 @@ impl Shards {
             still: Vec::new(),
             wires: BTreeMap::new(),
             encryption: tls::Encryption::default(),
+            distance: None,
             lanes: 0,
             datagrams: Vec::new(),
             late: Vec::new(),
@@ -375,6 +380,7 @@ impl Shards {
         self.encryption.connect(a, b);
         for (of, to) in [(a, b), (b, a)] {
             self.wires.insert((of, to), (Vec::new(), Decoder::new()));
+            self.distance.iter_mut().for_each(|distance| distance.reset((of, to)));
             if self.deaf.contains(&of) {
                 continue;
             }
@@ -578,9 +584,13 @@ impl Shards {
         let node = &mut self.nodes[at];
         let shard = node.shard.as_mut().expect("it runs");
         for ((_, to), (wire, _)) in self.wires.range_mut((at, 0)..(at + 1, 0)) {
-            let bytes = shard.take_output(Self::conn(at, *to), 1 << 20);
+            let room = self.distance.as_ref().map_or(1 << 20, |distance| distance.room((at, *to)));
+            let bytes = shard.take_output(Self::conn(at, *to), room);
             node.sent += bytes.len() as u64;
-            self.encryption.send((at, *to), &bytes, wire);
+            match &mut self.distance {
+                Some(distance) => distance.send((at, *to), bytes, self.now_ns),
+                None => self.encryption.send((at, *to), &bytes, wire),
+            }
         }
         asked
     }
@@ -665,6 +675,13 @@ impl Shards {
     /// Advances time by a millisecond, without ticks.
     pub fn pass_ms(&mut self) {
         self.now_ns += MS;
+        if let Some(distance) = &mut self.distance {
+            distance.advance(self.now_ns, |direction, bytes| {
+                if let Some((wire, _)) = self.wires.get_mut(&direction) {
+                    self.encryption.send(direction, bytes, wire);
+                }
+            });
+        }
         self.nodes.iter_mut().for_each(|node| node.ahead_ns += node.drift_ppm * MS / 1_000_000);
     }
 

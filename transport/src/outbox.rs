@@ -74,6 +74,8 @@ pub struct Outbox<S> {
     pinned: bool,
     control_bytes_max: usize,
     bulk_bytes_max: usize,
+    extra_bytes: usize,
+    sent_bytes: usize,
 }
 
 /// One or more whole control frames, sent up to `sent`.
@@ -111,7 +113,26 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
             pinned: false,
             control_bytes_max,
             bulk_bytes_max,
+            extra_bytes: 0,
+            sent_bytes: 0,
         }
+    }
+
+    /// Lets the bulk queue exceed its limit by `bytes`, until the next call or [`clear`](Self::clear). Lowering the
+    /// allowance drops nothing.
+    pub fn set_extra_bytes(&mut self, bytes: usize) {
+        self.extra_bytes = bytes;
+    }
+
+    /// The allowance of [`set_extra_bytes`](Self::set_extra_bytes).
+    #[must_use]
+    pub fn extra_bytes(&self) -> usize {
+        self.extra_bytes
+    }
+
+    /// The bytes sent since the last call.
+    pub fn take_sent_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.sent_bytes)
     }
 
     /// Queues whole frames in the control queue, ahead of bulk frames. Consecutive small pushes are coalesced.
@@ -147,7 +168,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         self.bulk.extend(parts.into_iter().filter(|part| !part.as_slice().is_empty()));
         let bytes = self.bulk.range(chunks_before..).map(|part| part.as_slice().len()).sum();
         assert_whole_frames(bytes);
-        if let Err(full) = check_room(self.bulk_bytes, bytes, self.bulk_bytes_max) {
+        if let Err(full) = check_room(self.bulk_bytes, bytes, self.bulk_bytes_max + self.extra_bytes) {
             self.bulk.truncate(chunks_before);
             return Err(full);
         }
@@ -160,7 +181,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// Whether the bulk queue has room for a frame of `frame_bytes` bytes.
     #[must_use]
     pub fn has_room(&self, frame_bytes: usize) -> bool {
-        check_room(self.bulk_bytes, frame_bytes, self.bulk_bytes_max).is_ok()
+        check_room(self.bulk_bytes, frame_bytes, self.bulk_bytes_max + self.extra_bytes).is_ok()
     }
 
     /// Unsent bytes in both queues.
@@ -182,6 +203,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     pub fn advance(&mut self, mut n: usize) {
         assert!(n <= self.queued_bytes(), "{n} bytes sent of {}", self.queued_bytes());
         self.pinned = false;
+        self.sent_bytes = self.sent_bytes.saturating_add(n);
         if self.bulk_begun {
             n -= self.advance_bulk_frame(n);
         }
@@ -330,7 +352,11 @@ fn copy_up_to<'a>(bytes_max: usize, slices: impl Iterator<Item = &'a [u8]>, out:
 }
 
 fn check_room(queued_bytes: usize, frame_bytes: usize, bytes_max: usize) -> Result<(), Full> {
-    if frame_bytes <= bytes_max - queued_bytes { Ok(()) } else { Err(Full { queued_bytes, frame_bytes, bytes_max }) }
+    if frame_bytes <= bytes_max.saturating_sub(queued_bytes) {
+        Ok(())
+    } else {
+        Err(Full { queued_bytes, frame_bytes, bytes_max })
+    }
 }
 
 #[cfg(test)]

@@ -263,6 +263,14 @@ RepairsStayOnTheirShard,
     CommitIndexesAreNotRelayed,
     /// Elections time out before slow disks have made the promises durable.
     ElectionsOutrunDisks,
+    /// Timeouts do not grow with the round trip.
+    TimeoutsIgnoreTheLink,
+    /// Windows do not grow with the bandwidth-delay product.
+    WindowsAreFixed,
+    /// A group uses up its slots at the start of a round trip.
+    SlotsAreNotSpread,
+    /// A catch-up response from the WAL does not continue with the values in memory.
+    CatchUpEndsAtTheCache,
     /// Each WAL segment begins with the state summaries of all groups, however large they are.
     SummariesFillTheLog,
     /// A follower with a full disk keeps accepting values, and uses up the WAL's reserved space.

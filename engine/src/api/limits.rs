@@ -14,7 +14,7 @@ pub const LARGE_ENTRY_BYTES_MAX: usize = 64 << 20;
 pub const PART_BYTES_MAX: usize = 240 << 10;
 /// Maximum number of parts that a large entry is split into.
 pub const PARTS_MAX: usize = LARGE_ENTRY_BYTES_MAX.div_ceil(PART_BYTES_MAX);
-/// The next part of a large entry is not proposed while its group has this many slots in flight.
+/// The next part of a large entry is not proposed while its group has this many slots in flight. Long links get more.
 pub const PARTS_IN_FLIGHT_MAX: usize = 4;
 /// Maximum parts of large entries per WAL frame (write batch); the rest of the frame is left for other groups.
 pub const PARTS_PER_FRAME_MAX: usize = 2;
@@ -41,8 +41,10 @@ pub const GROUP_QUEUE_BYTES_MAX: usize = 16 << 20;
 pub const SHARD_QUEUE_BYTES_MAX: usize = 128 << 20;
 /// Maximum slots in flight (proposed but not yet chosen) per group.
 pub const WINDOW_SLOTS: u64 = 64;
-/// Maximum bytes in flight (proposed but not yet chosen) per group.
+/// Maximum bytes in flight (proposed but not yet chosen) per group. Long links get a wider window.
 pub const WINDOW_BYTES: u64 = 4 << 20;
+/// The widest window of a group. The rest of [`SHARD_WINDOW_BYTES`] is left for other groups.
+pub(crate) const WIDE_WINDOW_BYTES: u64 = 24 << 20;
 /// Maximum bytes proposed but not yet applied, per shard. Bounds the work that a new leader inherits.
 pub const SHARD_WINDOW_BYTES: usize = 32 << 20;
 /// Memory, in addition to the cache, for Paxos values not yet applied. When it is full, the shard accepts neither
@@ -54,14 +56,14 @@ pub const REPLACED_BYTES_MAX: usize = 64 << 20;
 pub const APPLY_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Maximum bytes queued for, or being applied by, all state machines of a shard.
 pub const APPLY_QUEUES_BYTES_MAX: usize = 128 << 20;
-/// Maximum bytes in the send queue of a peer connection.
+/// Maximum bytes in the send queue of a peer connection. Long links and elections get more.
 pub const PEER_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Maximum bytes in the send queue of a client connection.
 pub const CLIENT_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Bytes of chosen values per catch-up response to a lagging replica; a single value may be larger. Responses are
 /// larger only for a replica whose catch-up is limited by round trips.
 pub const LEARN_BYTES: usize = 32 << 10;
-/// Maximum size of a catch-up response, unless it is a single value.
+/// Maximum size of a catch-up response, unless it is a single value or the link is long.
 pub const LEARN_BYTES_MAX: usize = 1 << 20;
 /// Maximum bytes of entries that one read returns.
 pub const READ_BYTES_MAX: usize = 1 << 20;

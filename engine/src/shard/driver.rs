@@ -134,7 +134,7 @@ impl Shard {
                 let awaited = NonZeroU32::new(self.writes.awaited_proposals(now_ns));
                 (until_ns, awaited.map_or(ProposalsWake::Never, ProposalsWake::After))
             }
-            None => (self.producers.due_ns().max(now_ns), ProposalsWake::AtOnce),
+            None => (self.producers.due_ns().max(now_ns).min(self.writes.next_slot_ns(now_ns)), ProposalsWake::AtOnce),
         };
         Wake { at_ns: due_ns.min(self.tick_due_ns()), proposals }
     }

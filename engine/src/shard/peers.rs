@@ -6,6 +6,7 @@
 //! - A group talks to at most one peer per node, and counts its votes only if the peer runs the configured replica.
 
 pub(crate) mod counterparts;
+pub(crate) mod flow;
 pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod identity;
@@ -51,6 +52,7 @@ const PEER_BROKEN_NS: u64 = 100_000_000;
 pub(crate) struct Peers {
     all: Vec<Peer>,
     nodes: NodeTable,
+    longest_round_trip_ns: u64,
     udp: UdpHeartbeats,
     registry: NodeRegistry,
     /// The highest WAL frame of each peer that a received vote depends on.
@@ -68,6 +70,7 @@ impl Peers {
         let mut peers = Self {
             all: Vec::new(),
             nodes: NodeTable::default(),
+            longest_round_trip_ns: 0,
             udp: UdpHeartbeats::default(),
             registry: NodeRegistry::new(cx.node, nodes),
             seen,
@@ -112,7 +115,16 @@ impl Peers {
         if let Some(peer) =
             self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.peer_has_replica(group, *peer))
         {
-            self.all[peer].push_control(|out| wire::append_message(out, uid, message));
+            let peer = &mut self.all[peer];
+            // A Commit that overtook its Accepts would make the follower request their values a second time.
+            if matches!(message, Message::Commit { stalled: false, .. }) && peer.has_long_backlog() {
+                let mut record = Vec::new();
+                wire::append_message(&mut record, uid, message);
+                if peer.push_bulk(RecordChunk::Owned(record)) {
+                    return;
+                }
+            }
+            peer.push_control(|out| wire::append_message(out, uid, message));
         }
     }
 

@@ -4,7 +4,7 @@
 //! which `Shard::on_request` handles. A new request needs a variant, a match arm in `Shard::dispatch` and, if clients
 //! may send it, a `LogRequest` and an arm in `translate_log`.
 
-use synod_core::Slot;
+use synod_core::{Slot, Value};
 use synod_wal::ops::RecordPlace;
 
 use super::catalog::migration::MigrationMessage;
@@ -31,6 +31,7 @@ use crate::config::introductions::{IntroduceOutcome, Introduction};
 use crate::monitoring::ShardMetrics;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::LargePermit;
+use crate::state::payload::Payload;
 
 /// Receives a response on the shard's thread, so it must not block.
 pub(crate) type Callback<T> = Box<dyn FnOnce(T) + Send>;
@@ -176,8 +177,8 @@ pub(crate) struct ReadRequest {
 
 /// Why a disk read was issued.
 pub(crate) enum ReadPurpose {
-    /// Chosen values for a lagging replica.
-    Learn { group: GroupIdx, peer: u16 },
+    /// Chosen values for a lagging replica. The response continues with the `cached` values.
+    Learn { group: GroupIdx, peer: u16, cached: Vec<(Slot, Value<Payload>)> },
     /// Entries for a reader, which has not requested the first `skip` entries of the first batch.
     Entries { group: GroupIdx, request: ReadRequest, skip: usize },
     /// Entries that a reader is expected to request next.

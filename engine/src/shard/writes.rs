@@ -20,6 +20,7 @@ pub(crate) mod rewrite;
 pub(crate) mod rounds;
 pub(crate) mod sessions;
 pub(crate) mod steps;
+mod window;
 
 use super::context::Context;
 use crate::metrics::RecordWeighted;
@@ -104,6 +105,11 @@ impl Writes {
     /// Whether submitted entries are ready to be forwarded to their leaders.
     pub(crate) fn wants_turn(&self, now_ns: u64) -> bool {
         self.forwarding.wants_turn() && self.proposals.refill.wait(now_ns).is_none()
+    }
+
+    /// When a batch that waits only for the spacing of its group's slots is due.
+    pub(crate) fn next_slot_ns(&self, now_ns: u64) -> u64 {
+        self.proposals.window.next_slot_ns(now_ns).unwrap_or(u64::MAX)
     }
 
     /// Whether writes are in progress that need timer ticks.

@@ -100,8 +100,6 @@ impl Cluster {
         let round_trip_ms = round_trips_ms[dice.below(4)];
         let mut config = Config::new(7, 1, "", (1..=nodes).map(member).collect());
         (config.shards, config.cache_mib, config.checkpoint_entries) = (shards, 0, 4 + dice.below(20) as u64);
-        // As the manual advises.
-        config.leader_timeout_ms = config.leader_timeout_ms.max(10 * round_trip_ms);
         if features.uses(Feature::Trimming) {
             config.retain_mib = 0;
         }
@@ -149,7 +147,7 @@ impl Cluster {
 
     /// The unit of a run's durations, which grows with the round trip.
     pub(super) fn failover_ns(&self) -> u64 {
-        self.nodes[0].config.leader_timeout_ms * MS
+        (self.nodes[0].config.leader_timeout_ms * MS).max(10 * self.round_trip_ns)
     }
 
     pub(super) fn now_ms(&self) -> u64 {

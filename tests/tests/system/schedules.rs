@@ -181,4 +181,13 @@ tests! {
     a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter,
     a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers,
     a_node_without_a_replica_gets_answers_while_the_group_moves,
+    distant_nodes_elect_leaders_with_the_default_timeouts,
+    a_steady_load_commits_in_one_long_round_trip,
+    replication_fills_a_long_link_and_leaves_room_for_another_group,
+    a_large_entry_fills_a_long_link,
+    a_narrow_link_gets_no_wide_window,
+    submissions_fill_a_long_link_and_take_effect_once_across_a_failover,
+    a_new_leader_adopts_a_wide_window,
+    a_distant_follower_catches_up_under_load,
+    a_changing_round_trip_and_a_stopped_follower_lose_nothing,
 }

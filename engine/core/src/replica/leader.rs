@@ -197,6 +197,20 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// The size of the values that this replica has accepted, and does not know to be chosen.
+    pub fn unchosen_bytes(&self) -> u64 {
+        match &self.role {
+            Role::Leader(leader) => leader.unchosen_bytes,
+            Role::Candidate(_) | Role::Follower => self.unchosen_bytes_through(self.log().last()),
+        }
+    }
+
+    fn unchosen_bytes_through(&self, last: Slot) -> u64 {
+        (self.log().chosen().0 + 1..=last.0)
+            .map(|slot| self.log().get(Slot(slot)).expect("the log is contiguous").value.bytes())
+            .sum()
+    }
+
     /// Whether [`Replica::propose`] would accept a batch now.
     pub fn can_propose(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -379,9 +393,7 @@ impl<P: Payload> Replica<P> {
         if self.leader_mut().peers.iter().filter(full).count() < quorum {
             mark(Mark::ChosenWithWitness);
         }
-        let bytes: u64 = (chosen.0 + 1..=up_to.0)
-            .map(|slot| self.log().get(Slot(slot)).expect("the log is contiguous").value.bytes())
-            .sum();
+        let bytes = self.unchosen_bytes_through(up_to);
         let leader = self.leader_mut();
         debug_assert!(up_to <= leader.proposed, "only this ballot's proposals are chosen at it");
         leader.unchosen_bytes -= bytes;

@@ -6,6 +6,7 @@ use crate::api::outcome::NodeId;
 
 const PRESENT: u64 = 1 << 63;
 const FORWARDS_UIDS: u64 = 1 << 62;
+const WIDE_WINDOWS: u64 = 1 << 61;
 const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
@@ -50,6 +51,8 @@ pub(crate) enum DiskSpeed {
 pub(crate) struct Condition {
     /// The sender accepts a group's uid in a forwarding frame.
     pub(crate) forwards_uids: bool,
+    /// The sender's outboxes hold the wider windows of long links.
+    pub(crate) wide_windows: bool,
     /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
@@ -78,6 +81,7 @@ impl Condition {
         let refusals = u64::from(self.refusals) << REFUSALS_SHIFT;
         PRESENT
             | flag(self.forwards_uids, FORWARDS_UIDS)
+            | flag(self.wide_windows, WIDE_WINDOWS)
             | u64::from(self.sync_us)
             | refusals
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
@@ -99,6 +103,7 @@ impl Condition {
         let refusals = (number >> REFUSALS_SHIFT) as u8 & (REFUSES_UNTIL_TRIMMED | REFUSES_OTHERS);
         has(PRESENT).then_some(Self {
             forwards_uids: has(FORWARDS_UIDS),
+            wide_windows: has(WIDE_WINDOWS),
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
@@ -121,6 +126,7 @@ mod tests {
             (Condition::default(), 0x8000_0000_0000_0000),
             (Condition { unreachable: NodeFilter::from_iter([1, 31]), ..Condition::default() }, 0x8800_2000_0000_0000),
             (Condition { apply_delays: true, ..Condition::default() }, 0x8000_0080_0000_0000),
+            (Condition { wide_windows: true, ..Condition::default() }, 0xa000_0000_0000_0000),
             (
                 Condition {
                     sync_us: 7,
@@ -131,6 +137,7 @@ mod tests {
                     unreachable: NodeFilter::default(),
                     forwarding: false,
                     forwards_uids: false,
+                    wide_windows: false,
                     apply_delays: false,
                 },
                 0x8000_0105_0000_0007,
@@ -145,6 +152,7 @@ mod tests {
                     unreachable: NodeFilter::default(),
                     forwarding: true,
                     forwards_uids: true,
+                    wide_windows: false,
                     apply_delays: false,
                 },
                 0xc000_021a_ffff_ffff,
@@ -153,7 +161,7 @@ mod tests {
         for (condition, number) in golden {
             assert_eq!(condition.pack(), number);
             assert_eq!(Condition::unpack(number), Some(condition));
-            assert_eq!(Condition::unpack(number | 1 << 61), Some(condition));
+            assert_eq!(Condition::unpack(number | 1 << 60), Some(condition));
         }
         assert_eq!(Condition::unpack(0x000f_0000_1234), None);
     }

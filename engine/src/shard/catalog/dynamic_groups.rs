@@ -24,7 +24,7 @@ use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
 use super::Catalog;
 use super::receipts::Receipts;
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, MadeGroup};
-use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
+use crate::api::limits::{WIDE_WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::{ReplicaIds, ShardMap};
@@ -73,7 +73,7 @@ impl GroupFactory {
             genesis: genesis.unwrap_or_default(),
             peers: self.peers,
             window_slots: WINDOW_SLOTS,
-            window_bytes: WINDOW_BYTES,
+            window_bytes: WIDE_WINDOW_BYTES,
         };
         Replica::new(config, state)
     }

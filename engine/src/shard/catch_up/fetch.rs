@@ -4,7 +4,7 @@
 //! sender at least once a second, so that the sender retains the checkpoint.
 //!
 //! Invariants:
-//! - A group fetches at most one checkpoint, with at most [`PULLS_MAX`] chunks in flight.
+//! - A group fetches at most one checkpoint, with a [limit](PULLS) on the chunks in flight.
 //! - The checkpoint is verified and durable before the WAL records it; the record is durable before the state machine
 //!   is restored.
 //! - Installing a checkpoint preserves the promise and the values accepted above the checkpoint's slot.
@@ -21,11 +21,12 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::shard::peers::flow::Throughput;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
 
-/// Chunks of one checkpoint that may be requested but not yet stored.
-const PULLS_MAX: u64 = 4;
+/// Chunks of one checkpoint that may be requested but not yet stored, depending on the link.
+const PULLS: std::ops::RangeInclusive<u64> = 4..=16;
 /// Checkpoint reads for peers that may be in flight at the checkpoint store.
 pub(crate) const TRANSFER_READS_MAX: usize = 64;
 /// A fetch that receives nothing for this long repeats its request.
@@ -47,6 +48,7 @@ pub(crate) struct CheckpointFetch {
     requested: u64,
     appended: u64,
     stored: u64,
+    throughput: Throughput,
     finishing: bool,
     progress_ns: u64,
     retries: u32,
@@ -93,9 +95,10 @@ impl CatchUp {
         peers: &mut Peers,
     ) {
         let (group, now_ns) = (&mut groups[idx], cx.now_ns);
+        let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         let part = FetchId { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
         if let Some(fetch) = &mut group.checkpoints.fetch {
-            let is_stalled = now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && !fetch.finishing;
+            let is_stalled = now_ns > fetch.progress_ns + timeout_ns && !fetch.finishing;
             let is_same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
             if is_stalled && is_same && fetch.peer != peer {
                 // Resume from another peer that has the same checkpoint.
@@ -125,6 +128,7 @@ impl CatchUp {
                 requested: 0,
                 appended: 0,
                 stored: 0,
+                throughput: Throughput::default(),
                 finishing: false,
                 progress_ns: now_ns,
                 retries: 0,
@@ -170,9 +174,12 @@ impl CatchUp {
             let (part, offset, peer) = (fetch.part, fetch.requested, fetch.peer);
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
             let in_flight = offset - fetch.stored;
+            let round_trip_ns =
+                if peers[peer].fitness.supports_wide_windows() { peers[peer].link.round_trip_ns() } else { 0 };
+            let pulls = fetch.throughput.window(round_trip_ns, now_ns) as u64 / u64::from(policy.pull_bytes);
             if !fetch.begun
                 || bytes == 0
-                || in_flight >= PULLS_MAX * u64::from(policy.pull_bytes)
+                || in_flight >= pulls.clamp(*PULLS.start(), *PULLS.end()) * u64::from(policy.pull_bytes)
                 || !transfers.rate.has_capacity(now_ns)
             {
                 return;
@@ -217,6 +224,8 @@ impl CatchUp {
         let Some(fetch) = groups[idx].matching_fetch(part).filter(|fetch| fetch.begun) else { return };
         match result {
             Ok(stored) => {
+                fetch.throughput.add(stored.saturating_sub(fetch.stored) as usize);
+                fetch.throughput.sample(peers[fetch.peer].link.round_trip_ns(), cx.now_ns);
                 fetch.stored = stored;
                 self.finish_or_pull(idx, cx, groups, peers);
             }
@@ -237,7 +246,7 @@ impl CatchUp {
 
     /// Retries stalled checkpoint fetches and requests missing checkpoints. Called on ticks.
     pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
-        let now_ns = cx.now_ns;
+        let (now_ns, timeout_ns) = (cx.now_ns, cx.timeouts.scaled(FETCH_TIMEOUT_NS));
         let mut fetching = std::mem::take(&mut self.checkpoints.transfers.fetching);
         fetching.retain(|idx| {
             let group = &mut groups[*idx];
@@ -256,7 +265,7 @@ impl CatchUp {
                 // The local store is busy. A keepalive makes the peer retain the checkpoint and the log after it.
                 (fetch.retry_ns, fetch.progress_ns) = (now_ns + FETCH_TIMEOUT_NS, now_ns);
                 send_checkpoint(group, peer, &CheckpointMessage::Pull { part, offset: end, bytes: 0 }, peers);
-            } else if !busy && now_ns > fetch.progress_ns + FETCH_TIMEOUT_NS && now_ns >= fetch.retry_ns {
+            } else if !busy && now_ns > fetch.progress_ns + timeout_ns && now_ns >= fetch.retry_ns {
                 fetch.retry_ns = now_ns + FETCH_TIMEOUT_NS;
                 fetch.retries += 1;
                 fetch.requested = fetch.appended;

@@ -26,6 +26,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use crate::shard::peers::flow::Throughput;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
@@ -40,6 +41,8 @@ const VALUE_OVERHEAD_BYTES: u64 = 1 << 10;
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// The limit on response bytes in flight, estimated from each group's previous response.
 const IN_FLIGHT_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
+/// The widest window of a long link. The peer reads and encodes a response in one turn.
+pub(super) const WINDOW_BYTES_MAX: usize = 24 << 20;
 /// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
 /// cost a busy cluster more than a tenth of its throughput.
 const GAIN: (i64, i64) = (5, 4);
@@ -102,6 +105,8 @@ pub(crate) struct LearnState {
     pub(super) queued: bool,
     /// The size of the previous catch-up response.
     last_bytes: usize,
+    /// Bytes of the current response received so far.
+    response_bytes: usize,
     /// The size limit for the next catch-up response; zero for the default.
     next_bytes: usize,
     /// The highest commit index in a response during this catch-up; zero before the first.
@@ -160,7 +165,7 @@ pub(crate) enum Pacing {
 #[derive(Clone, Copy, Debug)]
 struct InFlightLearn {
     idx: GroupIdx,
-    /// The size of the group's previous catch-up response.
+    /// The expected size of the response.
     bytes: usize,
     /// The group's last record when the request ended. The request completes once that record is durable.
     ended_at: Option<RecordSeq>,
@@ -174,8 +179,9 @@ pub(crate) struct CatchUpLimit {
     in_flight: Vec<InFlightLearn>,
     /// Each group in [`Pacing::Queued`], once, plus stale entries.
     pub(super) waiting: VecDeque<GroupIdx>,
-    /// Bytes of the current catch-up response received so far.
-    response_bytes: usize,
+    received: Throughput,
+    /// The round trip to the peer of the last request.
+    round_trip_ns: u64,
     /// The time of the last commit that did not depend on catch-up requests.
     last_commit_ns: u64,
     /// How far catch-up lags behind its target rate, in the groups with a large backlog.
@@ -188,7 +194,8 @@ impl CatchUpLimit {
             rate,
             in_flight: Vec::with_capacity(REQUESTS_MAX),
             waiting: VecDeque::new(),
-            response_bytes: 0,
+            received: Throughput::default(),
+            round_trip_ns: 0,
             last_commit_ns: 0,
             deficit: Deficit::default(),
         }
@@ -214,9 +221,26 @@ impl CatchUpLimit {
     /// Whether a group's catch-up request may be sent now.
     fn has_room(&self, idx: GroupIdx, now_ns: u64) -> bool {
         let idle = self.in_flight.iter().all(|request| request.idx != idx);
-        let bytes: usize = self.in_flight.iter().map(|request| request.bytes).sum();
-        let fits = self.in_flight.len() < REQUESTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
+        let bytes = self.bytes_in_flight();
+        let fits = self.in_flight.len() < REQUESTS_MAX && bytes < IN_FLIGHT_BYTES_MAX.max(self.window(now_ns));
         idle && fits && !self.is_throttled(now_ns)
+    }
+
+    fn bytes_in_flight(&self) -> usize {
+        self.in_flight.iter().map(|request| request.bytes).sum()
+    }
+
+    /// The measured window that the requests share. A group has one request at a time, so the link idles for a round
+    /// trip between responses: a double window limits that to a quarter of the time.
+    fn window(&self, now_ns: u64) -> usize {
+        self.received.window(2 * self.round_trip_ns, now_ns).min(WINDOW_BYTES_MAX)
+    }
+
+    /// The next request's share of the measured window.
+    fn share(&self, now_ns: u64) -> usize {
+        let requests = (1 + self.in_flight.len() + self.waiting.len()).min(REQUESTS_MAX);
+        let window = self.window(now_ns);
+        (window / requests).min(window.saturating_sub(self.bytes_in_flight()))
     }
 
     /// Whether the rate limit currently blocks requests.
@@ -250,12 +274,6 @@ impl CatchUpLimit {
         {
             rate.charge(bytes as u64 + VALUE_OVERHEAD_BYTES, now_ns);
         }
-    }
-
-    /// Adds a Paxos value to the current catch-up response. Returns the response's total size at its last value.
-    fn count_response_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
-        self.response_bytes += bytes;
-        last.then(|| std::mem::take(&mut self.response_bytes))
     }
 }
 
@@ -323,7 +341,7 @@ impl CatchUp {
             }
             return;
         }
-        self.send_learn_request(idx, to, groups, peers);
+        self.send_learn_request(idx, to, cx, groups, peers);
     }
 
     /// Removes completed requests, then returns whether the group's request may be sent.
@@ -338,20 +356,38 @@ impl CatchUp {
         self.limit.has_room(idx, cx.now_ns)
     }
 
-    pub(super) fn send_learn_request(&mut self, idx: GroupIdx, to: MemberId, groups: &mut Groups, peers: &mut Peers) {
+    pub(super) fn send_learn_request(
+        &mut self,
+        idx: GroupIdx,
+        to: MemberId,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
         let group = &mut groups[idx];
         if group.catch_up.pacing == Pacing::Queued {
             group.catch_up.pacing = Pacing::Throttled;
         }
-        let LearnState { last_bytes, next_bytes, known_chosen, .. } = group.catch_up;
+        let LearnState { last_bytes, next_bytes, known_chosen, timeouts, .. } = group.catch_up;
+        group.catch_up.response_bytes = 0;
         let chosen = group.replica.log().chosen();
         // A learner's poll does not count as in flight: a peer with nothing new does not respond.
         let expects_response = group.replica.votes() || known_chosen > chosen;
+        let mut share = 0;
+        if let Some(peer) = peers.peer_of(group, to).filter(|_| expects_response && timeouts == 0) {
+            self.limit.round_trip_ns = peers[peer].link.round_trip_ns();
+            // The smallest sizes have other meanings on the wire.
+            share = self.limit.share(cx.now_ns) / LEARN_BYTES * LEARN_BYTES;
+        }
         if expects_response && group.is_learn_throttled() {
             debug_assert!(self.limit.in_flight.len() < REQUESTS_MAX, "a throttled request waits for room");
-            self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes, ended_at: None });
+            self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes.max(share), ended_at: None });
         }
-        peers.send_message(group, to, &Message::LearnRequest { from: chosen.next(), bytes: next_bytes as u32 });
+        peers.send_message(
+            group,
+            to,
+            &Message::LearnRequest { from: chosen.next(), bytes: next_bytes.max(share) as u32 },
+        );
     }
 
     /// Accounts for a message of `bytes`, before the replica handles it.
@@ -373,8 +409,11 @@ impl CatchUp {
                 self.limit.deficit.count(newly_chosen, cx.now_ns);
             }
         }
-        if let Some(bytes) = self.limit.count_response_bytes(bytes, last) {
-            state.last_bytes = bytes;
+        state.response_bytes += bytes;
+        if last {
+            state.last_bytes = std::mem::take(&mut state.response_bytes);
+            self.limit.received.add(state.last_bytes);
+            self.limit.received.sample(self.limit.round_trip_ns, cx.now_ns);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Serves a lagging peer: chosen values from memory or the WAL, else a checkpoint or the apply state.
 
-use synod_core::{Body, Slot};
+use synod_core::planted::{Bug, is};
+use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
 
 use super::CatchUp;
@@ -25,7 +26,7 @@ use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, PayloadLocation};
 
-pub(super) fn value_bytes(body: &Body<Payload>) -> usize {
+fn value_bytes(body: &Body<Payload>) -> usize {
     match body {
         Body::Batch(payload) => payload.header().bytes as usize,
         Body::Noop | Body::EpochStart | Body::Configuration(_) => 0,
@@ -146,10 +147,16 @@ fn push_state(group: &Group, peer: u16, state: &ApplyState, peers: &mut Peers) {
     peers[peer as usize].push_bulk(RecordChunk::Owned(record));
 }
 
-/// Sends a peer the chosen values read from the WAL, up to the first unreadable one.
-pub(crate) fn on_learn_read(group: &Group, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>, peers: &mut Peers) {
+/// Sends a peer the chosen values read from the WAL, and then the `cached` ones. Stops at an unreadable value.
+pub(crate) fn on_learn_read(
+    group: &Group,
+    peer: u16,
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    cached: Vec<(Slot, Value<Payload>)>,
+    peers: &mut Peers,
+) {
     let uid = group.ids.uid;
-    let mut values = Vec::new();
+    let (mut values, count) = (Vec::new(), result.len());
     for record in result {
         let record = match record {
             Ok(record) => record,
@@ -160,13 +167,32 @@ pub(crate) fn on_learn_read(group: &Group, peer: u16, result: Vec<Result<Vec<u8>
         };
         let Some((header, body)) = split_value_record(&record).filter(|(header, _)| header.uid == uid) else { break };
         let Ok(value) = value_with(&header, body, PayloadLocation::Owned(body.into())) else { break };
-        values.push((Slot(header.numbers[0]), peers.value_for_peer(group, peer, &value)));
+        values.push((Slot(header.numbers[0]), value));
     }
-    let Some(through) = values.last().map(|(slot, _)| *slot) else { return };
-    let mut records = Vec::new();
-    let chosen = group.replica.log().chosen();
+    if values.len() == count {
+        values.extend(cached);
+    }
+    send_learned(group, peer, &values, peers);
+}
+
+/// The chosen values in memory from slot `from` on: as many as fit `bytes_max`, but at least one if there is any.
+pub(super) fn cached_values(group: &Group, from: Slot, bytes_max: usize) -> Vec<(Slot, Value<Payload>)> {
+    let (log, mut bytes) = (group.replica.log(), 0);
+    let last = if is(Bug::UnchosenIsServed) { log.last() } else { log.chosen() };
+    let value_in = |slot| {
+        let value = &log.get(slot).expect("slots above the floor are in memory").value;
+        bytes += value_bytes(&value.body);
+        (bytes <= bytes_max || slot == from).then(|| (slot, value.clone()))
+    };
+    (from.0..=last.0).map(Slot).map_while(value_in).collect()
+}
+
+/// Queues a catch-up response, which may span several wire frames.
+pub(super) fn send_learned(group: &Group, peer: u16, values: &[(Slot, Value<Payload>)], peers: &mut Peers) {
+    let Some((through, _)) = values.last() else { return };
     for (slot, value) in values {
-        wire::append_learned(&mut records, uid, slot, through, chosen, &value);
+        let (value, mut record) = (peers.value_for_peer(group, peer, value), Vec::new());
+        wire::append_learned(&mut record, group.ids.uid, *slot, *through, group.replica.log().chosen(), &value);
+        peers.send_records(peer, record);
     }
-    peers.send_records(peer, records);
 }

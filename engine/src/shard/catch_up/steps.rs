@@ -9,8 +9,8 @@ use super::checkpoints::{checkpoint_failed, extend_peer_retention};
 use super::fetch::fetch_failed;
 use super::install::{ENTRY_FETCH_TIMEOUT_NS, MissingEntries};
 use super::learners::{ask_elsewhere_if_stalled, polls_rarely};
-use super::limit::{CatchUpProgress, Pacing};
-use super::serve::{offer_checkpoint, offer_newest, send_state, value_bytes};
+use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
+use super::serve::{cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::checkpoint::reading::RestoreError;
@@ -193,7 +193,7 @@ impl Shard {
                         let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;
                         if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
                             mark(Mark::LearnHurries);
-                            self.catch_up.send_learn_request(idx, to, &mut self.groups, &mut self.peers);
+                            self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
                             self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
                         }
                     }
@@ -217,7 +217,7 @@ impl Shard {
             debug_assert!(state.queued, "a group is queued once");
             state.queued = false;
             if let Some(to) = source {
-                self.catch_up.send_learn_request(idx, to, &mut self.groups, &mut self.peers);
+                self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
                 self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
             } else if state.pacing == Pacing::Queued {
                 state.pacing = Pacing::Throttled;
@@ -382,7 +382,10 @@ impl Shard {
         if from <= self.groups[idx].replica.log().chosen() {
             self.storage.enable_full_cache(&self.cx);
         }
-        let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
+        // Half of a long link's outbox is left for replication.
+        let outbox = &self.peers[peer as usize].outbox;
+        let room = (outbox.extra_bytes() / 2).saturating_sub(outbox.queued_bytes());
+        let bytes_max = bytes.clamp(LEARN_BYTES, room.clamp(LEARN_BYTES_MAX, WINDOW_BYTES_MAX));
         let is_for_repair = bytes == wire::REPAIR_REQUEST_BYTES as usize;
         if !is_for_repair {
             extend_peer_retention(&mut self.groups[idx], peer as usize, from, &self.cx);
@@ -406,26 +409,15 @@ impl Shard {
                 return;
             }
             mark(Mark::LearnFromLog);
-            self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer });
+            // Under load the floor keeps rising. If responses ended there, the peer would never get above it.
+            let next = Slot(from.0 + locations.len() as u64);
+            let left = bytes_max.saturating_sub(locations.iter().map(|location| location.bytes as usize).sum());
+            let continues = next > log.floor() && left > 0 && !is_for_repair && !is(Bug::CatchUpEndsAtTheCache);
+            let cached = if continues { cached_values(group, next, left) } else { Vec::new() };
+            self.storage.read_disk(locations, ReadPurpose::Learn { group: idx, peer, cached });
             return;
         }
         mark(Mark::LearnFromMemory);
-        let mut through = from;
-        let mut bytes = 0;
-        let last = if is(Bug::UnchosenIsServed) { log.last() } else { log.chosen() };
-        for slot in (from.0..=last.0).map(Slot) {
-            bytes += log.get(slot).map_or(0, |entry| value_bytes(&entry.value.body));
-            if bytes > bytes_max && slot > from {
-                break;
-            }
-            through = slot;
-        }
-        let mut records = Vec::new();
-        for slot in (from.0..=through.0).map(Slot) {
-            let entry = log.get(slot).expect("slots above the floor are in memory");
-            let value = self.peers.value_for_peer(group, peer, &entry.value);
-            wire::append_learned(&mut records, group.ids.uid, slot, through, log.chosen(), &value);
-        }
-        self.peers.send_records(peer, records);
+        send_learned(group, peer, &cached_values(group, from, bytes_max), &mut self.peers);
     }
 }

@@ -17,6 +17,7 @@ use synod_core::{Ballot, Timer, Vote};
 
 use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
+use crate::api::limits::WINDOW_BYTES;
 use crate::shard::catch_up::learners::polls_rarely;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -215,12 +216,16 @@ impl Leadership {
                     ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
                     ElectionState::None | ElectionState::Due => ELECTION_NS,
                 };
-                let range = cx.timeouts.scaled(range.start)..cx.timeouts.scaled(range.end);
+                let round_trip_ns = peers.quorum_round_trip_ns(group, group.replica.quorums().both());
+                let timeouts = cx.timeouts.over(round_trip_ns);
+                let range = timeouts.scaled(range.start)..timeouts.scaled(range.end);
+                // A first timer only starts an election. A later one would restart the election, and its reports.
+                let reports_ns = if armed == Timer::Election { reports_ns(group, round_trip_ns) } else { 0 };
                 // No replica campaigns before it may promise.
                 let from = cx.now_ns.max(self.promises_from(group));
                 // An election that restarts before the disks have synced would never finish.
                 let sync_ns = if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(group, peers) };
-                Some(from + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
+                Some(from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
             }
             Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
             Timer::Learn if !group.is_learn_queued() && is_learn_peer_unreachable(group, peers) => {
@@ -304,6 +309,17 @@ impl Leadership {
     pub(crate) fn silent_peers(&self) -> &[usize] {
         &self.elections.silent_peers.0
     }
+}
+
+/// The time that a promise needs to report as many unchosen values as this replica has. The connection between two
+/// followers was idle, so TCP starts slowly.
+fn reports_ns(group: &Group, round_trip_ns: u64) -> u64 {
+    const TCP_INITIAL_WINDOW_BYTES: u64 = 14_600;
+    /// 50 MB/s. The election timeout itself covers a fixed window.
+    const NS_PER_BYTE: u64 = 20;
+    let bytes = group.replica.unchosen_bytes();
+    round_trip_ns * u64::from((1 + bytes / TCP_INITIAL_WINDOW_BYTES).ilog2())
+        + bytes.saturating_sub(WINDOW_BYTES) * NS_PER_BYTE
 }
 
 /// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica

@@ -198,8 +198,9 @@ impl Shard {
     /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
     pub(crate) fn check_quorums(&mut self) {
         let is_wal_stuck = self.storage.wal_stuck(&self.cx);
-        let is_silent =
-            |peer: &Peer| peer.needed && self.cx.now_ns >= peer.acked_ns + self.cx.timeouts.scaled(QUORUM_LOST_NS);
+        let is_silent = |peer: &Peer| {
+            peer.needed && self.cx.now_ns >= peer.acked_ns + peer.timeouts(&self.cx).scaled(QUORUM_LOST_NS)
+        };
         let silent: Vec<usize> = (0..self.peers.len()).filter(|peer| is_silent(&self.peers[*peer])).collect();
         // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let is_checked = silent == self.leadership.elections.silent_peers.0

@@ -215,6 +215,7 @@ impl Leadership {
             unreachable: peers.unreachable(cx),
             forwarding: true,
             forwards_uids: true,
+            wide_windows: true,
             apply_delays: true,
         }
     }
@@ -378,7 +379,7 @@ fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
         && (has_good_disk || is(Bug::GroupsReturnToSlowDisks))
         && !peer.disk_full
         && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
-        && cx.now_ns < peer.acked_ns + cx.timeouts.scaled(PEER_LOST_NS)
+        && cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)
 }
 
 impl From<Result<(), TransferError>> for ReplyV1 {

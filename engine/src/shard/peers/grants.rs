@@ -81,6 +81,9 @@ impl Peers {
     pub(crate) fn on_heartbeat_response(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
         let peer = &mut self.all[peer];
         (peer.acked_ns, peer.round_trip_ns) = (cx.now_ns, cx.now_ns.checked_sub(sent_ns));
+        if let Some(took_ns) = peer.round_trip_ns {
+            peer.link.on_heartbeat_response(took_ns);
+        }
         peer.received_grant.on_response(epoch, sent_ns, cx.now_ns);
     }
 

@@ -65,6 +65,10 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.apply_delays)
     }
 
+    pub(crate) fn supports_wide_windows(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.wide_windows)
+    }
+
     pub(crate) fn forwards_uids(&self) -> bool {
         self.condition.is_some_and(|condition| condition.forwards_uids)
     }

@@ -12,15 +12,21 @@ use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHead
 use synod_transport::outbox::{Chunk, Outbox};
 use synod_wal::frame::SharedFrame;
 
+use super::flow::Link;
 use super::grants::{IssuedGrant, ReceivedGrant};
 use super::health::Fitness;
 use super::udp_heartbeats::UdpChannel;
-use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
+use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
 use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
 use crate::shard::context::Context;
-use crate::shard::context::timeouts::QUORUM_LOST_NS;
+use crate::shard::context::timeouts::{QUORUM_LOST_NS, Timeouts};
+
+/// The limit of an outbox's control queue. A promise reports all unchosen values, which may be a leader's whole window.
+pub(crate) const CONTROL_BYTES_MAX: usize = PEER_OUTBOX_BYTES_MAX + SHARD_WINDOW_BYTES;
+/// Small records are merged up to this size, since a vectored write takes few chunks.
+const MERGED_BYTES_MAX: usize = 32 << 10;
 
 /// An outbox's zero-copy reference to a sealed WAL frame.
 #[derive(Clone, Debug)]
@@ -101,6 +107,7 @@ pub(crate) struct Peer {
     pub(crate) acked_ns: u64,
     /// The round-trip time of the last acknowledged heartbeat.
     pub(crate) round_trip_ns: Option<u64>,
+    pub(crate) link: Link,
     /// The failure detector considers the peer down.
     pub(crate) lost: bool,
     /// Backpressure: the outbox overflowed, and replication to the peer pauses until it drains.
@@ -158,7 +165,7 @@ impl Peer {
             log_end: 0,
             connection: None,
             boot: 0,
-            outbox: PeerOutbox::new(PEER_OUTBOX_BYTES_MAX),
+            outbox: PeerOutbox::with_limits(CONTROL_BYTES_MAX, PEER_OUTBOX_BYTES_MAX),
             udp: None,
             received_ns: 0,
             heartbeat_ns: 0,
@@ -166,6 +173,7 @@ impl Peer {
             heartbeat_due_ns: 0,
             acked_ns: 0,
             round_trip_ns: None,
+            link: Link::default(),
             lost: true,
             outbox_full: false,
             send_stalled: false,
@@ -187,7 +195,12 @@ impl Peer {
 
     /// Whether heartbeats pass in both directions. A peer with a stalled WAL does not acknowledge them.
     pub(crate) fn responds(&self, cx: &Context) -> bool {
-        self.is_up() && cx.now_ns < self.acked_ns + cx.timeouts.scaled(QUORUM_LOST_NS)
+        self.is_up() && cx.now_ns < self.acked_ns + self.timeouts(cx).scaled(QUORUM_LOST_NS)
+    }
+
+    /// The failure detector's timeouts for this peer. A distant peer does not delay the failover from a near one.
+    pub(crate) fn timeouts(&self, cx: &Context) -> Timeouts {
+        cx.timeouts.over(self.link.round_trip_ns())
     }
 
     pub(super) fn incarnation_of(&self, uid: u128) -> u64 {
@@ -238,17 +251,26 @@ impl Peer {
             return false;
         }
         self.bulk_bytes += chunk.len();
-        // Merge records that are adjacent in the WAL frame.
-        if let (Some(RecordChunk::Shared(frame, _, end)), RecordChunk::Shared(next, start, next_end)) =
-            (self.bulk.last_mut(), &chunk)
-            && Rc::ptr_eq(frame, next)
-            && end == start
-        {
-            *end = *next_end;
-        } else {
-            self.bulk.push(chunk);
+        match (self.bulk.last_mut(), chunk) {
+            // Merge records that are adjacent in the WAL frame.
+            (Some(RecordChunk::Shared(frame, _, end)), RecordChunk::Shared(next, start, next_end))
+                if Rc::ptr_eq(frame, &next) && *end == start =>
+            {
+                *end = next_end
+            }
+            (Some(RecordChunk::Owned(bytes)), RecordChunk::Owned(next))
+                if bytes.len() + next.len() <= MERGED_BYTES_MAX =>
+            {
+                bytes.extend(next)
+            }
+            (_, chunk) => self.bulk.push(chunk),
         }
         true
+    }
+
+    /// Whether bytes wait for a long link.
+    pub(super) fn has_long_backlog(&self) -> bool {
+        self.link.round_trip_ns() > 0 && !self.outbox.is_empty()
     }
 
     /// Queued bytes that are not yet in a wire frame.

@@ -227,7 +227,8 @@ impl Shard {
         self.peers[peer].disconnect();
         self.writes.forwarding().forget_connection(connection);
         // Backdate the last heartbeat, so that the peer times out within `PEER_BROKEN_NS` unless it reconnects.
-        let [broken_ns, lost_ns] = [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.cx.timeouts.scaled(ns));
+        let [broken_ns, lost_ns] =
+            [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.peers[peer].timeouts(&self.cx).scaled(ns));
         let heartbeat_ns = &mut self.peers[peer].heartbeat_ns;
         *heartbeat_ns = (*heartbeat_ns).min((self.cx.now_ns + broken_ns).saturating_sub(lost_ns));
         self.peers.pause_peer(peer, &mut self.groups);
@@ -260,12 +261,14 @@ impl Shard {
     pub(crate) fn check_peer_timeouts(&mut self) {
         for peer in 0..self.peers.len() {
             if !self.peers[peer].lost
-                && self.cx.now_ns > self.peers[peer].heartbeat_ns + self.cx.timeouts.scaled(PEER_LOST_NS)
+                && self.cx.now_ns
+                    > self.peers[peer].heartbeat_ns + self.peers[peer].timeouts(&self.cx).scaled(PEER_LOST_NS)
             {
                 self.mark_peer_down(peer);
             }
             if let Some(connection) = self.peers[peer].connection
-                && self.cx.now_ns > self.peers[peer].received_ns + self.cx.timeouts.scaled(PEER_SILENT_NS)
+                && self.cx.now_ns
+                    > self.peers[peer].received_ns + self.peers[peer].timeouts(&self.cx).scaled(PEER_SILENT_NS)
             {
                 mark(Mark::PeerSilent);
                 self.peers[peer].close_reason = Some("receive timeout: the peer is connected but is not sending");

@@ -10,7 +10,8 @@ use crate::shard::catch_up::fetch::TRANSFER_READS_MAX;
 use crate::shard::catch_up::limit::REQUESTS_MAX;
 use crate::shard::group::{Group, PendingWork};
 use crate::shard::groups::Groups;
-use crate::shard::peers::peer::Peer;
+use crate::shard::peers::flow::OUTBOX_EXTRA_BYTES_MAX;
+use crate::shard::peers::peer::{CONTROL_BYTES_MAX, Peer};
 use crate::shard::writes::proposals::CLOSED_PROPOSERS_MAX;
 
 /// Slots beyond the replication window: a new leader may adopt earlier unchosen slots and append an epoch start.
@@ -45,7 +46,7 @@ impl Shard {
         let [index_reads, tailing_reads] = self.reads.sizes();
         let [submitted, large, closed_proposers] = self.writes.sizes();
         [
-            bound("outbox bytes", outbox, 2 * PEER_OUTBOX_BYTES_MAX),
+            bound("outbox bytes", outbox, CONTROL_BYTES_MAX + PEER_OUTBOX_BYTES_MAX + OUTBOX_EXTRA_BYTES_MAX),
             bound("unsent bytes after a turn", unsent, FRAME_BODY_BYTES_MAX as usize),
             bound("log memory bytes", self.storage.frames().bytes_in_use(), memory),
             bound("frames in flight", self.storage.frames().in_flight(), FRAMES_IN_FLIGHT_MAX),

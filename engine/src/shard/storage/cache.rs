@@ -81,6 +81,11 @@ impl Storage {
         self.frames.bytes_in_use() > self.memory.full_bytes()
     }
 
+    /// Whether half of the memory beyond the cache is in use.
+    pub(crate) fn is_memory_low(&self) -> bool {
+        self.frames.bytes_in_use() > self.memory.cache_bytes + self.memory.unapplied_bytes / 2
+    }
+
     /// Whether there is memory for a message's value. Values that extend the log are dropped first. A value that
     /// replaces another, or is chosen and thus soon evictable, may use a reserve: otherwise memory full of unchosen
     /// values could never drain.
@@ -135,7 +140,7 @@ impl Storage {
 
     /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
     pub(crate) fn evict_out_of_order(&mut self, groups: &mut Groups) {
-        if self.frames.bytes_in_use() <= self.memory.cache_bytes + self.memory.unapplied_bytes / 2 {
+        if !self.is_memory_low() {
             return;
         }
         let durable = self.cached.len().saturating_sub(self.frames.in_flight.len());

@@ -100,7 +100,7 @@ impl Shard {
                     storage.offer_copy(group, &header, body, &groups[group]);
                 }
             }
-            ReadPurpose::Learn { group, peer } => on_learn_read(&groups[group], peer, result, peers),
+            ReadPurpose::Learn { group, peer, cached } => on_learn_read(&groups[group], peer, result, cached, peers),
             ReadPurpose::Entries { group, request, skip } => {
                 let response = entries_of(result, skip).map(|entries| response_to(&request, entries, &groups[group]));
                 clients.send_response(request.reply, response, cx);

@@ -15,6 +15,7 @@ pub(crate) mod serving;
 pub(crate) mod steps;
 pub(crate) mod submission;
 pub(crate) mod submitter;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,7 +14,6 @@ use std::rc::Rc;
 use synod_core::Ballot;
 
 use super::Writes;
-use crate::api::limits::PARTS_IN_FLIGHT_MAX;
 use crate::api::outcome::Overload;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -81,14 +80,9 @@ impl LargeEntries {
 
 impl Group {
     /// Whether the first queued batch is a large entry that was started in an earlier epoch.
-    fn is_large_stale(&self) -> bool {
+    pub(super) fn is_large_stale(&self) -> bool {
         let large = self.proposals.open.front().and_then(|batch| batch.large.as_ref());
         large.is_some_and(|large| large.origin.is_some_and(|origin| self.replica.epoch() != Some(origin)))
-    }
-
-    /// Whether the next part of a group's large entry has to wait.
-    pub(super) fn part_waits(&self) -> bool {
-        self.proposals.in_flight.len() >= PARTS_IN_FLIGHT_MAX || self.is_large_stale()
     }
 }
 

@@ -39,6 +39,7 @@ impl Writes {
             self.proposals.slot_bytes -= batch.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             batch.times.record(&mut cx.phases, now_ns, u64::from(batch.entries));
+            self.proposals.window.on_committed(batch.bytes);
             self.proposals.rounds.end(&batch.times);
             self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
             let is_ours = origin == batch.origin && batch.slot == slot;

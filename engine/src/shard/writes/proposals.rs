@@ -13,6 +13,7 @@ use synod_core::{Ballot, Slot};
 use super::Writes;
 use super::refill::Refill;
 use super::rounds::Rounds;
+use super::window::Window;
 use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
@@ -43,6 +44,7 @@ pub(crate) struct Proposals {
     /// Slots that this node has proposed and not yet applied, and their bytes.
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
+    pub(super) window: Window,
     pub(super) rounds: Rounds,
     pub(super) refill: Refill,
     /// Outcomes awaiting delivery.

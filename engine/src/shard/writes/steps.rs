@@ -10,10 +10,10 @@ use super::admission::frees_space;
 use super::callers::PendingWakers;
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
-use super::proposals::{SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
+use super::proposals::{Proposals, SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
-use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_IN_FLIGHT_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES};
+use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
@@ -204,7 +204,6 @@ impl Shard {
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
         assert!(part.number < part.count && !range.is_empty());
         assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
-        assert!(group.proposals.in_flight.len() < PARTS_IN_FLIGHT_MAX);
         large.next += 1;
         large.origin = Some(origin);
         let (client, sequence) = batch.session.unwrap_or((0, 0));
@@ -289,7 +288,7 @@ impl Shard {
     }
 
     /// Closes open batches into slots and starts WAL frames, as far as the WAL allows. The WAL thus paces batching: one
-    /// slot per group and frame, with no delay timer.
+    /// slot per group and frame.
     pub(crate) fn start_wal_frames(&mut self) {
         loop {
             let pending = self.storage.frames().open_bytes() + self.writes.proposals.dirty_bytes;
@@ -319,6 +318,7 @@ impl Shard {
         let dirty = std::mem::take(&mut self.writes.proposals.dirty);
         let mut requeued = Vec::new();
         let mut parts = 0;
+        self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
         let has_reserve = self.storage.writer().has_reserve();
         let slots_max = self.writes.proposals.slots + SLOTS_PER_FRAME_MAX;
         let waits = |&(step, idx): &(usize, &GroupIdx)| {
@@ -326,7 +326,7 @@ impl Shard {
                 return true;
             }
             self.groups.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
-            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*idx].part_waits();
+            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*idx].is_large_stale();
             let quorum_is_leaving = self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers);
             let group = &mut self.groups[*idx];
             let Some(batch) = group.proposals.open.front() else {
@@ -356,11 +356,14 @@ impl Shard {
                 mark(Mark::ShardWindowFull);
                 return true;
             }
-            if is_large {
-                if part_waits {
+            let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
+            if is_large && part_waits || !window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns) {
+                if is_large {
                     mark(Mark::PartWaits);
-                    return true;
                 }
+                return true;
+            }
+            if is_large {
                 parts += 1;
                 self.close_part(*idx);
             } else {
@@ -396,8 +399,10 @@ impl Shard {
                 return;
             };
             let bytes = next.next_bytes();
+            let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
             let fits = self.storage.frames().fits(bytes)
-                && self.writes.proposals.slot_bytes + bytes <= self.storage.memory().window_bytes;
+                && *slot_bytes + bytes <= self.storage.memory().window_bytes
+                && window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns);
             if next.large.is_some() || !fits || !group.replica.can_propose() {
                 return;
             }

@@ -103,6 +103,7 @@ impl Shard {
                 return submitter.on_no_route(is_stranded);
             }
         };
+        submitter.window.adapt(self.peers.longest_round_trip_ns(), now_ns);
         // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
             && let Some((attempt, entries)) =

@@ -6,7 +6,7 @@
 //! - A sequence number is reused for other entries only after a leader has confirmed that no attempt with it can take
 //!   effect, at an epoch no lower than that of any attempt.
 //! - Every submission completes exactly once.
-//! - Batches are in flight only within a session, in sequence order, and at most `POSITIONS_MAX` at a time.
+//! - Batches are in flight only within a session, and in sequence order.
 //! - `queued_bytes` and `in_flight_bytes` are exact sums.
 
 use std::collections::VecDeque;
@@ -15,8 +15,9 @@ use synod_core::planted::{Bug, is};
 
 use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
+use super::window::SubmitWindow;
 use crate::api::batch::Entries;
-use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, POSITIONS_MAX};
+use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
 use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
@@ -25,8 +26,6 @@ use crate::state::requests::RequestKey;
 
 /// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
-const PARTIAL_BATCHES_MAX: usize = 2;
 /// Backoff after a transient failure.
 pub(super) const RETRY_NS: u64 = 20_000_000;
 
@@ -108,6 +107,7 @@ pub(crate) struct Submitter {
     /// Memory used by queued and by in-flight submissions.
     queued_bytes: usize,
     in_flight_bytes: usize,
+    pub(super) window: SubmitWindow,
     session: Option<SubmitterSession>,
     /// The number of the last attempt to open a session.
     opening: u64,
@@ -236,8 +236,14 @@ impl Submitter {
                 return None;
             }
         }
-        let window = if self.queued_bytes >= MERGED_BYTES_MAX { POSITIONS_MAX } else { PARTIAL_BATCHES_MAX };
-        if self.in_flight.len() >= window || now_ns < self.paused_until_ns {
+        let (batches, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
+        let age_ns = self.in_flight.back().map_or(0, |newest| now_ns.saturating_sub(newest.created_ns));
+        let has_room = if is_full {
+            self.window.admits_full(batches, self.in_flight_bytes, now_ns)
+        } else {
+            self.window.admits_partial(batches, age_ns)
+        };
+        if !has_room || now_ns < self.paused_until_ns {
             return None;
         }
         let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
@@ -426,7 +432,9 @@ impl Submitter {
 
     fn remove(&mut self, i: usize) -> SequencedBatch {
         let batch = self.in_flight.remove(i).expect("the position is valid");
-        self.in_flight_bytes -= batch.bytes();
+        let bytes = batch.bytes();
+        self.in_flight_bytes -= bytes;
+        self.window.on_completed(bytes);
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
     }

@@ -1,0 +1,40 @@
+//! Decides whether a submitter may put another batch in flight.
+
+use crate::api::limits::{POSITIONS_MAX, WINDOW_SLOTS};
+use crate::shard::peers::flow::Throughput;
+
+/// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
+const PARTIAL_BATCHES_MAX: usize = 2;
+/// That limit on a long link. Each batch takes one of the leader's slots, which all nodes' submitters share.
+const SPREAD_BATCHES_MAX: usize = 24;
+/// One round trip's worth of batches travels to the leader, while another occupies the leader's slots.
+const BATCHES_MAX: usize = 2 * WINDOW_SLOTS as usize;
+
+#[derive(Default)]
+pub(super) struct SubmitWindow {
+    completed: Throughput,
+    /// A batch's time on long links: one round trip to the leader, and one to the quorum.
+    path_ns: u64,
+}
+
+impl SubmitWindow {
+    pub(super) fn on_completed(&mut self, bytes: usize) {
+        self.completed.add(bytes);
+    }
+
+    pub(super) fn adapt(&mut self, round_trip_ns: u64, now_ns: u64) {
+        self.path_ns = 2 * round_trip_ns;
+        self.completed.sample(self.path_ns, now_ns);
+    }
+
+    /// Whether a full batch may join `batches` in flight, which have `bytes`.
+    pub(super) fn admits_full(&self, batches: usize, bytes: usize, now_ns: u64) -> bool {
+        batches < POSITIONS_MAX || batches < BATCHES_MAX && bytes < self.completed.window(self.path_ns, now_ns)
+    }
+
+    /// Whether a partial batch may join `batches` in flight, the newest of which was formed `age_ns` ago.
+    pub(super) fn admits_partial(&self, batches: usize, age_ns: u64) -> bool {
+        batches < PARTIAL_BATCHES_MAX
+            || self.path_ns > 0 && batches < SPREAD_BATCHES_MAX && age_ns * SPREAD_BATCHES_MAX as u64 >= self.path_ns
+    }
+}
