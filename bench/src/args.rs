@@ -17,6 +17,7 @@ use clap::{Args, Parser, Subcommand};
 use synod::limits::ENTRY_BYTES_MAX;
 
 use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Machine, SyncMode};
+use crate::workload::Milliseconds;
 use error::in_range;
 
 /// The largest entry that the engine takes, in bytes.
@@ -142,6 +143,9 @@ pub struct LocalArgs {
     /// Encrypt all connections with mutual TLS
     #[arg(long)]
     pub tls: bool,
+    /// Add this round trip between the replicas, in milliseconds, such as 1.5 or 80ms (0 to 500)
+    #[arg(long, alias = "rtt-ms", value_name = "MS")]
+    pub rtt: Option<Milliseconds>,
     /// The workload and the report files.
     #[command(flatten)]
     pub load: LoadArgs,
@@ -211,6 +215,7 @@ impl LocalArgs {
             retain_mib: Some(in_range("retain-mib", self.retain_mib, 64, 1 << 20)?),
             spin_us: Some(in_range("spin-us", self.spin_us, 0, 100_000)?),
             tls: self.tls,
+            rtt_ms: self.rtt.filter(|rtt| rtt.0 != 0.0).map(|rtt| in_range("rtt", rtt.0, 0.0, 500.0)).transpose()?,
             ..plan.conditions
         };
         if ENTRY_BYTES_MAX < conditions.payload as usize
@@ -231,12 +236,8 @@ impl LocalArgs {
             (Some(_), None | Some(Client::Process)) => Client::Process,
             (Some(setting), Some(client)) => return Err(UsageError::WorkloadInside { client, setting }),
         };
-        match self.client {
-            Some(client @ (Client::Tasks | Client::Submit | Client::Bare)) if load.rate().is_some() => {
-                return Err(UsageError::TasksAtARate { client });
-            }
-            Some(Client::Submit) if self.copies.is_some() => return Err(UsageError::SubmitWithCopies),
-            _ => {}
+        if self.client == Some(Client::Submit) && self.copies.is_some() {
+            return Err(UsageError::SubmitWithCopies);
         }
         let Some(after) = self.kill_leader_after else {
             return Ok(self.client.unwrap_or(default));
@@ -371,7 +372,7 @@ mod tests {
             ("--retain-mib 63", "from 64 to 1048576"),
             ("--kill-leader-after 3 --client inside", "drop --client"),
             ("--kill-leader-after 3 --client tasks", "drop --client"),
-            ("--client tasks --rate 100", "give --window"),
+            ("--rtt 2s", "--rtt"),
             ("--client submit --nodes 4 --copies 3", "drop --copies"),
             ("--kill-leader-after 10", "less than 10"),
             ("--kill-leader-after -1", "at least 0"),

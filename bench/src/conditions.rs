@@ -60,6 +60,9 @@ pub struct Conditions {
     /// Whether all connections have TLS.
     #[serde(default)]
     pub tls: bool,
+    /// The round trip that was added between replicas, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rtt_ms: Option<f64>,
 }
 
 /// Reports without `spin_us` are from releases that never spun.
@@ -98,6 +101,7 @@ impl Conditions {
             retain_mib: None,
             spin_us: None,
             tls: false,
+            rtt_ms: None,
         }
     }
 
@@ -347,6 +351,7 @@ pub(crate) fn sample() -> Conditions {
         workload: Workload::default(),
         copies: None,
         tls: false,
+        rtt_ms: None,
     }
 }
 

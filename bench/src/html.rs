@@ -182,6 +182,7 @@ fn conditions(report: &Report) -> String {
         ("I/O driver", run.io.to_string()),
         ("log writes", if run.disk == Disk::Uring { "by the driver".into() } else { run.disk.to_string() }),
         ("connections", if run.tls { "mutual TLS" } else { "plain text" }.into()),
+        ("added round trip", run.rtt_ms.map_or_else(|| ABSENT.to_owned(), |ms| format!("{ms} ms"))),
         ("log kept per shard", run.retain_mib.map_or_else(|| ABSENT.to_owned(), |mib| format!("{} MiB", count(mib)))),
         ("commits measured", count(report.commits)),
         ("refused", count(report.refused)),

@@ -4,6 +4,7 @@
 //! interrupt.
 
 pub(crate) mod cluster;
+mod delay;
 pub(crate) mod process;
 
 pub use cluster::ClusterError;

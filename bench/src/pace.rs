@@ -56,6 +56,12 @@ impl Schedule {
         self.start_ns.saturating_add(u64::try_from(after).unwrap_or(u64::MAX))
     }
 
+    /// The zero-based group of entry `number`.
+    #[must_use]
+    pub const fn stream_of(&self, number: u64) -> u64 {
+        number % self.streams
+    }
+
     /// How many entries, over all groups, are due at `now_ns`.
     #[must_use]
     pub fn due_count(&self, now_ns: u64) -> u64 {

@@ -2,6 +2,7 @@
 //!
 //! A shard's tasks share one thread and propose under one lock, so each group gets its entries in sequence order.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,6 @@ use synod::{GroupId, Handle, ProposeError, SubmitError};
 use tokio::runtime::Runtime;
 
 use crate::bare_channel::BareChannel;
-use crate::conditions::Load;
 use crate::load::DRAIN_TIMEOUT;
 use crate::messages::{LoadPlan, Sample};
 use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
@@ -55,12 +55,12 @@ struct State {
 }
 
 impl TaskLoad {
-    /// Starts `window` tasks for each group that `call` selects, based on the current leaders.
+    /// Loads the groups that `call` selects, based on the current leaders: with `window` tasks per group, or in an open
+    /// loop with one task per entry.
     ///
     /// # Errors
-    /// When a thread cannot be started, or the load is an open loop.
+    /// When a thread cannot be started.
     pub fn start(handle: &Handle, plan: &LoadPlan, call: Call) -> std::io::Result<Self> {
-        let Load::Closed { window } = plan.load else { return Err(std::io::Error::other("tasks make a closed loop")) };
         let is_ours = |group: &GroupId| match (handle.leader(*group), call) {
             (Some(leader), Call::Propose | Call::Bare) => leader == handle.node(),
             (Some(leader), Call::Submit { nodes }) => leader % nodes + 1 == handle.node(),
@@ -70,7 +70,6 @@ impl TaskLoad {
         for shard in 0..plan.shards {
             let streams =
                 Vec::from_iter(plan.groups_of(shard).filter(is_ours).map(|group| Stream::new(group, plan.origin)));
-            let indexes = 0..streams.len();
             let bare = streams.first().filter(|_| call == Call::Bare);
             let bare = bare.map(|stream| BareChannel::open(handle, stream.group, plan.groups as usize));
             let state = Mutex::new(State {
@@ -79,12 +78,11 @@ impl TaskLoad {
                 sample: Sample::default(),
                 stopping: false,
             });
-            let (bare, pace) = (bare.transpose().map_err(std::io::Error::other)?, Pace::new(plan.load, plan.groups, 0));
+            let (bare, pace) =
+                (bare.transpose().map_err(std::io::Error::other)?, Pace::new(plan.load, plan.groups, synod::now_ns()));
             let tasks = Arc::new(ShardTasks { handle: handle.clone(), bare, pace, state });
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
-            for idx in indexes.flat_map(|idx| std::iter::repeat_n(idx, window as usize)) {
-                runtime.spawn(Arc::clone(&tasks).run(idx, call));
-            }
+            tasks.start(&runtime, call)?;
             shards.push((runtime, tasks));
         }
         Ok(Self { shards })
@@ -127,26 +125,67 @@ impl ShardTasks {
         self.state.lock().expect("no holder panics")
     }
 
-    async fn run(self: Arc<Self>, idx: usize, call: Call) {
-        let handle = &self.handle;
+    fn start(self: &Arc<Self>, runtime: &Runtime, call: Call) -> std::io::Result<()> {
+        let proposed = |error| if error == ProposeError::Unknown { Completion::Unknown } else { Completion::Refused };
+        let submitted = |error| match error {
+            SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_) => Completion::Refused,
+            SubmitError::AnswerLost(_) => Completion::Committed,
+            _ => Completion::Unknown,
+        };
         match call {
-            Call::Propose | Call::Bare => {
-                let completion =
-                    |error| if error == ProposeError::Unknown { Completion::Unknown } else { Completion::Refused };
-                match &self.bare {
-                    Some(bare) => self.repeat(idx, |group, entry| bare.propose(group, entry), completion).await,
-                    None => self.repeat(idx, |group, entry| handle.propose(group, entry), completion).await,
-                }
-            }
+            Call::Propose => self.spawn(runtime, |tasks, group, entry| tasks.handle.propose(group, entry), proposed),
+            Call::Bare => self.spawn(
+                runtime,
+                |tasks, group, entry| {
+                    tasks.bare.as_ref().expect("a shard with groups has a channel").propose(group, entry)
+                },
+                proposed,
+            ),
             Call::Submit { .. } => {
-                let completion = |error| match error {
-                    SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_) => Completion::Refused,
-                    SubmitError::AnswerLost(_) => Completion::Committed,
-                    _ => Completion::Unknown,
-                };
-                self.repeat(idx, |group, entry| handle.submit(group, entry, SUBMIT_TIMEOUT), completion).await;
+                self.spawn(runtime, |tasks, group, entry| tasks.handle.submit(group, entry, SUBMIT_TIMEOUT), submitted)
             }
         }
+    }
+
+    fn spawn<T: Send, E: 'static, F: Future<Output = Result<T, E>> + Send + 'static>(
+        self: &Arc<Self>,
+        runtime: &Runtime,
+        call: fn(&Self, GroupId, &[u8]) -> F,
+        completion: fn(E) -> Completion,
+    ) -> std::io::Result<()> {
+        let numbers: HashMap<u64, usize> = self.state().streams.iter().map(Stream::number).zip(0..).collect();
+        match self.pace {
+            _ if numbers.is_empty() => {}
+            Pace::Closed { window } => {
+                for idx in (0..numbers.len()).flat_map(|idx| std::iter::repeat_n(idx, window as usize)) {
+                    let tasks = Arc::clone(self);
+                    runtime.spawn(async move {
+                        tasks.repeat(idx, |group, entry| call(&tasks, group, entry), completion).await
+                    });
+                }
+            }
+            // On a thread, because tokio's timers would be up to a millisecond late.
+            Pace::Open(schedule) => {
+                let (tasks, runtime) = (Arc::clone(self), runtime.handle().clone());
+                std::thread::Builder::new().spawn(move || {
+                    for number in 0.. {
+                        let Some(&idx) = numbers.get(&schedule.stream_of(number)) else { continue };
+                        std::thread::sleep(Duration::from_nanos(
+                            schedule.due_ns(number).saturating_sub(synod::now_ns()),
+                        ));
+                        let Some((chunk, pending)) = tasks.next(idx, None, |group, entry| call(&tasks, group, entry))
+                        else {
+                            return;
+                        };
+                        let tasks = Arc::clone(&tasks);
+                        runtime.spawn(async move {
+                            tasks.complete(idx, chunk, pending.await.map_or_else(completion, |_| Completion::Committed))
+                        });
+                    }
+                })?;
+            }
+        }
+        Ok(())
     }
 
     async fn repeat<T, E, F: Future<Output = Result<T, E>>>(
@@ -160,7 +199,7 @@ impl ShardTasks {
             match pending.await.map_err(&completion) {
                 Ok(_) => last = Some(chunk),
                 Err(completion) => {
-                    self.fail(idx, chunk, completion);
+                    self.complete(idx, chunk, completion);
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -178,7 +217,7 @@ impl ShardTasks {
         Some((chunk, call(stream.group, noise.entry(chunk.first))))
     }
 
-    fn fail(&self, idx: usize, chunk: Chunk, completion: Completion) {
+    fn complete(&self, idx: usize, chunk: Chunk, completion: Completion) {
         let State { streams, sample, .. } = &mut *self.state();
         streams[idx].complete(chunk, completion, &self.pace, synod::now_ns(), sample);
     }

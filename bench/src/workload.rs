@@ -11,7 +11,7 @@ mod units;
 pub(crate) use arrivals::{GroupChoice, Timetable, group_weights};
 pub use entries::{EntrySource, Piece, SamplesError};
 pub use sizes::Sizes;
-pub use units::{Bytes, Seconds, Share};
+pub use units::{Bytes, Milliseconds, Seconds, Share};
 
 use std::path::PathBuf;
 

@@ -94,6 +94,12 @@ fn an_open_loop_inside_with_leaders_spread_over_shards() {
 }
 
 #[test]
+fn an_open_loop_of_submissions() {
+    let (report, _) = run("--seconds 1 --groups 3 --rate 1000 --client submit --leaders spread");
+    assert_eq!((report["client"].as_str(), report["rate"].as_u64()), (Some("submit"), Some(1000)));
+}
+
+#[test]
 fn an_open_loop_from_another_process() {
     let (report, _) = run("--seconds 1 --groups 2 --rate 1000 --client process --payload 5000 --disk blocking");
     assert_eq!(report["client"], "process");
@@ -110,6 +116,13 @@ fn a_workload_beyond_the_plain_one_runs_in_another_process() {
 fn a_load_from_another_process_over_tls() {
     let (report, _) = run("--seconds 0.5 --groups 2 --client process --payload 5000 --tls");
     assert_eq!(report["tls"], true);
+}
+
+#[test]
+fn a_round_trip_delays_every_commit() {
+    let (report, _) = run("--seconds 1 --groups 2 --client process --rtt 40ms");
+    assert_eq!(report["rtt_ms"], 40.0);
+    assert!(40_000.0 <= report["latency_us"]["p50"].as_f64().unwrap(), "{report}");
 }
 
 #[test]

@@ -62,12 +62,6 @@ pub enum UsageError {
         /// The value of `--window`.
         window: u32,
     },
-    /// Tokio tasks await each entry, so they cannot send at a fixed `--rate`.
-    #[error("--client {client} makes a closed loop: give --window instead of --rate")]
-    TasksAtARate {
-        /// The value of `--client`.
-        client: Client,
-    },
     /// With `--copies`, the node that calls `submit` may not know the group's leader.
     #[error("--client submit runs at a follower of every group: drop --copies")]
     SubmitWithCopies,

@@ -9,6 +9,7 @@ use synod::placement::{self, Replicas};
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, TlsConfig};
 
+use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
 use crate::conditions::{Client, Conditions, Disk, Leaders, Machine, SyncMode};
 use crate::files::RunDir;
@@ -56,6 +57,9 @@ pub enum ClusterError {
     /// The groups could not be placed on nodes.
     #[error("the groups cannot be placed: {0}")]
     Place(String),
+    /// The proxies of `--rtt` could not be started.
+    #[error("cannot start a proxy for --rtt: {0}")]
+    Delay(std::io::Error),
     /// No port is free.
     #[error("no free port on 127.0.0.1 between {} and {}: stop the processes that use them", PORTS.start, PORTS.end)]
     NoPort,
@@ -87,12 +91,13 @@ pub(super) struct Cluster {
     segments: usize,
     shards: u16,
     machine: Machine,
+    _proxies: Vec<DelayProxy>,
 }
 
 impl Cluster {
     /// Creates the nodes' directories and starts all processes.
     pub(super) fn start(dir: &RunDir, conditions: &Conditions) -> Result<Self, ClusterError> {
-        let configs = configs(dir, conditions)?;
+        let mut configs = configs(dir, conditions)?;
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join("cluster.toml");
         let client = Principal::Client(Access::Admin);
@@ -105,6 +110,8 @@ impl Cluster {
             segments,
             shards: conditions.shards,
             machine: conditions.state_machine,
+            // The cluster file has the direct addresses, so the client gets no delay.
+            _proxies: delay_peers(&mut configs, conditions).map_err(ClusterError::Delay)?,
         };
         for config in configs {
             Node::init(&config)?;
@@ -473,6 +480,20 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
         Ok(config)
     };
     default_configs(dir, conditions.replicas)?.into_iter().map(configure).collect()
+}
+
+/// With `--rtt`, makes the nodes dial each other through proxies.
+fn delay_peers(configs: &mut [Config], conditions: &Conditions) -> std::io::Result<Vec<DelayProxy>> {
+    let Some(rtt_ms) = conditions.rtt_ms else { return Ok(Vec::new()) };
+    let mut proxies = Vec::new();
+    for position in 0..configs.len() {
+        let address = configs[position].members[position].address;
+        let proxy = DelayProxy::start(address, Duration::from_secs_f64(rtt_ms / 1e3))?;
+        configs[position].listen = Some(address);
+        configs.iter_mut().for_each(|config| config.members[position].address = proxy.address());
+        proxies.push(proxy);
+    }
+    Ok(proxies)
 }
 
 /// Issues a certificate from the run's CA.

@@ -62,7 +62,12 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     };
     let kill = run.kill_leader_after.map_or_else(String::new, |at| format!(", leader killed after {}", seconds(at)));
     let time = format!("{} measured after {} of warm-up", seconds(run.seconds), seconds(run.warmup));
-    [format!("{shape}; {load}"), format!("{client}, {leaders}{machine}; {time}{kill}"), durability_and_host(report)]
+    let rtt = run.rtt_ms.map_or_else(String::new, |ms| format!(", {ms} ms round trip"));
+    [
+        format!("{shape}{rtt}; {load}"),
+        format!("{client}, {leaders}{machine}; {time}{kill}"),
+        durability_and_host(report),
+    ]
 }
 
 /// Describes the effective durability and the host.

@@ -45,6 +45,12 @@ amount! {
 }
 
 amount! {
+    /// A short duration, in milliseconds.
+    Milliseconds, "a time such as 80, 1.5ms or 200us",
+    [("us", 1e-3), ("ms", 1.0), ("s", 1e3)]
+}
+
+amount! {
     /// A fraction of 1.
     Share,
     "a share such as 0.8 or 80%",
