@@ -504,6 +504,9 @@ impl Shard {
                 Incoming::Vote(vote, log_end) => {
                     self.peers.record_peer_log_end(peer, log_end);
                     self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
+                    if matches!(vote, Vote::Report { .. }) {
+                        self.leadership.on_report(idx, &mut self.cx, &mut self.groups, &self.peers);
+                    }
                     self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
                 }
                 // A witness's apply state is useless to a replica that lacks the trimmed entries.

@@ -148,15 +148,17 @@ fn submissions_fill_a_long_link_and_take_effect_once_across_a_failover() {
 }
 
 fn a_new_leader_adopts_a_wide_window() {
-    let mut cluster = Loaded::new(BYTES_PER_MS);
-    cluster.run(330, 2500);
-    let before = cluster.counts();
-    assert!(before.in_flight as usize * ENTRY_BYTES > PEER_OUTBOX_BYTES_MAX);
-    cluster.world.kill(0);
-    cluster.run(0, 8000);
-    assert!(cluster.world.leads(1) || cluster.world.leads(2));
-    cluster.world.agree(&[1, 2]);
-    assert!(cluster.world.info(1).next_index > before.committed);
+    for (bytes_per_ms, failover_ms) in [(BYTES_PER_MS, 6000), (BYTES_PER_MS / 50, 60_000)] {
+        let mut cluster = Loaded::new(BYTES_PER_MS);
+        cluster.run(330, 2500);
+        let before = cluster.counts();
+        assert!(before.in_flight as usize * ENTRY_BYTES > PEER_OUTBOX_BYTES_MAX);
+        cluster.world.kill(0);
+        cluster.world.distance.as_mut().unwrap().bytes_per_ms = bytes_per_ms;
+        cluster.run(0, failover_ms);
+        let leader = (1..3).find(|at| cluster.world.leads(*at)).expect("a leader is elected");
+        assert!(cluster.world.info(leader).next_index > before.committed);
+    }
 }
 
 fn a_distant_follower_catches_up_under_load() {

@@ -267,6 +267,15 @@ impl Leadership {
         (4 * (delay + 2 * self.elections.sync_ns)).min(GRACE_NS_MAX)
     }
 
+    /// Restarts a candidate's timer when a promise reports a value. On a narrow link, another attempt would only queue
+    /// the same reports behind those in flight.
+    pub(crate) fn on_report(&mut self, idx: GroupIdx, cx: &mut Context, groups: &mut Groups, peers: &Peers) {
+        let election = &groups[idx].election;
+        if election.state == ElectionState::Running && election.timer() == Timer::Election {
+            self.arm_timer(idx, true, cx, groups, peers);
+        }
+    }
+
     /// Ends the group's election if it has a leader now. Called after each replica event.
     pub(crate) fn end_election_if_decided(&mut self, group: &mut Group) {
         if matches!(group.election.state, ElectionState::Running | ElectionState::Transferring) && !group.is_electing()

@@ -106,17 +106,18 @@ impl Peers {
     }
 
     /// The [round trip](Link::round_trip_ns) to a group's nearest `quorum` of live voters, which includes this node.
+    /// Without one, the longest: a voter may only seem down because its heartbeats wait behind its promise.
     pub(crate) fn quorum_round_trip_ns(&self, group: &Group, quorum: usize) -> u64 {
         if self.longest_round_trip_ns == 0 {
             return 0;
         }
         let voters = group.replica.members().iter().filter_map(|member| Some(&self[self.peer_of(group, *member)?]));
-        let mut times_ns = [u64::MAX; VOTERS_MAX];
+        let mut times_ns = [self.longest_round_trip_ns; VOTERS_MAX];
         for (time_ns, peer) in times_ns.iter_mut().zip(voters.filter(|peer| peer.is_up())) {
             *time_ns = peer.link.round_trip_ns;
         }
         times_ns.sort_unstable();
-        times_ns.into_iter().take(quorum.saturating_sub(1)).rfind(|time_ns| *time_ns != u64::MAX).unwrap_or(0)
+        times_ns.into_iter().take(quorum.saturating_sub(1)).next_back().unwrap_or(0)
     }
 
     /// Whether all connected peers have outboxes for measured windows. In an election, a node of release 0.1.0 could
