@@ -38,11 +38,18 @@ fn celery_and_huey_run_each_job_once_while_the_leader_is_killed() {
         wait_for("node 1 to lead", || (1..=3).all(|group| cluster.leader(group).0 == 1).then_some(()));
         let (_worker, producer, done) =
             (python(1, worker), python(2, &format!("{name}_jobs.py")), format!("done:{name}"));
-        let count = wait_for("the first jobs", || {
-            redis::cmd("llen").arg(&done).query::<usize>(store).ok().filter(|count| *count >= JOBS / 10)
-        });
+        let mut wait_for_tenths = |tenths: usize| {
+            wait_for("more jobs", || {
+                redis::cmd("llen").arg(&done).query::<usize>(store).ok().filter(|count| *count >= JOBS / 10 * tenths)
+            })
+        };
+        let count = wait_for_tenths(1);
         drop(nodes.remove(0));
         assert!(count < JOBS);
+        // On a busy host, all jobs together take longer than one wait.
+        for tenths in 2..=10 {
+            wait_for_tenths(tenths);
+        }
         producer.finish().success();
         let mut done: Vec<usize> = redis::cmd("lrange").arg(&done).arg(0).arg(-1).query(store).unwrap();
         done.sort_unstable();
