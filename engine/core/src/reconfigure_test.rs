@@ -27,6 +27,17 @@ pub(crate) fn configuration(w: &mut World, me: u16) -> (u64, Vec<u16>) {
 }
 
 #[test]
+fn catch_up_goes_on_after_a_snapshot_that_removes_its_source() {
+    let mut w = World::new(3);
+    w.elect(1, &ALL);
+    let (replica, out) = (&mut w.node(3).replica, &mut Vec::new());
+    replica.receive(member(2), Message::Behind { chosen: Slot(20), ballot: Ballot::ZERO }, out);
+    let without_source = replica.configuration().remove(2).unwrap();
+    assert!(replica.install(Slot(10), without_source, out));
+    assert_eq!((replica.learning_source(), replica.lag(), replica.timer()), (Some(member(1)), 10, Timer::Learn));
+}
+
+#[test]
 fn a_wiped_acceptor_votes_only_under_a_new_number() {
     let mut w = World::new(3);
     w.elect(1, &ALL);

@@ -14,7 +14,7 @@ use crate::configuration::{Configuration, Electorate, Voter};
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::message::Message;
 use crate::planted::{Bug, is};
-use crate::replica::{Out, Replica, Role};
+use crate::replica::{Learning, Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
 /// A learner that lags by fewer slots counts as caught up: the pipeline alone can be this long.
@@ -135,8 +135,13 @@ impl<P: Payload> Replica<P> {
         if self.following.is_some_and(|f| !self.electorate.is_voter(f.ballot.member)) {
             self.following = None;
         }
-        if self.learning.is_some_and(|l| l.from.learner_peer().is_none() && !self.electorate.is_voter(l.from)) {
-            self.learning = None;
+        let is_removed = |from: MemberId| from.learner_peer().is_none() && !self.electorate.is_voter(from);
+        if let Some(learning) = self.learning.take_if(|learning| is_removed(learning.from))
+            && self.votes()
+            && learning.target > self.log().chosen()
+        {
+            // The remaining slots may remove this voter too, and then no leader would tell it of them again.
+            self.learning = self.electorate.next_full_voter(learning.from).map(|from| Learning { from, ..learning });
         }
         match &self.role {
             Role::Leader(leader) => {
