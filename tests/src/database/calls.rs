@@ -24,6 +24,9 @@ use crate::shards::MS;
 
 /// An idle shard checks timeouts once per tick.
 const LATE_NS_MAX: u64 = 110 * MS;
+/// A read's timeout is for new entries. `Handle::read` allows this long for existing ones, which may need a repair;
+/// `Subscription::next` returns on time, and leaves the read in flight.
+const REPAIR_NS_MAX: u64 = 10_000 * MS;
 
 #[derive(Debug)]
 enum Response {
@@ -132,7 +135,8 @@ impl Calls {
         }
         let (number, sender) = (self.next_number(), self.sender.clone());
         let timeout_ns = cluster.failover_ns() * [1, 3, 8][cluster.below(3) as usize];
-        let (deadline_ns, boot) = (cluster.now_ns + timeout_ns, cluster.boot(at.0));
+        let repair_ns = if name == "subscribe" && cluster.has_rotted(at.0) { REPAIR_NS_MAX } else { 0 };
+        let (deadline_ns, boot) = (cluster.now_ns + timeout_ns.max(repair_ns), cluster.boot(at.0));
         let (acknowledged, drops) = (self.acknowledged.len(), self.drops(id));
         tracing::debug!(ms = cluster.now_ms(), number, node = at.0 + 1, id, name);
         self.open.insert(number, Call { name, node: at.0, boot, id, deadline_ns, acknowledged, drops });

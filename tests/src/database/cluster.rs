@@ -150,6 +150,10 @@ impl Cluster {
         (self.nodes[0].config.leader_timeout_ms * MS).max(10 * self.round_trip_ns)
     }
 
+    pub(super) fn has_rotted(&self, node: usize) -> bool {
+        self.nodes[node].has_rotted
+    }
+
     pub(super) fn now_ms(&self) -> u64 {
         self.now_ns / MS
     }

@@ -136,6 +136,17 @@ fn elections_of_many_groups_end_on_a_slow_machine() {
     }
     let led = (1..=GROUPS).filter(|group| (0..3).any(|node| world.leads_in(*group, node))).count();
     assert!(led >= 1900, "{led} groups have a leader");
+
+    // The overload begins with the elections, before the measured round trip shows it.
+    let mut world = many(500).led();
+    world.run(1000);
+    world.kill(0);
+    for _ in 0..14 {
+        (0..150).for_each(|_| world.pass_tick());
+        (1..3).for_each(|to| world.feed(3 - to, to));
+    }
+    let led = (1..=500).filter(|group| (1..3).any(|node| world.leads_in(*group, node))).count();
+    assert!(led >= 450, "{led} groups have a new leader");
 }
 
 /// No group quiesces without its third voter. All do once it is back.

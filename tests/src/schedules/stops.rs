@@ -3,7 +3,7 @@
 use synod::{Outcome, ProposeError};
 
 use super::{Schedule, schedules};
-use crate::shards::{Setup, Shards, Told, answer};
+use crate::shards::{Distance, Setup, Shards, Told, answer};
 
 /// The longest that a stop may take without progress, in milliseconds.
 const STOP_MS: u64 = 3600;
@@ -112,9 +112,13 @@ fn thousands_of_groups_are_spread_over_the_nodes_that_stay() {
 /// The signals may arrive in any order, also in the middle of a transfer.
 fn nodes_that_stop_together_leave_no_outcome_unknown() {
     for delays in [[0, 0, 0], [3, 0, 0], [0, 1, 1], [0, 4, 4], [0, 7, 2], [0, 2, 7], [30, 0, 10], [0, 30, 10]] {
-        let seen = stop(&mut cluster(3, 1), &[0, 1, 2].map(|at| (at, delays[at])));
-        seen.assert_all_known();
-        assert!(seen.took_ms < 100, "{delays:?}: {} ms", seen.took_ms);
+        for distance in [None, Some(Distance::new(4, 1 << 20))] {
+            let mut world = cluster(3, 1);
+            world.distance = distance;
+            let seen = stop(&mut world, &[0, 1, 2].map(|at| (at, delays[at])));
+            seen.assert_all_known();
+            assert!(seen.took_ms < 100, "{delays:?}: {} ms", seen.took_ms);
+        }
     }
 }
 
