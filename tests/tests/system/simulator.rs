@@ -62,6 +62,14 @@ fn idle_placed_groups_cost_no_packet() {
     assert!(many.sent * 10 <= few.sent * 11 && many.written == 0, "{few:?} {many:?}");
 }
 
+/// A removed voter stopped catching up; a state machine ahead of its log could neither take a checkpoint nor migrate.
+#[test]
+fn database_seeds_that_failed_before_pass() {
+    for seed in [1_003_597, 1_004_157] {
+        assert!(synod_sim::database::run(seed).rows > 0);
+    }
+}
+
 #[test]
 fn a_partitioned_database_keeps_its_promises() {
     let runs: Vec<_> = (1..=8).map(synod_sim::database::run).collect();

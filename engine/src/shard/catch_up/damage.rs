@@ -41,10 +41,12 @@ impl CatchUp {
         self.damage.checkpoints.extend(checkpoints);
     }
 
-    /// Whether a checkpoint of slots that the replica has applied awaits its replacement.
-    pub(crate) fn has_damaged_checkpoint(&self, group: &Group) -> bool {
+    /// Whether a checkpoint of slots that the replica has applied must be replaced before the group migrates. A state
+    /// machine that is ahead of its log has its state on disk, and can take a checkpoint only after catching up.
+    pub(crate) fn awaits_checkpoint_repair(&self, group: &Group) -> bool {
         let uid = group.ids.uid;
-        self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
+        group.delivery.machine_next() <= group.apply.next_index
+            && self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
     }
 
     /// Replaces an unreadable checkpoint.

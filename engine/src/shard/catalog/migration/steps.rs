@@ -274,14 +274,16 @@ impl Shard {
     fn start_migration(&mut self, id: GroupId, created_slot: Slot, to: usize) {
         let Some(idx) = self.groups.find(id) else { return };
         let group = &self.groups[idx];
+        // A frozen group is not repaired.
+        let awaits_repair = self.storage.has_damaged_records(idx) || self.catch_up.awaits_checkpoint_repair(group);
         let may_start = group.kind == GroupKind::from_creation_slot(created_slot)
             && group.placed.is_none()
             && group.incarnation == 0
             && to < self.cx.shards
             && to != self.cx.shard
             && !group.frozen
-// A frozen group is not repaired.
-&& !self.storage.has_damaged_records(idx) && !self.catch_up.has_damaged_checkpoint(group) && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
+            && !awaits_repair
+            && self.catalog.migrations.departing.len() < MIGRATIONS_MAX
             && self.catalog.migrations.retry_ns.get(&id).is_none_or(|retry_ns| *retry_ns <= self.cx.now_ns);
         if !may_start
             || self.cx.stopping
@@ -341,7 +343,7 @@ impl Shard {
             if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
                 let group = &self.groups[idx];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
-                    _ if self.catch_up.has_damaged_checkpoint(group) => {
+                    _ if self.catch_up.awaits_checkpoint_repair(group) => {
                         self.abort_departure(id, number, "its damaged checkpoint is not replaced yet")
                     }
                     Some(kept) => {
