@@ -62,10 +62,11 @@ fn idle_placed_groups_cost_no_packet() {
     assert!(many.sent * 10 <= few.sent * 11 && many.written == 0, "{few:?} {many:?}");
 }
 
-/// A removed voter stopped catching up; a state machine ahead of its log could neither take a checkpoint nor migrate.
+/// A removed voter stopped catching up; a state machine ahead of its log could neither take a checkpoint nor migrate;
+/// a checkpoint behind a damaged record blocked a drop.
 #[test]
 fn database_seeds_that_failed_before_pass() {
-    for seed in [1_003_597, 1_004_157] {
+    for seed in [1_003_597, 1_004_157, 1_005_866] {
         assert!(synod_sim::database::run(seed).rows > 0);
     }
 }

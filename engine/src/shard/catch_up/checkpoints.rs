@@ -319,6 +319,10 @@ impl CatchUp {
                 if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(idx, cx, groups);
                 }
+                if groups[idx].checkpoints.needs_fetch {
+                    // The state machine cannot reach the planned state, and a drop would wait for the write forever.
+                    self.cancel_queued_checkpoint(idx, groups);
+                }
                 storage.expire_pins(&mut groups[idx], cx);
                 self.drop_old_checkpoints(&mut groups[idx], cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
