@@ -15,7 +15,7 @@ use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::shard::Shard;
 use crate::shard::apply::Applier;
-use crate::shard::group::GroupKind;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
 use crate::shard::peers::peer::Peer;
@@ -190,6 +190,10 @@ impl Shard {
     pub(crate) fn metrics(&self, each_group: bool) -> ShardMetrics {
         let connected =
             self.peers.iter().filter(|peer| peer.is_up() && self.peers.peers_on(peer.node).all(Peer::is_up));
+        // A dropped group's replica stays while its state machine is in use, and calls for its id wait until then.
+        let blocks_successor = |group: &Group| {
+            group.dropping && self.groups.current_uid(group.ids.id, &self.cx).is_some_and(|uid| uid != group.ids.uid)
+        };
         let mut metrics = ShardMetrics {
             shard: self.cx.shard,
             phases: self.cx.phases.clone(),
@@ -211,7 +215,7 @@ impl Shard {
             groups_at_risk: 0,
             first_risk: None,
             missing_states: Vec::new(),
-            directory_catching_up: false,
+            directory_catching_up: self.groups.user_groups().any(blocks_successor),
             checkpoint_age: Duration::ZERO,
             round_trips: connected
                 .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
