@@ -101,7 +101,10 @@ impl Shard {
         let index = group.delivery.machine_next();
         match storage.repair_of_entry(idx, index, group).filter(|_| index < group.apply.next_index) {
             Some(RepairState::Pending) => {}
-            Some(state @ RepairState::Failed) if other_voters(group, cx).is_empty() => {
+            // A dropped group has no voters either, but nobody needs its entries.
+            Some(state @ RepairState::Failed)
+                if other_voters(group, cx).is_empty() && !group.replica.configuration().is_end() =>
+            {
                 let error = state.read_error(group, index).expect("a failed repair is an error");
                 cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));
             }
