@@ -18,6 +18,7 @@ mod smooth;
 #[cfg(all(feature = "uring", target_os = "linux"))]
 mod uring;
 mod writing;
+mod zeros;
 
 pub use blocking::BlockingDisk;
 pub use files::{FileSource, flush_tail, is_in_memory};

@@ -27,12 +27,12 @@ pub enum DiskOp {
         /// synchronously on the caller's thread, which saves the wake-ups of an asynchronous completion.
         alone: bool,
     },
-    /// Preallocate a future segment: full size, all blocks written, file and directory entry durable.
+    /// Preallocate a future segment: full size, all blocks allocated, file and directory entry durable.
     #[doc(alias = "Preallocate")]
     Prepare {
         /// The number of the future segment.
         generation: u64,
-        /// Rename the file of this released or unused segment, instead of writing zeros to a new one.
+        /// Rename the file of this released or unused segment, instead of creating one.
         recycle: Option<u64>,
     },
     /// Read records and verify their checksums.

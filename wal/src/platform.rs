@@ -19,4 +19,6 @@ pub(crate) struct FileSystem {
     pub(crate) copies_on_write: bool,
     /// [`disable_copy_on_write`] may be supported.
     pub(crate) has_nocow: bool,
+    /// The first write to a block from [`reserve`] succeeds even on a full disk.
+    pub(crate) keeps_reservations: bool,
 }

@@ -50,7 +50,7 @@ impl BlockingDisk {
 
 impl Disk for BlockingDisk {
     fn submit(&mut self, op: DiskOp) {
-        self.helper.track_segment_end(&op);
+        self.helper.observe(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, .. } => {
                 let result = self

@@ -195,6 +195,12 @@ impl SegmentFiles {
         if free < self.segment_bytes.saturating_mul(UNRESERVED_SEGMENTS) { Err(Errno::NOSPC.into()) } else { Ok(()) }
     }
 
+    /// Reserves the blocks of a new segment. Returns whether they can be written on a full disk without further steps.
+    pub(crate) fn reserve(&self, file: &File) -> io::Result<bool> {
+        platform::reserve(file, self.segment_bytes)?;
+        Ok(self.kind.keeps_reservations && file.metadata()?.len() == self.segment_bytes)
+    }
+
     /// Creates the file of a new segment.
     pub(crate) fn create(&self, unfinished: &Path) -> io::Result<File> {
         let file = self.writer(unfinished, true)?;

@@ -25,6 +25,7 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 use memmap2::MmapMut;
 
+use crate::disk::zeros::FrameSizes;
 use crate::{
     disk::{
         files::{SegmentFiles, sync_directory},
@@ -65,6 +66,7 @@ pub(crate) struct FileThread {
     previous_end: Option<End>,
     completions_due: usize,
     stop: Arc<AtomicBool>,
+    frame_sizes: FrameSizes,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -93,7 +95,9 @@ impl FileThread {
         let (jobs, jobs_out) = bounded(JOBS_MAX);
         let (done_in, done) = bounded(JOBS_MAX);
         let stop = Arc::new(AtomicBool::new(false));
+        let frame_sizes = FrameSizes::default();
         let worker = Worker {
+            frame_sizes: frame_sizes.clone(),
             files,
             stop: Arc::clone(&stop),
             jobs: jobs_out,
@@ -114,6 +118,7 @@ impl FileThread {
             backlog: VecDeque::new(),
             previous_end: None,
             completions_due: 0,
+            frame_sizes,
             stop,
             thread: Some(thread),
         })
@@ -127,13 +132,15 @@ impl FileThread {
         self.flush_backlog();
     }
 
-    /// Shortens a segment when the first frame is written to its successor, whose header then durably records the end.
-    pub(crate) fn track_segment_end(&mut self, op: &DiskOp) {
+    /// Notes the size of each frame. Shortens a segment when the first frame is written to its successor, whose header
+    /// then durably records the end.
+    pub(crate) fn observe(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Write { data: WriteData::Page(page), .. } => {
                 self.previous_end = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
             }
-            DiskOp::Write { data: WriteData::Frame(_), .. } => {
+            DiskOp::Write { data: WriteData::Frame(frame), .. } => {
+                self.frame_sizes.record(frame.sealed_bytes().len());
                 if let Some(End { generation, offset, .. }) = self.previous_end.take() {
                     self.submit(Job::Shorten { generation, bytes: offset });
                 }
@@ -195,6 +202,7 @@ impl Drop for FileThread {
 struct Worker {
     files: SegmentFiles,
     stop: Arc<AtomicBool>,
+    frame_sizes: FrameSizes,
     jobs: Receiver<Job>,
     /// Jobs that were postponed so that reads could run while a file was zero-filled.
     deferred: VecDeque<Job>,
@@ -319,20 +327,18 @@ impl Worker {
         Ok(true)
     }
 
-    /// Creates a file whose blocks are all written, so that later writes change no metadata.
+    /// Creates a file whose blocks are all allocated, and [written](super::zeros) if that pays.
     fn create(&mut self, generation: u64) -> io::Result<()> {
         let target = self.files.path(generation);
         ensure_absent(&target)?;
         let unfinished = self.files.unfinished_path(generation);
-        self.write_zeros(&unfinished)?;
+        self.allocate(&unfinished)?;
         std::fs::rename(&unfinished, &target)
     }
 
-    fn write_zeros(&mut self, unfinished: &Path) -> io::Result<()> {
+    fn allocate(&mut self, unfinished: &Path) -> io::Result<()> {
         let file = self.files.create(unfinished)?;
-        // Reserving detects a full disk early. It is not enough by itself: the first write to a reserved block changes
-        // metadata.
-        platform::reserve(&file, self.files.segment_bytes)?;
+        let is_reserved = self.files.reserve(&file)?;
         let mut memory = map_huge_page()?;
         let zeros = &mut huge_page(&mut memory)[..PIECE_BYTES];
         // Touch the memory: untouched pages all map to the same zero page.
@@ -340,7 +346,7 @@ impl Worker {
         let (mut offset, mut read) = (0, 0);
         // No pauses between writes: each would still delay the WAL syncs behind it, and more syncs would be affected
         // (measured: p90 rose by half).
-        while offset < self.files.segment_bytes {
+        while offset < self.files.segment_bytes && (!is_reserved || self.frame_sizes.need_zeros()) {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "the node is stopping"));
             }
@@ -460,7 +466,9 @@ mod tests {
         let config = DiskConfig { directory: directory.into(), segment_bytes: 4 << 20, sync: SyncMode::Durable };
         let (jobs_in, jobs) = bounded(JOBS_MAX);
         let (done, answers) = bounded(JOBS_MAX);
+        let frame_sizes = FrameSizes::default();
         let worker = Worker {
+            frame_sizes: frame_sizes.clone(),
             files: SegmentFiles::open(&config).unwrap(),
             stop: Arc::default(),
             jobs,

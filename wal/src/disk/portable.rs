@@ -97,7 +97,7 @@ impl PortableDisk {
 
 impl Disk for PortableDisk {
     fn submit(&mut self, op: DiskOp) {
-        self.helper.track_segment_end(&op);
+        self.helper.observe(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, alone } => {
                 self.write(Write { ticket, generation, data }, offset, alone);

@@ -283,7 +283,7 @@ impl UringDisk {
 
 impl Disk for UringDisk {
     fn submit(&mut self, op: DiskOp) {
-        self.helper.track_segment_end(&op);
+        self.helper.observe(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, alone }
                 if self.blocks(alone && self.pending.is_empty()) =>

@@ -35,6 +35,7 @@ pub(crate) fn file_system(path: &Path) -> io::Result<FileSystem> {
         syncs_writes: matches!(kind, EXT_MAGIC | XFS_MAGIC | BTRFS_MAGIC),
         copies_on_write: matches!(kind, BTRFS_MAGIC | ZFS_MAGIC | BCACHEFS_MAGIC),
         has_nocow: kind == BTRFS_MAGIC,
+        keeps_reservations: matches!(kind, EXT_MAGIC | XFS_MAGIC | TMPFS_MAGIC),
     })
 }
 
