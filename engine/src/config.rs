@@ -45,6 +45,13 @@ pub struct Config {
     pub node: NodeId,
     /// This node's data directory.
     pub dir: PathBuf,
+    /// Existing directories on other disks for the WALs: shard `s` uses the one at position `s` modulo their number. By
+    /// default the WALs are in `dir`. After a change, the node moves the files at startup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wal_dirs: Vec<PathBuf>,
+    /// Like `wal_dirs`, for the checkpoints of all shards. By default a shard's checkpoints are with its WAL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_dir: Option<PathBuf>,
     /// The number of static groups. They are numbered from 1, and the initial members vote in each. Must be the same on
     /// all nodes, and cannot change once the data directory is initialized. To add dynamic groups at run time, use
     /// [`Handle::create_group`](crate::Handle::create_group).
@@ -73,6 +80,10 @@ pub struct Config {
     /// When a vote counts as durable.
     #[serde(default)]
     pub sync: Sync,
+    /// Compress the batches that this node proposes as a leader with LZ4, once all its peers can read them. They stay
+    /// compressed in all WALs and between nodes. A node that has stored one cannot be rolled back to release 0.1.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compression: bool,
     /// The I/O driver for sockets and WALs.
     #[serde(default, skip_serializing_if = "IoDriver::is_auto")]
     pub io: IoDriver,
@@ -109,6 +120,10 @@ pub struct Config {
     /// Size of each shard's cache of recent batches, in MiB.
     #[serde(default = "defaults::cache_mib")]
     pub cache_mib: usize,
+    /// Memory per shard, in MiB, for entries between their proposal and their state machine: queues and replication
+    /// windows. At least 72. It is used only under backlog, and a lower value brings backpressure sooner.
+    #[serde(default = "defaults::buffer_mib", skip_serializing_if = "defaults::is_buffer_mib")]
+    pub buffer_mib: usize,
     /// Memory per shard, in MiB, for the WAL index, which takes 40 bytes per slot. Above this, unneeded entries are
     /// trimmed even before `retain_mib` is reached; at twice this, new proposals are rejected as overloaded.
     #[serde(default = "defaults::index_mib")]
@@ -214,6 +229,10 @@ impl Config {
             cluster: format!("{cluster:032x}"),
             node,
             dir: dir.into(),
+            wal_dirs: Vec::new(),
+            checkpoint_dir: None,
+            compression: false,
+            buffer_mib: defaults::buffer_mib(),
             groups: defaults::groups(),
             shards: defaults::shards(),
             first_shards: None,
@@ -267,14 +286,27 @@ impl Config {
     /// If the file is unreadable, cannot be parsed, or has invalid values.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut config: Self = typed_file::read(path)?;
-        if config.dir.is_relative()
-            && let Some(parent) = path.parent()
-        {
-            config.dir = parent.join(&config.dir);
+        for dir in [&mut config.dir].into_iter().chain(&mut config.wal_dirs).chain(&mut config.checkpoint_dir) {
+            *dir = path.with_file_name("").join(&*dir);
         }
         config.tls.iter_mut().for_each(|tls| tls.beside(path));
         config.validate()?;
         Ok(config)
+    }
+
+    /// The element of `wal_dirs` for a shard.
+    pub(crate) fn wal_dir(&self, shard: usize) -> Option<&Path> {
+        Some(&self.wal_dirs[shard.checked_rem(self.wal_dirs.len())?])
+    }
+
+    /// A directory on the file system of a shard's WAL.
+    pub(crate) fn wal_disk(&self, shard: usize) -> &Path {
+        self.wal_dir(shard).unwrap_or(&self.dir)
+    }
+
+    /// Scales a limit, which is stated for the default `buffer_mib`.
+    pub(crate) fn buffer_share(&self, bytes: usize) -> usize {
+        (bytes as u64 * self.buffer_mib as u64 / defaults::buffer_mib() as u64) as usize
     }
 
     pub(crate) fn is_witness(&self, node: NodeId) -> bool {

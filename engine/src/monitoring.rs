@@ -55,7 +55,7 @@ pub struct Metrics {
     pub stuck_shards: Vec<usize>,
     /// The other nodes.
     pub peers: Vec<PeerMetrics>,
-    /// The free and total bytes of the data directory's file system.
+    /// The free and total bytes of the fullest file system among `dir`, `wal_dirs` and `checkpoint_dir`.
     pub disk: Option<(u64, u64)>,
     /// The node's certificate, if it uses TLS.
     pub certificate: Option<CertificateMetrics>,
@@ -129,6 +129,8 @@ pub struct ShardMetrics {
     pub checkpoint_age: Duration,
     /// The latest heartbeat round-trip time to each connected peer.
     pub round_trips: BTreeMap<NodeId, Duration>,
+    /// For each connection, its node and its bytes per round trip; 0 unless the link is long and saturated.
+    pub(crate) saturated_links: Vec<(NodeId, usize)>,
     pub(crate) damage: damage::Damage,
 }
 
@@ -211,6 +213,8 @@ pub struct PeerMetrics {
     pub address: String,
     /// The latest heartbeat round-trip time of the slowest shard, or why some shard cannot reach the peer.
     pub round_trip: Result<Duration, String>,
+    /// Whether the kernel's limit on a socket's send buffer limits the throughput to the peer.
+    pub(crate) is_socket_limited: bool,
 }
 
 /// The certificate in use.

@@ -306,12 +306,13 @@ impl Node {
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
         config.io = config.io.resolve(config.shards)?;
         // Lock the data directory before binding, so that a second process with the same config fails on the lock.
-        let (directory, lock) = DataDir::open(
+        let (directory, mut lock) = DataDir::open(
             &config.dir,
             cluster,
             config.node,
             (config.groups, config.phase_2, config.is_witness(config.node)),
         )?;
+        lock.claim_disks(&config, &directory)?;
         repair::warn_of_repairs(directory.path());
         let first = directory.first();
         if let Some(said) = config.first_shards.filter(|said| *said != first.len()) {
@@ -409,6 +410,8 @@ impl Node {
         node.watch_certificates();
         node.start_registrar(registrar_queue);
         node.start_shards(mailboxes, &options, &large, listener.local_addr())?;
+        // The shards may have created or moved their directories.
+        node.lock.as_mut().expect("the node has not stopped").claim_disks(&shared.config, &shared.directory)?;
         node.watch =
             Some(data_dir_watch::start(shared.directory.watched(), node.senders.clone(), options.on_fatal.clone()));
         let handle = node.handle();

@@ -39,7 +39,7 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
-use synod_core::{Action, Message, Record, Replica, Vote};
+use synod_core::{Action, Body, Message, Record, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
@@ -56,6 +56,7 @@ use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
+use crate::state::sessions::command::is_command;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
@@ -214,7 +215,6 @@ impl Shard {
         // Respond, unless the shard has failed. Producers and submitters may propose again at once.
         self.cx.check_failure()?;
         self.deliver_completions();
-        self.writes.refill().expire(self.cx.now_ns);
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
         self.serve_index_reads();
@@ -277,6 +277,7 @@ impl Shard {
         }
         self.storage.replenish_spares(&self.cx, &self.peers);
         self.peers.adapt_to_links(!self.storage.is_memory_low(), &mut self.cx);
+        self.writes.adapt_sharing(&self.peers, self.cx.now_ns);
 
         // Detect failures, elect leaders, and maintain leadership.
         self.check_peer_timeouts();
@@ -381,8 +382,13 @@ impl Shard {
         let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {
             Action::Persist { seq, chosen, record } => {
-                if let Record::Accept { .. } = record {
+                if let Record::Accept { value, .. } = &record {
                     catch_up.record_live_traffic(cx);
+                    if let Body::Batch(batch) = &value.body
+                        && !is_command(batch.header().client)
+                    {
+                        writes.sharing().on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
+                    }
                 }
                 if let Some(spare) = storage.persist(idx, (seq, chosen), &record, received, cx, groups) {
                     writes.recycle(spare);
@@ -610,6 +616,7 @@ impl Shard {
     fn on_durable(&mut self, through: u64) {
         while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.pop_durable(through) {
             self.catalog.on_durable(id);
+            self.writes.pacing().on_frame_durable(self.cx.now_ns);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);

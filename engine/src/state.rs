@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod catalog;
 pub(crate) mod compact;
 pub(crate) mod compacted;
+pub(crate) mod compression;
 pub(crate) mod configuration;
 pub(crate) mod formats;
 pub(crate) mod group_idx;

@@ -31,7 +31,11 @@ struct Cluster {
 impl Cluster {
     /// Stopped nodes with these shard counts.
     fn new(counts: &[usize]) -> Self {
-        let setup = Setup { segment_bytes: 64 << 10, machines: Some(Kind::InMemory), ..Setup::default() };
+        Self::with_machines(counts, Kind::InMemory)
+    }
+
+    fn with_machines(counts: &[usize], kind: Kind) -> Self {
+        let setup = Setup { segment_bytes: 64 << 10, machines: Some(kind), ..Setup::default() };
         let mut world = Shards::sharded(setup, SHARDS, counts).configured(|config| {
             (config.groups, config.preferred_leader) = (4, None);
             (config.checkpoint_entries, config.hold_entries, config.retain_mib) = (5, 3, 0);
@@ -338,6 +342,32 @@ fn a_group_moves_although_its_checkpoint_has_rotted() {
     cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
 }
 
+/// Node 1's state machine has entries that its WAL loses, so it can replace its damaged checkpoint only after catching
+/// up. By then those entries are on the other shard.
+fn a_machine_ahead_of_its_log_moves_without_its_rotted_checkpoint() {
+    let mut cluster = Cluster::with_machines(&[SHARDS; 3], Kind::OnDisk);
+    (0..3).for_each(|node| cluster.start(node));
+    for entries in [6, 14] {
+        cluster.run_until("nothing is committed", |cluster| {
+            cluster.propose(2);
+            cluster.acknowledged(2) == entries
+        });
+        cluster.world.run(200);
+        cluster.world.nodes[0].stalled = true;
+    }
+    (0..SHARDS).for_each(|at| cluster.world.kill(at));
+    // The state machine is opened with all its entries.
+    cluster.world.sync_machine(GROUP, 0);
+    cluster.world.rot_checkpoints(0);
+    cluster.run_until("the others do not migrate", |cluster| {
+        (1..3).for_each(|node| drop(cluster.migrate(node, 1)));
+        (1..3).all(|node| cluster.shard_of(node, GROUP) == 1)
+    });
+    cluster.start(0);
+    assert!(cluster.host(0, GROUP).info(GROUP).unwrap().next_index < cluster.world.machine_state(GROUP, 0).0);
+    cluster.run_until("node 1 does not migrate", |cluster| cluster.shard_of(0, GROUP) == 1);
+}
+
 /// Node 1 restarts with a damaged record. By then the good copies are on the other shard.
 fn a_group_moves_although_a_record_has_rotted() {
     let mut cluster = led();
@@ -401,5 +431,6 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_voter_that_moves_stays_bound shows MovedVotersAreFree,
     a_group_that_stays_after_all_follows_nobody_who_is_gone,
     a_group_moves_although_its_checkpoint_has_rotted shows DamagedCheckpointsStay,
+    a_machine_ahead_of_its_log_moves_without_its_rotted_checkpoint shows MachinesAheadAwaitCheckpoints,
     a_group_moves_although_a_record_has_rotted shows RepairsStayOnTheirShard,
 };

@@ -7,6 +7,7 @@ use synod_core::planted::Bug;
 
 mod ballots;
 mod checkpoints;
+mod compression;
 mod damage;
 pub(crate) mod embedding;
 mod epochs;
@@ -18,6 +19,7 @@ mod lane;
 mod links;
 mod load;
 mod long_links;
+mod neighbours;
 mod on_demand;
 mod request_ids;
 mod slow_disks;
@@ -67,6 +69,8 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
+            compression::SCHEDULES,
+            neighbours::SCHEDULES,
             damage::SCHEDULES,
             embedding::SCHEDULES,
             incarnations::SCHEDULES,

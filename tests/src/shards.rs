@@ -791,6 +791,11 @@ impl Shards {
         self.nodes[at].held[&group].lock().unwrap().last()
     }
 
+    /// Makes all entries of a node's state machine durable.
+    pub fn sync_machine(&self, group: GroupId, at: usize) {
+        self.nodes[at].held[&group].lock().unwrap().sync();
+    }
+
     /// Asserts that these nodes have applied the same log in group 1.
     ///
     /// # Panics

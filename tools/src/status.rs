@@ -74,7 +74,7 @@ pub(crate) struct Args {
     /// First wait, for up to this many seconds, until any one node can be stopped safely
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
-    /// Show one line per node instead: release, certificate expiry, status page and I/O mode
+    /// Show one line per node instead: release, certificate expiry, status page, I/O mode and round trips
     #[arg(long)]
     nodes: bool,
     /// Show each node's groups instead, after the under-replicated and the moving groups
@@ -101,6 +101,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             json::render(client.cluster(), &report)
         } else {
             report.problems.iter().for_each(complain);
+            report.socket_limits().for_each(complain);
             report.note().filter(|_| args.wait.is_some()).into_iter().for_each(complain);
             if args.placement {
                 placement::table(&cluster, &report.survey)

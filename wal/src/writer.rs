@@ -53,8 +53,6 @@ pub struct WriterConfig {
     pub shard: u32,
     /// The random id (incarnation) of the data directory.
     pub incarnation: u128,
-    /// A second frame may start while one is in flight if at least this many bytes are pending.
-    pub second_frame_bytes_min: usize,
     /// The soft limit on the WAL's disk usage: see [`Writer::bytes_over_limit`].
     pub bytes_max: u64,
 }
@@ -62,14 +60,7 @@ pub struct WriterConfig {
 impl WriterConfig {
     /// The defaults for a shard of a data directory.
     pub fn new(shard: u32, incarnation: u128) -> Self {
-        Self {
-            segment_bytes: SEGMENT_BYTES,
-            spare_segments: 2,
-            shard,
-            incarnation,
-            second_frame_bytes_min: 64 << 10,
-            bytes_max: 64 * SEGMENT_BYTES,
-        }
+        Self { segment_bytes: SEGMENT_BYTES, spare_segments: 2, shard, incarnation, bytes_max: 64 * SEGMENT_BYTES }
     }
 }
 
@@ -219,15 +210,9 @@ impl Writer {
         self.keep_spares(self.config.spare_segments, ops);
     }
 
-    /// Whether [`append`](Self::append) may be called now, with `pending_bytes` waiting.
-    pub fn may_start_frame(&self, pending_bytes: usize) -> bool {
-        self.poison.is_none()
-            && self.state == State::Open
-            && match self.in_flight.len() {
-                0 => true,
-                1 => self.config.second_frame_bytes_min <= pending_bytes,
-                _ => false,
-            }
+    /// Whether [`append`](Self::append) may be called now.
+    pub fn may_start_frame(&self) -> bool {
+        self.poison.is_none() && self.state == State::Open && self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
     }
 
     /// Whether the WAL has room for deferrable writes. False near the end of the open segment while a preallocation is

@@ -271,6 +271,26 @@ RepairsStayOnTheirShard,
     SlotsAreNotSpread,
     /// A catch-up response from the WAL does not continue with the values in memory.
     CatchUpEndsAtTheCache,
+    /// A node is ready although a dropped group's state machine blocks the next group with its id.
+    BlockedSuccessorsAreReady,
+    /// A damaged entry of a dropped group stops its node.
+    DroppedDamageIsFatal,
+    /// A checkpoint stays planned although the state machine cannot reach its state.
+    UnreachableCheckpointsStay,
+    /// A group waits for a new checkpoint before it migrates, although its state machine is ahead of its log.
+    MachinesAheadAwaitCheckpoints,
+    /// On a slow disk, a small WAL frame always waits for the one in flight.
+    SmallFramesNeverOverlap,
+    /// Bulk groups fill the outboxes, sockets and WALs although a light group is active.
+    BulkFillsTheQueues,
+    /// Bulk groups get equal numbers of slots, whatever their size.
+    GroupsShareBySlots,
+    /// A few groups may take all of a shard's queue memory.
+    QueuesAreFirstComeFirstServed,
+    /// A leader compresses batches without knowing that its peers can read them.
+    CompressionStartsEarly,
+    /// A read from the WAL is limited only by its compressed size.
+    ReadsCountCompressedBytes,
     /// Each WAL segment begins with the state summaries of all groups, however large they are.
     SummariesFillTheLog,
     /// A follower with a full disk keeps accepting values, and uses up the WAL's reserved space.

@@ -12,6 +12,8 @@
 mod admin;
 mod statistics;
 
+use std::time::Duration;
+
 use super::protocol::SHARDS;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId, Overload};
@@ -380,10 +382,24 @@ pub struct NodeHealth {
     pub ready: Option<bool>,
     /// Whether `/readyz?read` returns 200.
     pub ready_for_reads: Option<bool>,
-    /// The free space on the data directory's file system.
+    /// The free space on the node's fullest file system.
     pub disk_free_bytes: Option<u64>,
     /// Problems with the node's certificates and shards, with remedies.
     pub problems: Vec<String>,
+    /// The links to the connected peers. Release 0.1.0 reports none.
+    pub links: Vec<LinkHealth>,
+}
+
+/// A node's link to a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct LinkHealth {
+    /// The peer.
+    pub node: NodeId,
+    /// The latest heartbeat's round trip, on the slowest shard.
+    pub round_trip: Duration,
+    /// Whether the kernel's limit on a socket's send buffer limits the throughput to the peer.
+    pub is_socket_limited: bool,
 }
 
 /// A node's response to a [`LogRequest`].
@@ -468,7 +484,12 @@ impl LogReply {
                 let [ready, reads] = [health.ready, health.ready_for_reads].map(|is| optional(is.map(u64::from)));
                 let not_after = health.certificate_not_after.unwrap_or(0);
                 let portable = u64::from(health.io == IoDriver::Portable);
-                put_list(&mut out, &[not_after, ready, reads, optional(health.disk_free_bytes), portable]);
+                let mut numbers = vec![not_after, ready, reads, optional(health.disk_free_bytes), portable];
+                numbers.extend((!health.links.is_empty()).then_some(health.links.len() as u64));
+                for link in &health.links {
+                    numbers.extend([link.node, link.round_trip.as_micros() as u64, link.is_socket_limited.into()]);
+                }
+                put_list(&mut out, &numbers);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
                 put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
@@ -505,8 +526,16 @@ impl LogReply {
                 })?,
             },
             REPLY_HEALTH => {
-                let [not_after, ready, ready_for_reads, disk_free, portable] = take_list(&mut rest)?;
+                let numbers = take_all(&mut { rest }, take)?;
+                let fixed @ [not_after, ready, ready_for_reads, disk_free, portable, links] = take_list(&mut rest)?;
+                let links = numbers.get(fixed.len()..).unwrap_or_default().as_chunks().0.get(..links as usize)?;
+                let link = |&[node, us, limited]: &[u64; 3]| LinkHealth {
+                    node,
+                    round_trip: Duration::from_micros(us),
+                    is_socket_limited: limited > 0,
+                };
                 let health = NodeHealth {
+                    links: links.iter().map(link).collect(),
                     certificate_not_after: (not_after > 0).then_some(not_after),
                     ready: optional_flag(ready),
                     ready_for_reads: optional_flag(ready_for_reads),
@@ -663,6 +692,11 @@ mod tests {
                     ready_for_reads: Some(true),
                     disk_free_bytes: Some(0),
                     problems: vec!["one".into()],
+                    links: vec![LinkHealth {
+                        node: 2,
+                        round_trip: Duration::from_micros(80_100),
+                        is_socket_limited: true,
+                    }],
                 },
             },
         ]

@@ -7,10 +7,10 @@
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RecordHeader, body_crc};
 
-use crate::api::batch::Batch;
 use crate::api::keep::Keep;
 use crate::codec::checkpoints::{self, CheckpointMessage};
 use crate::state::apply::ApplyState;
+use crate::state::compression;
 use crate::state::configuration;
 use crate::state::large::PartOf;
 use crate::state::payload::{
@@ -382,8 +382,8 @@ pub(crate) fn decode_record(
             && payload.header().part.is_none()
             && !value.is_stub()
         {
-            let batch = Batch::decode(&buffer[body.clone()]).map_err(|_| Malformed("the batch"))?;
-            if batch.len() != payload.header().entries as usize {
+            let entries = compression::count_entries(&buffer[body.clone()]).map_err(|_| Malformed("the batch"))?;
+            if entries != payload.header().entries as usize {
                 return Err(Malformed("the number of entries"));
             }
         }
@@ -560,7 +560,7 @@ mod tests {
         let (bytes, crc) = (5, body_crc(&[b"hello"]));
         let header = BatchHeader { entries: 1, bytes, crc, client: 9, sequence: 4, part: Some(part) };
         let entry = std::rc::Rc::new(b"say hello".to_vec());
-        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, PayloadLocation::Part(entry, 4..9))) }
+        Value { origin: ballot(2), body: Body::Batch(Payload::new(header, PayloadLocation::Shared(entry, 4..9))) }
     }
 
     #[test]

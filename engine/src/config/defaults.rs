@@ -1,5 +1,7 @@
 //! Default values of the keys in `node.toml`.
 
+use crate::api::limits::{APPLY_QUEUES_BYTES_MAX, REPLACED_BYTES_MAX, SHARD_QUEUE_BYTES_MAX, UNAPPLIED_BYTES_MAX};
+
 pub(super) fn capacity() -> u16 {
     100
 }
@@ -75,4 +77,13 @@ pub(super) fn scrub_mib_per_second() -> u64 {
 }
 pub(super) fn is_scrub_mib_per_second(mib: &u64) -> bool {
     *mib == scrub_mib_per_second()
+}
+
+/// Proposals and submissions have a queue each.
+pub(super) fn buffer_mib() -> usize {
+    (2 * SHARD_QUEUE_BYTES_MAX + UNAPPLIED_BYTES_MAX + REPLACED_BYTES_MAX + APPLY_QUEUES_BYTES_MAX) >> 20
+}
+
+pub(super) fn is_buffer_mib(mib: &usize) -> bool {
+    *mib == buffer_mib()
 }

@@ -12,7 +12,7 @@ use super::{ClusterConfig, Config, ConfigError, Member, MetricsConfig, TlsConfig
 use crate::api::outcome::NodeId;
 
 const PREFIX: &str = "SYNOD_";
-const PATH_KEYS: [&str; 5] = ["dir", "certificate", "key", "ca", "revoked"];
+const PATH_KEYS: [&str; 7] = ["dir", "wal_dirs", "checkpoint_dir", "certificate", "key", "ca", "revoked"];
 
 impl Config {
     /// Reads and validates a config from environment variables, merged with an optional file.
@@ -105,8 +105,8 @@ impl Settings {
                     suggestion(&key, |meant| format!("`{meant}`"))
                 )));
             }
-            if let Some(path) = value.as_str().filter(|_| PATH_KEYS.contains(&leaf(&key))) {
-                value = file.with_file_name("").join(path).display().to_string().into();
+            if PATH_KEYS.contains(&leaf(&key)) {
+                resolve_paths(&mut value, file);
             }
             let value = typed(leaf(&key), value).and_then(|value| alone(&key, &value).map(|_| value));
             self.0.insert(key.clone(), value.map_err(|why| invalid(format!("`{key}`: {why}")))?);
@@ -149,6 +149,15 @@ impl Settings {
             return Err(ConfigError::Invalid(format!("set {}: see `synod help start`", missing.join(", "))));
         }
         assemble(self.0).map_err(ConfigError::Invalid)
+    }
+}
+
+/// Makes a path, or a list of paths, relative to the directory of `file`.
+fn resolve_paths(value: &mut Value, file: &Path) {
+    match value {
+        Value::String(path) => *path = file.with_file_name("").join(&*path).display().to_string(),
+        Value::Array(paths) => paths.iter_mut().for_each(|path| resolve_paths(path, file)),
+        _ => {}
     }
 }
 
@@ -195,6 +204,7 @@ fn parse(key: &str, text: &str) -> Result<Value, String> {
     let value = match key {
         "members" => Value::Array(pairs("1=HOST:PORT")?.into_iter().map(member).collect()),
         "witnesses" => Value::Array(items().map(Value::from).collect()),
+        "wal_dirs" => Value::Array(text.split(',').map(|path| path.trim().into()).collect()),
         "names" => BTreeMap::from_iter(pairs("NAME=node/1")?).into(),
         _ => text.into(),
     };

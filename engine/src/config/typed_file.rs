@@ -11,7 +11,8 @@ use toml::de::{DeTable, DeValue};
 use crate::config::ConfigError;
 
 /// Keys whose values are text, even if they look like numbers.
-pub(super) const TEXT_KEYS: [&str; 8] = ["cluster", "dir", "zone", "certificate", "key", "ca", "revoked", "names"];
+pub(super) const TEXT_KEYS: [&str; 10] =
+    ["cluster", "dir", "wal_dirs", "checkpoint_dir", "zone", "certificate", "key", "ca", "revoked", "names"];
 
 /// Reads a file, tolerating typographic quotes, quoted numbers, and durations and sizes with units. Errors include the
 /// line and, if possible, a suggested fix.

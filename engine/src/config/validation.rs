@@ -70,6 +70,14 @@ impl Config {
             "`first_shards` must be between 1 and 1024",
         )?;
         check(self.cache_mib >= 1 && self.cache_mib <= 1 << 20, "`cache_mib` must be between 1 and 1048576")?;
+        check(
+            (72..=1 << 16).contains(&self.buffer_mib),
+            "`buffer_mib` must be between 72 and 65536: with less, one group's window of 1 MiB entries does not fit",
+        )?;
+        check(
+            self.wal_dirs.iter().chain(&self.checkpoint_dir).all(|dir| !dir.as_os_str().is_empty()),
+            "`wal_dirs` or `checkpoint_dir` has an empty path",
+        )?;
         check((4..=1024).contains(&self.segment_mib), "`segment_mib` must be between 4 and 1024")?;
         check(self.index_mib >= 1 && self.index_mib <= 1 << 20, "`index_mib` must be between 1 and 1048576")?;
         check(self.retain_mib >= self.segment_mib, "`retain_mib` must be at least `segment_mib`")?;

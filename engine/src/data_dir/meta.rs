@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 
 use synod_core::{ReplicaId, Slot};
 use synod_transport::hello::ReplicaRule;
@@ -31,6 +32,7 @@ use crate::api::formats::Format;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::error::{DirectoryError, io_error};
 use crate::data_dir::peers;
 use crate::data_dir::sealed::{self, Broken};
@@ -392,6 +394,19 @@ fn random_replica_id(witness: bool) -> u128 {
 #[derive(Debug)]
 pub(crate) struct DataDirLock {
     _file: File,
+    /// The locks of the node's directories on other disks.
+    disks: Vec<File>,
+}
+
+impl DataDirLock {
+    /// Checks that the node's directories on other disks are there, and extends the lock to them.
+    pub(crate) fn claim_disks(&mut self, config: &Config, directory: &DataDir) -> Result<(), DirectoryError> {
+        self.disks.clear();
+        for shard in 0..directory.shards() {
+            self.disks.extend(disks::claim(config, shard, &log_dir(&directory.logs(), shard))?);
+        }
+        Ok(())
+    }
 }
 
 /// A data directory opened by this process.
@@ -525,7 +540,8 @@ impl DataDir {
     pub(crate) fn watched(&self) -> Vec<PathBuf> {
         let logs = self.logs();
         let shards = (0..self.shards()).map(|shard| log_dir(&logs, shard));
-        std::iter::once(self.path.join(LOCK)).chain(shards).collect()
+        let checkpoints = shards.clone().map(|log| log.join("checkpoints")).filter(|path| path.is_symlink());
+        std::iter::once(self.path.join(LOCK)).chain(shards).chain(checkpoints).collect()
     }
 
     pub(crate) fn log_id(&self, shard: usize) -> u128 {
@@ -606,16 +622,22 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
     whole.contains(&name) || ["aquota.", "..", ".nfs"].iter().any(|begin| name.starts_with(begin))
 }
 
-/// Locks the data directory, with retries: a process that was just killed holds the lock until its last write ends.
 fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DirectoryError> {
+    wait_for_lock(&file).map_err(|_| DirectoryError::InUse(path.to_owned()))?;
+    Ok(DataDirLock { _file: file, disks: Vec::new() })
+}
+
+/// Locks a file, with retries: a process that was just killed holds the lock until its last write ends.
+pub(super) fn wait_for_lock(file: &File) -> Result<(), Errno> {
     let end = Instant::now() + LOCK_TIMEOUT;
-    while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if end <= Instant::now() {
-            return Err(DirectoryError::InUse(path.to_owned()));
+    loop {
+        match flock(file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK | Errno::INTR) if Instant::now() < end => {
+                std::thread::sleep(Duration::from_millis(20))
+            }
+            result => return result,
         }
-        std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(DataDirLock { _file: file })
 }
 
 /// Locks a stopped node's data directory and reads its `meta`, without changing anything. It may belong to any node of
@@ -644,6 +666,7 @@ pub(crate) fn open_stopped(
     if meta.logs.iter().any(|log| log.aside != 0) {
         return Err(DirectoryError::HalfDone(path.to_owned()));
     }
+    (0..meta.logs.len()).try_for_each(|shard| disks::check_mounts(&log_dir(&era_dir(path, meta.era), shard)))?;
     Ok((meta, lock))
 }
 
@@ -702,7 +725,7 @@ const RENEWAL: [RenewalStep; 4] = [
         let logs = era_dir(path, meta.era);
         let log = log_dir(&logs, shard);
         let aside = aside_dir(path, shard, meta.logs[shard].aside);
-        if log.try_exists().map_err(io_error(&log))? {
+        if log.is_symlink() || log.try_exists().map_err(io_error(&log))? {
             fs::rename(&log, &aside).map_err(io_error(&aside))?;
         }
         sealed::sync_dir(path).map_err(io_error(path))?;
@@ -747,8 +770,7 @@ fn remove_other_eras(path: &Path, era: u64) -> Result<(), DirectoryError> {
         let Some(of) = name.to_str().and_then(era_of) else { continue };
         if of != era {
             let path = entry.path();
-            let gone = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-            gone.map_err(io_error(&path))?;
+            disks::remove_all(&path).map_err(io_error(&path))?;
             removed = true;
         }
     }
@@ -756,12 +778,13 @@ fn remove_other_eras(path: &Path, era: u64) -> Result<(), DirectoryError> {
 }
 
 /// The era (number of reshardings) that a file in the data directory belongs to. Quarantined WALs belong to none.
-fn era_of(name: &str) -> Option<u64> {
+pub(super) fn era_of(name: &str) -> Option<u64> {
     if let Some(era) = name.strip_prefix(ERA) {
         return era.parse().ok();
     }
     let rest = name.strip_prefix("shard-")?;
-    let shard = rest.strip_suffix(".opened").or_else(|| rest.strip_suffix(".suspect")).unwrap_or(rest);
+    let shard =
+        [".opened", ".suspect", ".moving"].into_iter().find_map(|suffix| rest.strip_suffix(suffix)).unwrap_or(rest);
     shard.parse::<usize>().ok().map(|_| 0)
 }
 

@@ -190,13 +190,18 @@ impl Metrics {
                 }),
             ),
             family(
+                "synod_peer_socket_limited",
+                "Whether net.ipv4.tcp_wmem limits the throughput to a distant peer.",
+                peers().map(|of| by("peer", of.node, gauge(of.is_socket_limited))),
+            ),
+            family(
                 "synod_disk_free_bytes",
-                "Free space on the data directory's file system.",
+                "Free space on the node's fullest file system.",
                 self.disk.map(|(free, _)| plain(gauge(free))),
             ),
             family(
                 "synod_disk_size_bytes",
-                "The size of the data directory's file system.",
+                "The size of the node's fullest file system.",
                 self.disk.map(|(_, size)| plain(gauge(size))),
             ),
             family(

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::{Node, Shared, certificates, descriptors};
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{NodeHealth, PeerInfo};
+use crate::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use crate::monitoring::reports::Reports;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
@@ -62,13 +62,24 @@ impl Shared {
             // The shards have stopped in the meantime.
             stuck_shards.clear();
         }
+        let send_buffer = send_buffer_bytes_max().filter(|_| self.transport.is_none());
         let peer = |PeerInfo { node, address, away, .. }| {
             let times: Option<Vec<Duration>> =
                 shards.iter().map(|shard| shard.round_trips.get(&node).copied()).collect();
             let why = away.map_or("no response to heartbeats".into(), |(_, why)| why);
-            PeerMetrics { node, address, round_trip: times.and_then(|times| times.into_iter().max()).ok_or(why) }
+            // The kernel counts its own overhead against the buffer, and reports room only once a third is free.
+            let mut links = shards.iter().flat_map(|shard| &shard.saturated_links).filter(|(peer, _)| *peer == node);
+            let is_socket_limited = send_buffer.is_some_and(|limit| links.any(|(_, bytes)| *bytes >= limit / 2));
+            PeerMetrics {
+                node,
+                address,
+                is_socket_limited,
+                round_trip: times.and_then(|times| times.into_iter().max()).ok_or(why),
+            }
         };
-        let disk = rustix::fs::statvfs(&self.config.dir).ok();
+        let dirs = [&self.config.dir].into_iter().chain(&self.config.wal_dirs).chain(&self.config.checkpoint_dir);
+        let disks = dirs.filter_map(|dir| rustix::fs::statvfs(dir).ok());
+        let disk = disks.min_by_key(|disk| disk.f_bavail.saturating_mul(1000) / disk.f_blocks.max(1));
         Metrics {
             cluster: self.config.cluster.clone(),
             node: self.config.node,
@@ -133,6 +144,17 @@ impl Shared {
             metrics: self.metrics_address.get().map(ToString::to_string),
             ready: Some(metrics.unready().is_empty()),
             ready_for_reads: Some(metrics.unready_for_reads().is_empty()),
+            links: metrics
+                .peers
+                .iter()
+                .filter_map(|peer| {
+                    Some(LinkHealth {
+                        node: peer.node,
+                        round_trip: *peer.round_trip.as_ref().ok()?,
+                        is_socket_limited: peer.is_socket_limited,
+                    })
+                })
+                .collect(),
             disk_free_bytes: metrics.disk.map(|(free, _)| free),
             problems: metrics
                 .stuck()
@@ -146,4 +168,9 @@ impl Shared {
                 .collect(),
         }
     }
+}
+
+/// The size up to which Linux grows a socket's send buffer.
+fn send_buffer_bytes_max() -> Option<usize> {
+    std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").ok()?.split_whitespace().nth(2)?.parse().ok()
 }

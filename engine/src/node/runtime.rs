@@ -145,7 +145,7 @@ async fn serve(
         shard.open_udp(udp.port(), Box::new(random_u128));
     }
     shard.set_apply_scheduler(if jobs.is_some() {
-        ApplyScheduler::on_threads()
+        ApplyScheduler::on_threads(shard.config())
     } else {
         ApplyScheduler::on_shard(SlowApplies::with_clock(coarse_ns))
     });

@@ -26,3 +26,9 @@ pub(crate) fn pin_thread(cpu: usize) -> io::Result<()> {
     only.set(cpu);
     Ok(sched_setaffinity(None, &only)?)
 }
+
+/// Exchanges two names atomically.
+pub(crate) fn exchange(one: &std::path::Path, other: &std::path::Path) -> std::io::Result<()> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+}

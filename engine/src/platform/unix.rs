@@ -30,3 +30,7 @@ pub(crate) mod vm_restore {
         match *events {}
     }
 }
+
+pub(crate) fn exchange(_: &std::path::Path, _: &std::path::Path) -> std::io::Result<()> {
+    Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "an existing node changes its disks only on Linux"))
+}

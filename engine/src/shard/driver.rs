@@ -136,7 +136,9 @@ impl Shard {
             }
             None => (self.producers.due_ns().max(now_ns).min(self.writes.next_slot_ns(now_ns)), ProposalsWake::AtOnce),
         };
-        Wake { at_ns: due_ns.min(self.tick_due_ns()), proposals }
+        // A frame that is already due waits for another event, such as a vote.
+        let frame_ns = Some(self.writes.next_frame_ns(&self.storage, now_ns)).filter(|frame_ns| *frame_ns > now_ns);
+        Wake { at_ns: due_ns.min(self.tick_due_ns()).min(frame_ns.unwrap_or(u64::MAX)), proposals }
     }
 
     /// The time of [`Shard::next_wake`] has come.

@@ -125,6 +125,19 @@ pub(crate) struct InFlightBatch {
     pub(crate) bytes: usize,
     pub(crate) acks: usize,
     pub(crate) times: SlotTimes,
+    pub(crate) ticket: Ticket,
+}
+
+/// A slot's place among the bulk bytes of its shard: see [`sharing`](super::writes::sharing).
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Ticket {
+    /// The bulk bytes that were proposed up to and including this slot.
+    pub(crate) position: u64,
+    /// A bulk slot that was subject to the budget.
+    pub(crate) is_admitted: bool,
+    pub(crate) is_probe: bool,
+    /// At least half of the budget was in use.
+    pub(crate) fills_budget: bool,
 }
 
 /// The position of [`GroupKind::session_id_prefix`] in the ids of sessions and of `Proposer`s.

@@ -142,6 +142,12 @@ impl Peers {
         self.supports_forwarding(peer).or_else(|| was_upgraded().then_some(true))
     }
 
+    /// Whether all peers that this shard works with are known to read compressed batches. Any may get a replica later.
+    pub(crate) fn support_compression(&self) -> bool {
+        let mut peers = self.iter().filter(|peer| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
+        peers.all(|peer| peer.fitness.supports_compression()) || is(Bug::CompressionStartsEarly)
+    }
+
     /// Remembers a peer's release, after its first heartbeat on a connection.
     pub(crate) fn record_release(&self, peer: usize) {
         self.upgraded.record(self.all[peer].node, self.all[peer].fitness.supports_forwarding());

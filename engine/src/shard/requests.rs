@@ -33,7 +33,7 @@ impl Shard {
     /// On `Introduce`, which the driver handles.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
         if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
-            self.writes.refill().on_proposal();
+            self.writes.pacing().on_proposal();
         }
         if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
             return self.start_lookup(group, request, call);

@@ -84,7 +84,7 @@ fn assembled(groups: u64) -> Shard {
         groups: (1..=config.groups).collect(),
         moved: Vec::new(),
         segment_bytes: 4 * MIB,
-        memory: MemoryLimits::new(1 << 20),
+        memory: MemoryLimits { cache_bytes: 1 << 20, ..MemoryLimits::new(&config) },
         split_limits: SplitLimits::default(),
         seed: 1,
         initial_members: vec![(0, vec![(1, 1), (2, 2), (3, 3)])],

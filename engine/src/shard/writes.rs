@@ -1,6 +1,6 @@
 //! The write path: admission control, batching, forwarding to the leader, sessions, and the outcomes of proposals.
 //!
-//! A proposal passes [`admission`], joins an open batch ([`proposals`]), is closed into a slot ([`steps`]), and gets
+//! A proposal passes [`admission`], joins an open batch ([`proposals`]), is closed into a slot ([`slots`]), and gets
 //! its outcome once that slot is applied ([`outcomes`]).
 //!
 //! Invariants:
@@ -14,11 +14,12 @@ pub(crate) mod deferred;
 pub(crate) mod forwarding;
 pub(crate) mod large;
 pub(crate) mod outcomes;
+pub(crate) mod pacing;
 pub(crate) mod proposals;
-pub(crate) mod refill;
 pub(crate) mod rewrite;
-pub(crate) mod rounds;
 pub(crate) mod sessions;
+pub(crate) mod sharing;
+mod slots;
 pub(crate) mod steps;
 mod window;
 
@@ -30,9 +31,10 @@ use admission::Admission;
 use deferred::DeferredRequests;
 use forwarding::Forwarding;
 use large::LargeEntries;
+use pacing::Pacing;
 use proposals::Proposals;
-use refill::Refill;
 use sessions::Expiry;
+use sharing::Sharing;
 
 /// A shard's state for the write path.
 pub(crate) struct Writes {
@@ -97,19 +99,23 @@ impl Writes {
         }
     }
 
-    /// The wait for callers that have just got their outcomes, and will probably propose again.
-    pub(crate) fn refill(&mut self) -> &mut Refill {
-        &mut self.proposals.refill
+    pub(crate) fn pacing(&mut self) -> &mut Pacing {
+        &mut self.proposals.pacing
+    }
+
+    pub(crate) fn sharing(&mut self) -> &mut Sharing {
+        &mut self.proposals.sharing
     }
 
     /// Whether submitted entries are ready to be forwarded to their leaders.
     pub(crate) fn wants_turn(&self, now_ns: u64) -> bool {
-        self.forwarding.wants_turn() && self.proposals.refill.wait(now_ns).is_none()
+        self.forwarding.wants_turn() && self.awaited_proposals(now_ns) == 0
     }
 
-    /// When a batch that waits only for the spacing of its group's slots is due.
+    /// When a batch that waits only for the spacing of slots is due.
     pub(crate) fn next_slot_ns(&self, now_ns: u64) -> u64 {
-        self.proposals.window.next_slot_ns(now_ns).unwrap_or(u64::MAX)
+        let Proposals { window, sharing, .. } = &self.proposals;
+        window.next_slot_ns(now_ns).into_iter().chain(sharing.next_slot_ns(now_ns)).min().unwrap_or(u64::MAX)
     }
 
     /// Whether writes are in progress that need timer ticks.

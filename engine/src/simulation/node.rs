@@ -84,7 +84,7 @@ impl SimShard {
     ) -> Result<(Self, Recovery), NoShard> {
         let SimPlace { shard, replica, founders, segment_bytes, tight_memory, part_bytes, seed, pull_bytes, moves } =
             place;
-        let memory = MemoryLimits::new(config.cache_mib << 20);
+        let memory = MemoryLimits::new(config);
         let memory = if tight_memory { memory.tight() } else { memory };
         let split_limits = if part_bytes > 0 { SplitLimits::into(part_bytes) } else { SplitLimits::default() };
         let seen: Arc<PeerWatermarks> = Arc::default();

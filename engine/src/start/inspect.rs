@@ -16,6 +16,7 @@ pub use record::Record;
 use crate::api::groups::{directory_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::meta::{self, MetaV8};
 use crate::shard::storage::recovery::Recoverer;
@@ -134,6 +135,9 @@ impl Inspector {
     /// # Panics
     /// If there is no such shard.
     pub fn survey(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> LogSurvey {
+        if let Err(error) = disks::check_mounts(&meta::log_dir(&self.logs(), shard)) {
+            return LogSurvey { shard, damage: Some(error.to_string()), ..LogSurvey::default() };
+        }
         let mut tries: Vec<(LogSurvey, String)> = Vec::new();
         for _ in 0..TRIES {
             // Concurrent writes and reclamation look like damage too, but never twice at the same location.
@@ -237,7 +241,7 @@ impl Inspector {
         let scanned = self.scan(survey.shard, &mut |place, frame, header, body| {
             reached = frame;
             if frame <= survey.last_frame {
-                visit(&Record { place, frame, header, body });
+                visit(&Record { place, frame, header, body, plain: Default::default() });
             }
         });
         match scanned {

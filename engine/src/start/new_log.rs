@@ -49,7 +49,7 @@ impl NewLog {
 
     /// Waits until all writes are durable and the next WAL frame may start.
     fn wait_durable(&mut self) -> Result<(), String> {
-        let ready = |writer: &Writer| writer.frames_in_flight() == 0 && writer.may_start_frame(0);
+        let ready = |writer: &Writer| writer.frames_in_flight() == 0 && writer.may_start_frame();
         while !ready(&self.writer) {
             if let Some(error) = self.writer.out_of_space() {
                 return Err(error.to_string());

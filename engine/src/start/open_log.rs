@@ -16,6 +16,7 @@ use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir};
 use crate::data_dir::peers::{Genesis, Peers};
 use crate::data_dir::seen::PeerWatermarks;
@@ -169,7 +170,7 @@ impl Opening<'_> {
         if let Some(reason) = meta::suspect_reason(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Damaged(format!("the log in {}: {reason}", log.display())));
         }
-        std::fs::create_dir_all(&log).map_err(failed)?;
+        disks::arrange(self.config, shard, &log).map_err(|error| AssembleError::Refused(error.to_string()))?;
         // Fail here, because recovery's errors do not include the path.
         std::fs::read_dir(&log).map_err(failed)?;
         let meta = self.directory.snapshot();
@@ -181,7 +182,7 @@ impl Opening<'_> {
             groups: meta.groups_of(self.config, shard),
             moved: meta.moved,
             segment_bytes: self.config.segment_mib * MIB,
-            memory: MemoryLimits::new(self.config.cache_mib << 20),
+            memory: MemoryLimits::new(self.config),
             split_limits: SplitLimits::default(),
             seed: random_u128() as u64,
             initial_members: self.founders(shard),

@@ -31,6 +31,7 @@ use crate::checkpoint::files::{Files, SystemFiles};
 use crate::checkpoint::packs::pack_name;
 use crate::checkpoint::sets::owner_of;
 use crate::config::Config;
+use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
@@ -133,7 +134,7 @@ fn reshard_on(
     if let Err(reason) = prepare.iter().try_for_each(|step| step(&resharding)) {
         // Leftovers only waste space, and the next start removes any that are files.
         resharding.forget(&resharding.new_logs(), &resharding.next);
-        let _ = fs::remove_dir_all(resharding.new_logs());
+        let _ = disks::remove_all(&resharding.new_logs());
         return Err(failed(reason));
     }
     if let Some(commit) = commit.first() {
@@ -206,7 +207,7 @@ impl<'a> Resharding<'a> {
 
     fn begin(&self) -> Result<(), String> {
         let dir = self.new_logs();
-        match fs::remove_dir_all(&dir) {
+        match disks::remove_all(&dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(&dir)(error)),
             _ => {}
         }
@@ -219,7 +220,7 @@ impl<'a> Resharding<'a> {
         let mut logs = Vec::new();
         for (shard, ids) in self.next.logs.iter().enumerate() {
             let place = self.place(&new, shard, ids.log);
-            fs::create_dir(&place.directory).map_err(at(&place.directory))?;
+            disks::arrange(self.config, shard, &place.directory).map_err(|error| error.to_string())?;
             let disk = self.logs.open(&place, None).map_err(|error| error.to_string())?;
             logs.push(NewLog::create(disk, shard, ids.log, place.segment_bytes)?);
         }
@@ -245,14 +246,10 @@ impl<'a> Resharding<'a> {
         copier.finish()
     }
 
-    /// Checkpoints are immutable, so hard links replace copies.
+    /// Checkpoints are immutable, so on one file system hard links replace copies.
     fn link_checkpoints(&self) -> Result<(), String> {
         let (old, new) = (self.directory.logs(), self.new_logs());
         let dir_of = |logs: &Path, shard: usize| meta::log_dir(logs, shard).join("checkpoints");
-        for shard in 0..self.config.shards {
-            let dir = dir_of(&new, shard);
-            fs::create_dir(&dir).map_err(at(&dir))?;
-        }
         let mut next_packs = vec![0; self.config.shards];
         for shard in 0..self.now.logs.len() {
             let dir = dir_of(&old, shard);
@@ -269,7 +266,7 @@ impl<'a> Resharding<'a> {
                 let name = own_file_name(uid, slot);
                 for name in members.remove(&*name).into_iter().flatten().chain([&name]) {
                     let to = dir_of(&new, shard).join(name);
-                    fs::hard_link(dir.join(name), &to).map_err(at(&to))?;
+                    disks::link_or_copy(&dir.join(name), &to).map_err(at(&to))?;
                 }
             }
             let damaged = contents.damaged_packs();
@@ -284,7 +281,7 @@ impl<'a> Resharding<'a> {
                 for shard in shards {
                     let to = dir_of(&new, shard).join(pack_name(next_packs[shard]));
                     next_packs[shard] += 1;
-                    fs::hard_link(dir.join(pack_name(number)), &to).map_err(at(&to))?;
+                    disks::link_or_copy(&dir.join(pack_name(number)), &to).map_err(at(&to))?;
                 }
             }
         }

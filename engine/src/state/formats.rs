@@ -10,8 +10,11 @@ const REQUESTS: Format = Format::new("synod.requests", 1);
 /// The format of checkpoints that consist of several files, or whose state machine was ahead of its log.
 pub(crate) const EXTENDED_CHECKPOINTS: Format = Format::new("synod.checkpoint", 6);
 
+/// The format of [compressed](super::compression) batches.
+pub(crate) const COMPRESSION: Format = Format::new("synod.compression", 1);
+
 /// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS];
+pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION];
 
 /// The format that a batch requires, given the session and sequence fields of its header.
 pub(crate) fn of_header(session: u64, sequence: u64) -> Option<Format> {

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use synod_wal::frame::{RecordSpan, SharedFrame};
 
 use crate::api::batch::Entries;
+use crate::state::compression;
 use crate::state::large::PartOf;
 
 /// The kinds of Paxos value in a slot, as encoded in records and messages.
@@ -31,8 +32,8 @@ pub(crate) enum PayloadLocation {
     Received(Range<usize>),
     /// In a batch of proposals that was just closed to further entries.
     Closed(Entries),
-    /// A part of a large entry that is being proposed.
-    Part(Rc<Vec<u8>>, Range<usize>),
+    /// In a buffer of the leader: a part of a large entry, or a compressed batch, that is being proposed.
+    Shared(Rc<Vec<u8>>, Range<usize>),
     /// In a WAL frame.
     Framed(Rc<SharedFrame>, RecordSpan),
     /// In a separate allocation: the batch was read back from the WAL, or reported in phase 1.
@@ -107,7 +108,7 @@ impl Payload {
         match &*self.0.place.borrow() {
             PayloadLocation::Received(range) => f(&[&received[range.clone()]]),
             PayloadLocation::Closed(entries) => entries.with_parts(f),
-            PayloadLocation::Part(entry, range) => f(&[&entry[range.clone()]]),
+            PayloadLocation::Shared(entry, range) => f(&[&entry[range.clone()]]),
             PayloadLocation::Framed(frame, span) => {
                 frame.with_bytes(|bytes| f(&[&bytes[span.body_start as usize..span.body_end as usize]]))
             }
@@ -121,13 +122,20 @@ impl Payload {
         match &*self.0.place.borrow() {
             PayloadLocation::Received(_) => unreachable!("a received batch is placed before it is used"),
             PayloadLocation::Closed(entries) => f(&entries.parts(&mut Vec::new()).concat()),
-            PayloadLocation::Part(entry, range) => f(&entry[range.clone()]),
+            PayloadLocation::Shared(entry, range) => f(&entry[range.clone()]),
             PayloadLocation::Framed(frame, span) => {
                 frame.with_bytes(|bytes| f(&bytes[span.body_start as usize..span.body_end as usize]))
             }
             PayloadLocation::Owned(body) => f(body),
             PayloadLocation::Stub => unreachable!("nobody asks a witness for bytes"),
         }
+    }
+
+    /// Whether the batch's bytes are here, and [compressed](compression). `received` is the current receive buffer.
+    pub(crate) fn is_compressed(&self, received: &[u8]) -> bool {
+        self.0.header.part.is_none()
+            && !matches!(*self.0.place.borrow(), PayloadLocation::Closed(_) | PayloadLocation::Stub)
+            && self.with_parts(received, |parts| compression::is_compressed(parts[0]))
     }
 
     /// Copies the batch out of its WAL frame.

@@ -17,7 +17,7 @@ use synod::{
     SubmitError,
 };
 
-use super::cluster::{At, Cluster, PART_BYTES};
+use super::cluster::{At, Cluster};
 use super::features::Feature;
 use super::machine::{Machine, Row, row_of};
 use crate::shards::MS;
@@ -149,8 +149,9 @@ impl Calls {
         let (row, is_repeated, binding) = (self.next_number(), nodes.len() > 1, SimBinding::default());
         let write = Write { row, is_repeated, expects_group: !is_repeated && self.created.contains(&id) };
         let request_id = has_request_id.then_some(RequestId { client: row.into(), sequence: 1 });
+        let copies = if cluster.allows(Feature::Compression) && row % 2 == 0 { 32 } else { 1 };
         for node in nodes {
-            let entries = Entries::one(&row.to_le_bytes()).expect("it is small");
+            let entries = Entries::one(&row.to_le_bytes().repeat(copies)).expect("it is small");
             self.call(cluster, ("submit", cluster.host_of(*node, id), id), |shard, timeout_ns, respond| {
                 let reply = move |outcome| respond(Response::Written(write, outcome));
                 if is_repeated {
@@ -163,10 +164,10 @@ impl Calls {
         row
     }
 
-    /// Proposes a large entry. The call has no timeout, but must end once the faults do.
-    pub(super) fn execute(&mut self, cluster: &mut Cluster, at: At, id: GroupId) {
+    /// Proposes an entry of `bytes`. The call has no timeout, but must end once the faults do.
+    pub(super) fn execute(&mut self, cluster: &mut Cluster, at: At, id: GroupId, bytes: usize) {
         let write = Write { row: self.next_number(), is_repeated: false, expects_group: false };
-        let entries = Entries::one(&write.row.to_le_bytes().repeat(PART_BYTES / 2)).expect("it is small");
+        let entries = Entries::one(&write.row.to_le_bytes().repeat(bytes / 8)).expect("it is small");
         let error = |error| match error {
             ProposeError::Rejected(rejection) => SubmitError::Rejected(rejection),
             _ => SubmitError::Unknown,

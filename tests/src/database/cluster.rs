@@ -103,6 +103,9 @@ impl Cluster {
         if features.uses(Feature::Trimming) {
             config.retain_mib = 0;
         }
+        // A batch must fit into a frame of these small segments.
+        config.batch_entries_max = 20;
+        config.compression = features.uses(Feature::Compression);
         let node = |node| {
             let mut config = config.clone();
             config.node = node;

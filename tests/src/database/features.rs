@@ -83,6 +83,10 @@ features! {
     MissingLink,
     /// Round trips of 20 to 300 ms.
     LongRoundTrips,
+    /// Leaders compress their batches.
+    Compression,
+    /// Bursts of writes make some groups bulk groups, beside light ones.
+    BulkWrites,
 }
 
 /// The pairs that no run has. `docs/internals/simulator.md` explains each.

@@ -200,6 +200,7 @@ impl StateMachine for Machine {
                 node + 1
             );
             assert_eq!(*database.positions.entry(row).or_insert(position), position, "double write of row {row}");
+            assert!(entry.chunks(size_of::<Row>()).all(|copy| row_of(copy) == row), "row {row} has changed");
             table.rows.push(row);
             history.extend((index > history.len() as u64).then_some(row));
             batch.answer(index, || row.to_le_bytes().to_vec());

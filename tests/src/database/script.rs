@@ -13,7 +13,7 @@ use synod::simulation::DIRECTORIES;
 use synod::{GroupId, MadeGroup};
 
 use super::calls::Calls;
-use super::cluster::{At, Cluster};
+use super::cluster::{At, Cluster, PART_BYTES};
 use super::features::Feature;
 
 const STATIC: GroupId = 1;
@@ -142,7 +142,12 @@ impl Run {
         if let Some(at) = self.group_leader(id)
             && self.draws(Feature::LargeEntries, 20)
         {
-            self.calls.execute(&mut self.cluster, at, id);
+            self.calls.execute(&mut self.cluster, at, id, 4 * PART_BYTES);
+        }
+        if let Some(at) = self.group_leader(id)
+            && self.draws(Feature::BulkWrites, 100)
+        {
+            (0..40).for_each(|_| self.calls.execute(&mut self.cluster, at, id, 2 * PART_BYTES));
         }
         if self.draws(Feature::Reads, 4) {
             self.calls.read(&mut self.cluster, other, id);

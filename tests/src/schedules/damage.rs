@@ -1,10 +1,11 @@
 //! Damaged WAL records: repaired from peers if they are chosen, and fatal to the vote only if they may hide one.
 
 use synod::placement::{Order, Replicas};
-use synod::simulation::NoShard;
+use synod::simulation::{NoShard, directory_uid};
 use synod::{Config, GroupId, Keep, ReadError};
 use synod_wal::{Expect, recover};
 
+use super::incarnations::with_dynamic_group;
 use super::{Schedule, schedules};
 use crate::disk::Dice;
 use crate::disk::harm::{Harm, Stored, records};
@@ -366,6 +367,32 @@ fn a_single_node_saves_its_state_machine_when_the_scrub_finds_damage() {
     assert_eq!(world.machine_state(1, 0), state);
 }
 
+/// The peers have deleted their copies, and node 3 hears of the drop only after its repair has failed.
+fn a_dropped_group_is_removed_although_its_entry_cannot_be_repaired() {
+    for has_seen_the_end in [true, false] {
+        let mut world = with_dynamic_group(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() });
+        fill(&mut world, 9, 1..=ENTRIES);
+        world.nodes[2].misses = Some(directory_uid(&world.nodes[2].config, 0));
+        world.nodes[2].config.checkpoint_seconds = 1;
+        if !has_seen_the_end {
+            world.cut_off(2);
+        }
+        world.change_groups(0, 9, false, 5000);
+        world.run(5000);
+        stop(&mut world, &[2]);
+        world.held.clear();
+        harm_entry(&mut world, 2, Harm::BodyBit, 5);
+        world.start(2);
+        world.run(6000);
+        assert!(world.shard(0).uid(9).is_none() && world.shard(2).uid(9).is_some());
+        world.nodes[2].misses = None;
+        (0..2).for_each(|other| world.lose(2, other));
+        world.dial();
+        world.run(5000);
+        assert_eq!(world.shard(2).uid(9), None, "{has_seen_the_end}");
+    }
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     nodes_with_damage_in_different_entries_repair_each_other_and_keep_their_votes shows DamageCostsTheVote,
     a_repair_survives_a_power_cut_at_any_moment,
@@ -385,4 +412,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_lagging_replica_catches_up_from_peers_that_are_both_damaged,
     a_checkpoint_replaces_a_damaged_entry_that_the_peers_have_trimmed,
     a_single_node_saves_its_state_machine_when_the_scrub_finds_damage,
+    a_dropped_group_is_removed_although_its_entry_cannot_be_repaired
+        shows DroppedDamageIsFatal UnreachableCheckpointsStay,
 ];

@@ -7,6 +7,7 @@ use synod::{CommittedBatch, MachineError, StateMachine};
 
 use super::{Schedule, failure_of, schedules};
 use crate::shards::{Setup, Shards};
+use crate::sim::machine::{Kind, Machine};
 
 /// A state machine whose data is from another cluster.
 struct Restored;
@@ -40,7 +41,41 @@ fn dropped_groups_do_not_grow_the_table() {
     assert!(world.shard(0).table_len() <= before + 2);
 }
 
+/// Three nodes with group 9, whose state machines are in memory and run on apply threads.
+pub(super) fn with_dynamic_group(setup: Setup) -> Shards {
+    let mut world = Shards::new(Setup { apply_threads: true, ..setup });
+    world.machines = Some(Arc::new(|group| {
+        Ok(Some(Box::new(Machine {
+            kind: Kind::InMemory,
+            group,
+            held: Arc::default(),
+            delivered: Arc::default(),
+            asked: 0,
+        })))
+    }));
+    let mut world = world.led();
+    world.change_groups(0, 9, true, 1000);
+    world.run(1000);
+    world
+}
+
+fn a_node_is_not_ready_while_a_dropped_groups_machine_blocks_its_successor() {
+    let mut world = with_dynamic_group(Setup::default());
+    world.nodes[2].blocked.push(9);
+    world.propose_in(9, 0, b"entry");
+    for creates in [false, true] {
+        world.run(1000);
+        world.change_groups(0, 9, creates, 1000);
+    }
+    world.run(1000);
+    assert!(world.leads_in(9, 0) && !world.shard(2).metrics().unready().is_empty());
+    world.nodes[2].blocked.clear();
+    world.run(3000);
+    assert!(world.shard(2).metrics().unready().is_empty());
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_machine_that_is_ahead_of_its_groups_history_stops_its_node shows MachinesMayBeAhead,
     dropped_groups_do_not_grow_the_table,
+    a_node_is_not_ready_while_a_dropped_groups_machine_blocks_its_successor shows BlockedSuccessorsAreReady,
 };

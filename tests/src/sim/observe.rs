@@ -61,7 +61,8 @@ pub fn entry_of(payload: u64, bytes: usize) -> Vec<u8> {
     let mut entry = payload.to_le_bytes().to_vec();
     let mut dice = Dice::new(payload ^ bytes as u64);
     while entry.len() < bytes {
-        entry.extend_from_slice(&dice.roll().to_le_bytes());
+        // Half of the entries can be compressed.
+        entry.extend_from_slice(&if payload % 8 < 4 { dice.roll() } else { payload }.to_le_bytes());
     }
     entry.truncate(bytes);
     entry

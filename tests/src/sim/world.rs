@@ -191,6 +191,8 @@ impl World {
             config.retain_mib = plan.retain_mib;
             config.keep = plan.promise().unwrap_or_default();
             config.cache_mib = plan.cache_mib;
+            // No node, one, or all; the cluster id is random.
+            config.compression = at < [0, 0, 1, plan.nodes][(cluster >> 64) as usize % 4];
             config.checkpoint_entries = plan.checkpoint_entries;
             config.hold_entries = plan.hold_entries;
             config.learn_mib_per_second = plan.learn_mib;

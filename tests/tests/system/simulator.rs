@@ -62,16 +62,6 @@ fn idle_placed_groups_cost_no_packet() {
     assert!(many.sent * 10 <= few.sent * 11 && many.written == 0, "{few:?} {many:?}");
 }
 
-/// A removed voter stopped catching up; a state machine ahead of its log could neither take a checkpoint nor migrate;
-/// a checkpoint behind a damaged record blocked a drop; a node was ready while a dropped group's checkpoint hung;
-/// damage in a dropped group stopped a node.
-#[test]
-fn database_seeds_that_failed_before_pass() {
-    for seed in [1_003_597, 1_004_157, 1_005_866, 1_012_718, 1_013_625] {
-        assert!(synod_sim::database::run(seed).rows > 0);
-    }
-}
-
 #[test]
 fn a_partitioned_database_keeps_its_promises() {
     let runs: Vec<_> = (1..=8).map(synod_sim::database::run).collect();

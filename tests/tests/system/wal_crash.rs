@@ -144,7 +144,7 @@ fn a_crash_within_the_recovery_from_a_crash_loses_nothing_either() {
             let mut order = Dice::new(seed + 2);
             let mut log = start(disk, history.clone(), &mut watch);
             append(&mut log, 1 << 40, &mut order, &mut watch);
-            if log.writer.may_start_frame(usize::MAX) {
+            if log.writer.may_start_frame() {
                 append(&mut log, 2 << 40, &mut order, &mut watch);
             }
             log.settle(&mut order, &mut watch);
@@ -212,7 +212,7 @@ fn a_fault_at_any_step_of_a_write_poisons_the_log_and_costs_nothing_acknowledged
             let other = log.disk.finish(writes[1], Outcome::Done).expect("a write is answered");
             log.done(other).expect_err("it stays poisoned");
             assert_eq!(log.history.acknowledged, 3);
-            assert!(log.writer.is_poisoned() && !log.writer.may_start_frame(usize::MAX));
+            assert!(log.writer.is_poisoned() && !log.writer.may_start_frame());
             assert!(log.disk.pending().is_empty());
             for seed in 0..200 {
                 let mut disk = log.disk.clone();
@@ -332,7 +332,7 @@ fn rename_without_dir_fsync() {
             log.release(&mut |_, _| {});
         }
         // All prepared segments are used up; the next file is being created.
-        while log.writer.may_start_frame(usize::MAX) {
+        while log.writer.may_start_frame() {
             append(&mut log);
             finish_writes(&mut log);
         }
@@ -340,7 +340,7 @@ fn rename_without_dir_fsync() {
         let OpKind::Prepare { generation } = made.kind else { panic!("{made:?}") };
         while log.disk.advance(made.id) != Some(Step::Rename) {}
         // It has its name, but not durably, so the log does not use it yet.
-        assert!(!log.writer.may_start_frame(usize::MAX));
+        assert!(!log.writer.may_start_frame());
         assert!(log.disk.pending().iter().all(|of| !matches!(of.kind, OpKind::Write { .. })));
         for changes in 0..1 << log.disk.unsynced_changes() {
             let choice = Subset { sectors: 0, changes };
@@ -366,9 +366,9 @@ fn a_full_disk_is_met_while_a_segment_is_made_and_leaves_a_sound_log() {
     log.settle(&mut dice, &mut |_, _| {});
     log.disk.limit_bytes(log.disk.bytes());
     let mut number = 0;
-    while !log.disk.pending().is_empty() || log.writer.may_start_frame(0) {
+    while !log.disk.pending().is_empty() || log.writer.may_start_frame() {
         number += 1;
-        if log.writer.may_start_frame(0) {
+        if log.writer.may_start_frame() {
             log.append(&[(1, number, 3000)], &mut |_, _| {});
         } else {
             let id = log.disk.pending()[0].id;

@@ -21,12 +21,7 @@ fn deep() -> bool {
 }
 
 fn config(shard: u32, incarnation: u128) -> WriterConfig {
-    WriterConfig {
-        segment_bytes: SEGMENT_BYTES,
-        spare_segments: 1,
-        second_frame_bytes_min: 0,
-        ..WriterConfig::new(shard, incarnation)
-    }
+    WriterConfig { segment_bytes: SEGMENT_BYTES, spare_segments: 1, ..WriterConfig::new(shard, incarnation) }
 }
 
 /// Two live segments of 32 KiB and everything that is known about them.

@@ -1,6 +1,7 @@
 //! `synod status --json`. Later releases may add keys, but change and remove none.
 
 use serde_json::{Value, json};
+use synod::client::log_requests::LinkHealth;
 use synod::{Cluster, GroupId, NodeId, hosts};
 
 use super::report::Report;
@@ -24,6 +25,7 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
             "io": health.map(|health| health.io),
             "lone_write": health.map(|health| &health.lone_write),
             "metrics": health.map(|health| &health.metrics),
+            "links": health.map(|health| health.links.iter().map(link).collect::<Value>()),
             "certificate_not_after": health.map(|health| health.certificate_not_after),
         })
     });
@@ -44,11 +46,15 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
         "ok": failure.is_none() && problems.is_empty(),
         "problems": failure.iter().chain(problems).collect::<Vec<_>>(),
         "can_stop_any_node": verdict.as_ref().is_ok_and(Vec::is_empty),
-        "notes": Vec::from_iter(report.note()),
+        "notes": Vec::from_iter(report.note().into_iter().chain(report.socket_limits())),
         "nodes": nodes.collect::<Value>(),
         "groups": groups.collect::<Value>(),
     });
     format!("{all}\n")
+}
+
+fn link(link: &LinkHealth) -> Value {
+    json!({ "node": link.node, "round_trip_us": link.round_trip.as_micros(), "socket_limited": link.is_socket_limited })
 }
 
 fn replica(report: &Report, node: NodeId, group: GroupId) -> Option<Value> {

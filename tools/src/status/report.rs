@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use synod::client::log_requests::{NodeHealth, PeerInfo};
+use synod::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use synod::client::{Client, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
@@ -121,23 +121,39 @@ impl Report {
         Some(format!("{who} {verb} given only one or two copies, and cannot make progress while one copy is down"))
     }
 
+    /// Names the links whose throughput a socket buffer limits. The cluster is healthy nevertheless.
+    pub(super) fn socket_limits(&self) -> impl Iterator<Item = String> {
+        let links = self.health.iter().flat_map(|(node, health)| health.links.iter().map(move |link| (node, link)));
+        links.filter(|(_, link)| link.is_socket_limited).map(|(node, link)| {
+            format!(
+                "the socket buffer of node {node} limits its throughput to node {}: raise the last values of the \
+                 sysctls net.ipv4.tcp_wmem and net.ipv4.tcp_rmem on both hosts",
+                link.node
+            )
+        })
+    }
+
     pub(super) fn nodes_table(&self) -> String {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let row = |[node, release, certificate, page, write, io]: [&str; 6]| {
-            format!("{node:>5} {release:>8} {certificate:>12}  {page:<28} {write:<20} {io}").trim_end().to_owned()
+        let row = |[node, release, certificate, page, write, io, links]: [&str; 7]| {
+            format!("{node:>5} {release:>8} {certificate:>12}  {page:<28} {write:<20} {io:<8} {links}")
+                .trim_end()
+                .to_owned()
                 + "\n"
         };
         let line = |(node, answer): &(NodeId, Result<_, _>)| {
             let Some(health) = self.health.get(node) else {
-                return row([&node.to_string(), if answer.is_ok() { "?" } else { "down" }, "", "", "", ""]);
+                return row([&node.to_string(), if answer.is_ok() { "?" } else { "down" }, "", "", "", "", ""]);
             };
             let left = health
                 .certificate_not_after
                 .map_or("-".into(), |end| format!("{} days", end.saturating_sub(now) / 86_400));
             let page = health.metrics.as_ref().map_or("-".into(), |address| format!("http://{address}/"));
-            row([&node.to_string(), &health.version, &left, &page, &health.lone_write, &health.io.to_string()])
+            let link = |link: &LinkHealth| format!("{}:{:.1}", link.node, link.round_trip.as_secs_f64() * 1e3);
+            let links = Vec::from_iter(health.links.iter().map(link)).join(" ");
+            row([&node.to_string(), &health.version, &left, &page, &health.lone_write, &health.io.to_string(), &links])
         };
-        row(["node", "release", "certificate", "status_page", "lone_write", "io"])
+        row(["node", "release", "certificate", "status_page", "lone_write", "io", "round_trips_ms"])
             + &self.survey.nodes.iter().map(line).collect::<String>()
     }
 }

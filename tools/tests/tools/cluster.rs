@@ -101,6 +101,14 @@ impl TestCluster {
         self.dir.path().join(format!("node-{node}.toml"))
     }
 
+    /// Changes a node's config for its next start.
+    pub(crate) fn configure(&self, node: NodeId, change: impl FnOnce(&mut Config)) {
+        let path = self.config_file(node);
+        let mut config: Config = toml::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
+        change(&mut config);
+        std::fs::write(&path, toml::to_string(&config).unwrap()).unwrap();
+    }
+
     pub(crate) fn node_dir(&self, node: NodeId) -> PathBuf {
         self.dir.path().join(format!("node-{node}"))
     }
@@ -184,10 +192,7 @@ impl TestCluster {
     /// Writes all current addresses to the configurations of all nodes; they count from the next start.
     pub(crate) fn tell_addresses(&self) {
         for node in self.nodes() {
-            let path = self.config_file(node);
-            let mut config: Config = toml::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-            config.members.clone_from(&self.cluster.members);
-            std::fs::write(&path, toml::to_string(&config).unwrap()).unwrap();
+            self.configure(node, |config| config.members.clone_from(&self.cluster.members));
         }
     }
 

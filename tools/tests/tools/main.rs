@@ -11,6 +11,7 @@ mod containers;
 mod damage;
 mod denied;
 mod deploy;
+mod disks;
 mod everyday;
 mod far;
 mod group;

@@ -16,7 +16,7 @@ use synod::client::ErrorKind;
 
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
-use crate::process::{SYNOD, is_installed};
+use crate::process::{SYNOD, arg, is_installed, output, run_as};
 use crate::shards::set_shards;
 
 /// The `synod` of each earlier release.
@@ -182,4 +182,29 @@ fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
     cluster.serve_with(this_release(), &["start", "--allow-root-disk"], 2);
     cluster.wait_whole();
     cluster.check_tails(4, &cluster.tail(1, 4, &[]));
+}
+
+#[test]
+fn compression_waits_for_the_last_upgrade_and_then_prevents_a_rollback() {
+    let Some(Releases { bb8ef8d, previous, .. }) = releases() else { return };
+    let mut cluster = TestCluster::prepare(3, 1, 1, |config| {
+        (config.compression, config.preferred_leader) = (config.node < 3, Some(1))
+    });
+    [1, 2].into_iter().for_each(|node| cluster.serve(node));
+    let (rows, dir) = ("the same row\n".repeat(1000), cluster.node_dir(3));
+    let dump = || output(&["wal", "dump", "--entries", arg(&dir)]);
+    for (round, program) in [(1, &*previous), (2, this_release())] {
+        cluster.serve_as(program, 3);
+        cluster.wait_whole();
+        cluster.append_all(1, rows.as_bytes()).success();
+        cluster.check_tails(1, rows.repeat(round).as_bytes());
+        cluster.stop(3);
+        assert_eq!(dump().contains("decompressed_bytes"), program == this_release());
+    }
+    assert!(dump().matches("the same row").count() >= 2000);
+    let (config, file) = (cluster.config_file(3), cluster.cluster_file());
+    let refused = run_as(&previous, &["serve", "--config", arg(&config)], b"");
+    assert!(!refused.status.success() && refused.stderr.contains("synod.compression"), "{refused:?}");
+    let tail = ["tail", "--cluster", arg(&file), "--node", "1", "--group", "1", "--until-end"];
+    assert_eq!(run_as(&bb8ef8d, &tail, b"").success(), rows.repeat(2).as_bytes());
 }

@@ -21,14 +21,15 @@ fn nodes_that_spin_or_write_in_another_way_commit_and_say_how_they_write() {
     });
     cluster.append_all(1, b"one\ntwo\n").success();
     cluster.check_tails(1, b"one\ntwo\n");
+    cluster.wait_whole();
     let table = output(&["status", "--nodes", "--cluster", arg(&cluster.cluster_file())]);
     let lines: Vec<&str> = table.lines().collect();
     assert!(
-        lines[1].contains("blocking, ") && lines[2].contains("writer thread") && lines[2].ends_with(" portable"),
+        lines[1].contains("blocking, ") && lines[2].contains("writer thread") && lines[2].contains(" portable 1:"),
         "{table}"
     );
     assert!(
-        !crate::seccomp::has_uring() || lines[3].contains("ring, fdatasync") && lines[3].ends_with(" uring"),
+        !crate::seccomp::has_uring() || lines[3].contains("ring, fdatasync") && lines[3].contains(" uring "),
         "{table}"
     );
 }

@@ -151,7 +151,7 @@ fn fsync_fails_then_succeeds() {
     assert_eq!(log.done(failed), Err(poisoned.clone()));
     // Nothing more is asked of the disk, and the success of any later operation counts for nothing.
     assert!(log.ops.is_empty());
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     for ticket in 0..10 {
         assert_eq!(log.done(DiskDone::Written { ticket, result: Ok(()) }), Err(poisoned.clone()));
     }

@@ -62,7 +62,7 @@ impl RealLog {
         let disk = open(disk_config(directory, sync)).expect("the disk starts");
         let mut log = Self { disk, writer: Writer::new(config(), &recovery), events: Vec::new() };
         log.with_ops(Writer::start);
-        log.wait_until(|writer| writer.may_start_frame(0));
+        log.wait_until(|writer| writer.may_start_frame());
         log
     }
 
@@ -90,7 +90,7 @@ impl RealLog {
     fn append_all(&mut self, bodies: &[Vec<u8>]) -> Vec<RecordPlace> {
         let mut places = Vec::new();
         for body in bodies {
-            self.wait_until(|writer| writer.may_start_frame(usize::MAX));
+            self.wait_until(|writer| writer.may_start_frame());
             let frame = frame(&[(1, body)]);
             // Every other frame may be written at once.
             let alone = self.writer.next_sequence().is_multiple_of(2);
@@ -98,7 +98,7 @@ impl RealLog {
             let bytes = synod_wal::record_bytes(body.len()) as u32;
             places.push(RecordPlace { generation, offset: offset + 64, bytes });
         }
-        self.wait_until(|writer| writer.frames_in_flight() == 0 && writer.may_start_frame(0));
+        self.wait_until(|writer| writer.frames_in_flight() == 0 && writer.may_start_frame());
         places
     }
 
@@ -203,7 +203,7 @@ fn a_truncated_segment_gets_the_size_of_its_header_even_if_it_cannot_be_copied()
 fn a_segment_without_frames_keeps_the_smallest_size_however_often_it_is_truncated() {
     with_each_disk(|open, directory| {
         for _ in 0..2 {
-            RealLog::open(open, directory, SyncMode::Durable).wait_until(|writer| writer.may_start_frame(0));
+            RealLog::open(open, directory, SyncMode::Durable).wait_until(|writer| writer.may_start_frame());
         }
         for _ in 0..2 {
             fs::File::options().write(true).open(directory.join(segment_name(1))).unwrap().set_len(4096).unwrap();

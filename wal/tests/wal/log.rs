@@ -135,7 +135,7 @@ impl Log {
     pub(crate) fn open(disk: MemoryDisk) -> Self {
         let mut log = Self::starting(disk);
         log.drive();
-        assert!(log.writer.may_start_frame(0));
+        assert!(log.writer.may_start_frame());
         log.events.clear();
         log
     }

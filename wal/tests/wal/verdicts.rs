@@ -181,7 +181,7 @@ proptest! {
             }
             let mut flying = Vec::new();
             for body in in_flight {
-                if log.writer.may_start_frame(usize::MAX) {
+                if log.writer.may_start_frame() {
                     log.submit(&[(0, &body)]);
                     flying.push(body);
                 }

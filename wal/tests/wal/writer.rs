@@ -8,7 +8,7 @@ use crate::log::{Log, MemoryDisk, PAGE, SEGMENT_BYTES, config, disk_error, ticke
 fn fill(log: &mut Log) {
     loop {
         log.submit(&[(0, &[1; 8000])]);
-        if !log.writer.may_start_frame(usize::MAX) && log.writer.frames_in_flight() == 1 {
+        if !log.writer.may_start_frame() && log.writer.frames_in_flight() == 1 {
             return;
         }
         log.drive();
@@ -20,30 +20,29 @@ fn a_start_prepares_segments_and_opens_the_first_when_its_header_is_durable() {
     let mut log = Log::starting(MemoryDisk::default());
     let prepared: Vec<_> = log.ops.iter().map(|op| format!("{op:?}")).collect();
     assert_eq!(prepared.len(), 3, "one to open, two to spare: {prepared:?}");
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     let first = log.ops.pop_front().expect("a preparation");
     log.complete(first);
     let header = log.take_write();
-    assert!(!log.writer.may_start_frame(usize::MAX), "the header is not durable yet");
+    assert!(!log.writer.may_start_frame(), "the header is not durable yet");
     assert_eq!(log.take_events(), []);
     log.complete(header);
     assert_eq!(log.take_events(), [WalEvent::Rolled { generation: 1 }]);
-    assert!(log.writer.may_start_frame(0));
+    assert!(log.writer.may_start_frame());
     assert_eq!(log.writer.open_generation(), Some(1));
 }
 
 #[test]
-fn a_second_frame_starts_only_when_enough_is_pending_and_a_third_never() {
+fn a_second_frame_may_start_and_a_third_never() {
     let mut log = Log::open(MemoryDisk::default());
-    assert!(log.writer.may_start_frame(0));
+    assert!(log.writer.may_start_frame());
     log.submit(&[(1, b"a")]);
-    assert!(!log.writer.may_start_frame(config().second_frame_bytes_min - 1));
-    assert!(log.writer.may_start_frame(config().second_frame_bytes_min));
+    assert!(log.writer.may_start_frame());
     log.submit(&[(2, b"b")]);
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     let first = log.take_write();
     log.complete(first);
-    assert!(log.writer.may_start_frame(usize::MAX));
+    assert!(log.writer.may_start_frame());
 }
 
 #[test]
@@ -54,7 +53,7 @@ fn durability_is_told_in_order_whatever_the_order_of_completions() {
     let (first, second) = (log.take_write(), log.take_write());
     log.complete(second);
     assert_eq!(log.take_events(), []);
-    assert!(!log.writer.may_start_frame(usize::MAX), "frame 3 must wait for frame 1");
+    assert!(!log.writer.may_start_frame(), "frame 3 must wait for frame 1");
     log.complete(first);
     assert_eq!(log.take_events(), [WalEvent::Durable { through: 2 }]);
 }
@@ -86,7 +85,7 @@ fn a_roll_waits_until_all_frames_are_durable_and_frames_wait_for_the_header() {
     log.complete(last);
     let header = log.take_write();
     assert!(matches!(header, DiskOp::Write { generation: 2, offset: 0, .. }));
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     log.take_events();
     log.complete(header);
     assert_eq!(log.take_events(), [WalEvent::Rolled { generation: 2 }]);
@@ -106,7 +105,7 @@ fn a_roll_waits_for_a_file_that_is_not_ready() {
     let preparations: Vec<_> = log.ops.drain(..).collect();
     fill(&mut log);
     log.drive();
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     for op in preparations {
         log.complete(op);
     }
@@ -160,7 +159,7 @@ fn a_failed_write_poisons_for_ever() {
     let durable = DiskDone::Written { ticket: first, result: Ok(()) };
     assert_eq!(log.done(durable), Err(error));
     assert_eq!(log.take_events(), []);
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
     log.with_ops(|writer, ops| writer.prepare_ahead(9, ops));
     assert!(log.ops.is_empty());
 }
@@ -219,7 +218,7 @@ fn a_full_disk_is_waited_out_while_there_is_a_segment_to_go_on_in() {
     drive_without_room(&mut log);
     fill(&mut log);
     drive_without_room(&mut log);
-    assert!(!log.writer.may_start_frame(usize::MAX), "no segment is left");
+    assert!(!log.writer.may_start_frame(), "no segment is left");
     // A released file takes its place, and needs no room.
     log.with_ops(|writer, ops| writer.release(1, ops));
     assert!(matches!(log.ops.front(), Some(DiskOp::Prepare { generation: 4, recycle: Some(1) })), "{:?}", log.ops);
@@ -299,7 +298,7 @@ fn a_failed_header_poisons() {
     log.complete(last);
     let header = ticket(&log.take_write());
     assert!(log.done(DiskDone::Written { ticket: header, result: Err(disk_error()) }).is_err());
-    assert!(!log.writer.may_start_frame(usize::MAX));
+    assert!(!log.writer.may_start_frame());
 }
 
 #[test]

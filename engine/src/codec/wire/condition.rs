@@ -7,6 +7,7 @@ use crate::api::outcome::NodeId;
 const PRESENT: u64 = 1 << 63;
 const FORWARDS_UIDS: u64 = 1 << 62;
 const WIDE_WINDOWS: u64 = 1 << 61;
+const COMPRESSION: u64 = 1 << 60;
 const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
@@ -53,6 +54,8 @@ pub(crate) struct Condition {
     pub(crate) forwards_uids: bool,
     /// The sender's outboxes hold the wider windows of long links.
     pub(crate) wide_windows: bool,
+    /// The sender reads compressed batches.
+    pub(crate) compression: bool,
     /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
@@ -82,6 +85,7 @@ impl Condition {
         PRESENT
             | flag(self.forwards_uids, FORWARDS_UIDS)
             | flag(self.wide_windows, WIDE_WINDOWS)
+            | flag(self.compression, COMPRESSION)
             | u64::from(self.sync_us)
             | refusals
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
@@ -104,6 +108,7 @@ impl Condition {
         has(PRESENT).then_some(Self {
             forwards_uids: has(FORWARDS_UIDS),
             wide_windows: has(WIDE_WINDOWS),
+            compression: has(COMPRESSION),
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
@@ -127,6 +132,7 @@ mod tests {
             (Condition { unreachable: NodeFilter::from_iter([1, 31]), ..Condition::default() }, 0x8800_2000_0000_0000),
             (Condition { apply_delays: true, ..Condition::default() }, 0x8000_0080_0000_0000),
             (Condition { wide_windows: true, ..Condition::default() }, 0xa000_0000_0000_0000),
+            (Condition { compression: true, ..Condition::default() }, 0x9000_0000_0000_0000),
             (
                 Condition {
                     sync_us: 7,
@@ -138,6 +144,7 @@ mod tests {
                     forwarding: false,
                     forwards_uids: false,
                     wide_windows: false,
+                    compression: false,
                     apply_delays: false,
                 },
                 0x8000_0105_0000_0007,
@@ -153,6 +160,7 @@ mod tests {
                     forwarding: true,
                     forwards_uids: true,
                     wide_windows: false,
+                    compression: false,
                     apply_delays: false,
                 },
                 0xc000_021a_ffff_ffff,

@@ -77,7 +77,7 @@ impl Driver {
         let shard = self.shard.borrow();
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         ShardStatistics {
-            in_memory: synod_wal::disk::is_in_memory(&shard.config().dir).ok(),
+            in_memory: synod_wal::disk::is_in_memory(shard.config().wal_disk(shard.number())).ok(),
             process_cpu_ns: Some(cpu.tv_sec as u64 * 1_000_000_000 + cpu.tv_nsec as u64),
             ..shard.statistics()
         }

@@ -24,6 +24,7 @@ use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
+use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch};
@@ -31,6 +32,7 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::apply::ApplyState;
+use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
 
 /// A shard's apply queues and jobs.
@@ -57,8 +59,8 @@ impl ApplyScheduler {
         Self { slow_applies, ..Self::default() }
     }
 
-    pub(crate) fn on_threads() -> Self {
-        Self::on_threads_with_limits(APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX)
+    pub(crate) fn on_threads(config: &Config) -> Self {
+        Self::on_threads_with_limits(APPLY_QUEUE_BYTES_MAX, config.buffer_share(APPLY_QUEUES_BYTES_MAX))
     }
 
     pub(crate) fn on_threads_with_limits(queue_bytes: usize, total_bytes: usize) -> Self {
@@ -276,8 +278,17 @@ impl Applier {
         cx: &mut Context,
         groups: &mut Groups,
     ) {
-        let needed_index = groups[idx].delivery.machine_next;
-        self.deliver(idx, Delivery { slot, first_index, needed_index, large: None, bytes: body }, cx, groups);
+        let group = &groups[idx];
+        if !group.has_machine() {
+            return;
+        }
+        let needed_index = group.delivery.machine_next;
+        match compression::plain(body) {
+            Ok(bytes) => {
+                self.deliver(idx, Delivery { slot, first_index, needed_index, large: None, bytes }, cx, groups)
+            }
+            Err(error) => cx.fail(format!("slot {slot} of group {} cannot be decompressed: {error}", group.ids.id)),
+        }
     }
 
     /// Applies a batch inline or queues it for an apply thread, if the state machine needs the batch next.

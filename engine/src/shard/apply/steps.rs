@@ -6,7 +6,7 @@ use synod_wal::ops::DiskError;
 
 use super::job::ApplyDone;
 use super::reassembly::{ReassemblyConsumer, ReassemblyJob, ReassemblyStep, part_payload};
-use crate::api::limits::{GATHER_PARTS_PER_TURN, GATHERS_MAX};
+use crate::api::limits::{GATHER_PARTS_PER_TURN, GATHERS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::Committed;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
@@ -14,6 +14,7 @@ use crate::shard::Shard;
 use crate::shard::catch_up::divergence::record_checksum;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::storage::batches::batches_within;
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
 use crate::state::apply::Effect;
@@ -245,7 +246,9 @@ impl Shard {
         debug_assert!(group.delivery.replaying && group.delivery.reassembling_from.is_none(), "one replay at a time");
         group.delivery.replaying = false;
         let id = group.ids.id;
-        for (record, (slot, first)) in result.into_iter().zip(slots) {
+        group.records.expansion.measure(&result);
+        let count = batches_within(&result, READ_BYTES_MAX);
+        for (record, (slot, first)) in result.into_iter().zip(slots).take(count) {
             let record = match record {
                 Ok(record) => record,
                 Err(error) if is_damage(&error) => break,

@@ -117,7 +117,9 @@ impl Lookups {
         peers: &mut Peers,
         reads: &mut Reads,
     ) -> Option<ShardRequest> {
-        if self.waiting.len() >= LOOKUPS_MAX || self.bytes + request.weight() > SHARD_QUEUE_BYTES_MAX {
+        if self.waiting.len() >= LOOKUPS_MAX
+            || self.bytes + request.weight() > cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX)
+        {
             return Some(request);
         }
         let is_read = Arc::<AtomicBool>::default();

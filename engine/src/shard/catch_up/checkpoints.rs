@@ -319,7 +319,7 @@ impl CatchUp {
                 if is_old || !checkpoints.waiters.is_empty() {
                     self.schedule_checkpoint(idx, cx, groups);
                 }
-                if groups[idx].checkpoints.needs_fetch {
+                if groups[idx].checkpoints.needs_fetch && !is(Bug::UnreachableCheckpointsStay) {
                     // The state machine cannot reach the planned state, and a drop would wait for the write forever.
                     self.cancel_queued_checkpoint(idx, groups);
                 }

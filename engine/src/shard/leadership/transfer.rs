@@ -216,6 +216,7 @@ impl Leadership {
             forwarding: true,
             forwards_uids: true,
             wide_windows: true,
+            compression: true,
             apply_delays: true,
         }
     }

@@ -67,14 +67,30 @@ pub(crate) struct Link {
     heartbeats: usize,
     round_trip_ns: u64,
     sent: Throughput,
+    /// When bytes last waited for room in the socket.
+    backlog_ns: u64,
 }
 
 impl Link {
     pub(super) fn on_heartbeat_response(&mut self, took_ns: u64) {
         self.heartbeats_ns[self.heartbeats % HEARTBEATS] = took_ns;
         self.heartbeats += 1;
-        let shortest_ns = self.heartbeats_ns.into_iter().take(self.heartbeats).fold(ROUND_TRIP_NS_MAX, u64::min);
+        let shortest_ns = self.shortest_ns();
         self.round_trip_ns = if shortest_ns < LONG_LINK_NS { 0 } else { shortest_ns };
+    }
+
+    /// The shortest recent round trip, also of a short link.
+    pub(crate) fn shortest_ns(&self) -> u64 {
+        self.heartbeats_ns.into_iter().take(self.heartbeats).fold(ROUND_TRIP_NS_MAX, u64::min)
+    }
+
+    /// The bytes that a long link carries per round trip, if more are waiting; otherwise 0.
+    pub(crate) fn saturated_bytes(&self, now_ns: u64) -> usize {
+        if now_ns < self.backlog_ns + 2 * self.round_trip_ns {
+            self.sent.window(self.round_trip_ns, now_ns) / 2
+        } else {
+            0
+        }
     }
 
     /// The round trip without queueing; zero if the link is short or not measured yet.
@@ -89,13 +105,17 @@ impl Peers {
     pub(crate) fn adapt_to_links(&mut self, has_memory: bool, cx: &mut Context) {
         self.longest_round_trip_ns = 0;
         for peer in self.all.iter_mut().filter(|peer| peer.connection.is_some()) {
+            if !peer.outbox.is_empty() {
+                peer.link.backlog_ns = cx.now_ns;
+            }
             let Link { round_trip_ns, ref mut sent, .. } = peer.link;
             self.longest_round_trip_ns = self.longest_round_trip_ns.max(round_trip_ns);
             sent.add(peer.outbox.take_sent_bytes());
             sent.sample(round_trip_ns, cx.now_ns);
             // Replication and catch-up may both release a whole window at once, and those windows may be growing.
             let extra = if has_memory { 4 * sent.window(round_trip_ns, cx.now_ns) } else { 0 };
-            peer.outbox.set_extra_bytes(extra.min(OUTBOX_EXTRA_BYTES_MAX));
+            peer.outbox
+                .set_extra_bytes(extra.min(OUTBOX_EXTRA_BYTES_MAX).min(cx.config.buffer_share(OUTBOX_EXTRA_BYTES_MAX)));
         }
         cx.timeouts = cx.timeouts.over(self.longest_round_trip_ns);
     }

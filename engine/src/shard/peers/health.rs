@@ -69,6 +69,10 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.wide_windows)
     }
 
+    pub(super) fn supports_compression(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.compression)
+    }
+
     pub(crate) fn forwards_uids(&self) -> bool {
         self.condition.is_some_and(|condition| condition.forwards_uids)
     }

@@ -8,7 +8,7 @@ use synod_core::{Body, Slot};
 use synod_wal::ops::DiskError;
 
 use super::Reads;
-use crate::api::batch::{Batch, Entries};
+use crate::api::batch::Entries;
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::ReplyV1;
 use crate::shard::apply::reassembly::part_payload;
@@ -17,6 +17,8 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::shard::storage::Storage;
+use crate::shard::storage::batches::append_stored;
+use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
 
 /// A shard's tailing reads.
@@ -96,21 +98,19 @@ pub(crate) fn on_part_read(
 
 /// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
 /// fit.
-pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> CommittedEntries {
+pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> Result<CommittedEntries, ReadError> {
     let mut entries = Entries::new();
     for (slot, first) in group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1) {
         let Some(entry) = group.replica.log().get(*slot) else { break };
         let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
-        if !entries.is_empty() && entries.body_bytes() + payload.header().bytes as usize > request.bytes_max {
+        if !entries.is_empty() && entries.body_bytes() + payload.with_body(compression::plain_bytes) > request.bytes_max
+        {
             break;
         }
         let skip = request.from_index.saturating_sub(*first) as usize;
-        payload.with_body(|body| {
-            let batch = Batch::decode(body).expect("batches are validated on arrival");
-            entries.append_batch(batch, skip);
-        });
+        payload.with_body(|body| append_stored(&mut entries, body, skip))?;
     }
-    response_to(request, entries, group)
+    Ok(response_to(request, entries, group))
 }
 
 /// The response to a read that found these entries.

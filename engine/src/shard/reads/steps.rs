@@ -330,15 +330,17 @@ impl Shard {
             return clients.send_response(request.reply, Ok(large), cx);
         }
         if slot > group.replica.log().floor() {
-            let entries = read_memory(group, start, &request);
-            return clients.send_response(request.reply, Ok(entries), cx);
+            let response = read_memory(group, start, &request);
+            return clients.send_response(request.reply, response, cx);
         }
-        let (group, bytes_max) = (&groups[idx], request.bytes_max);
+        let bytes_max = request.bytes_max;
         let (slots, locations) = storage.locations_from(group, start, bytes_max);
         // A reader that continues from its last response starts at a batch's first entry.
         let skip = (request.from_index - index) as usize;
-        match (skip == 0).then(|| storage.take_read_ahead(&locations)).flatten() {
-            Some(entries) => {
+        let ahead = (skip == 0).then(|| storage.take_read_ahead(&locations)).flatten();
+        match ahead.filter(|(entries, _)| entries.body_bytes() <= bytes_max || slots.len() == 1) {
+            Some((entries, expansion)) => {
+                group.records.expansion = expansion;
                 let response = response_to(&request, entries, group);
                 clients.send_response(request.reply, Ok(response), cx);
             }

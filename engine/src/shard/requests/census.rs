@@ -43,6 +43,7 @@ impl Shard {
         // One peer message may overshoot the memory limit by a wire frame's worth of records.
         let memory =
             self.storage.memory().full_bytes() + self.storage.memory().replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
+        let queue_bytes = self.cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX);
         let [index_reads, tailing_reads] = self.reads.sizes();
         let [submitted, large, closed_proposers] = self.writes.sizes();
         [
@@ -58,8 +59,8 @@ impl Shard {
             bound("unchosen slots", most(&unchosen), (WINDOW_SLOTS + ADOPTED_SLOTS_MAX) as usize),
             bound("slots in flight", most(&|group| group.proposals.in_flight().len()), WINDOW_SLOTS as usize),
             bound("open batch bytes", most(&|group| group.proposals.open_bytes()), GROUP_QUEUE_BYTES_MAX),
-            bound("open batch bytes of all groups", self.writes.queued_bytes(), SHARD_QUEUE_BYTES_MAX),
-            bound("submitted bytes", submitted, SHARD_QUEUE_BYTES_MAX),
+            bound("open batch bytes of all groups", self.writes.queued_bytes(), queue_bytes),
+            bound("submitted bytes", submitted, queue_bytes),
             bound("queued large entries", large, LARGE_ENTRIES_MAX),
             bound("reassemblies", self.applier.reassembly().jobs(), self.groups.len() + LARGE_READS_MAX),
             bound("timers", self.leadership.elections().timers(), self.groups.len()),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synod_core::Voter;
+use synod_core::planted::{Bug, is};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::groups::name_of;
@@ -215,8 +216,13 @@ impl Shard {
             groups_at_risk: 0,
             first_risk: None,
             missing_states: Vec::new(),
-            directory_catching_up: self.groups.user_groups().any(blocks_successor),
+            directory_catching_up: self.groups.user_groups().any(blocks_successor)
+                && !is(Bug::BlockedSuccessorsAreReady),
             checkpoint_age: Duration::ZERO,
+            saturated_links: connected
+                .clone()
+                .map(|peer| (peer.node, peer.link.saturated_bytes(self.cx.now_ns)))
+                .collect(),
             round_trips: connected
                 .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
                 .collect(),

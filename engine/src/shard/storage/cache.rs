@@ -10,6 +10,7 @@ use synod_core::{Message, Slot};
 
 use super::Storage;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
+use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -32,13 +33,13 @@ pub(crate) struct MemoryLimits {
 }
 
 impl MemoryLimits {
-    /// The limits of a shard with a cache of this size.
-    pub(crate) fn new(cache_bytes: usize) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
-            cache_bytes,
-            window_bytes: SHARD_WINDOW_BYTES,
-            unapplied_bytes: UNAPPLIED_BYTES_MAX,
-            replaced_bytes: REPLACED_BYTES_MAX,
+            cache_bytes: config.cache_mib << 20,
+            // Any peer must be able to hold a leader's window, and to report it in an election.
+            window_bytes: config.buffer_share(SHARD_WINDOW_BYTES).min(SHARD_WINDOW_BYTES),
+            unapplied_bytes: config.buffer_share(UNAPPLIED_BYTES_MAX),
+            replaced_bytes: config.buffer_share(REPLACED_BYTES_MAX),
         }
     }
 
@@ -55,7 +56,7 @@ impl MemoryLimits {
 
     /// The buffer pool's capacity, which backpressure keeps out of reach.
     pub(super) fn pool_bytes(&self) -> usize {
-        4 * self.cache_bytes + 2 * UNAPPLIED_BYTES_MAX
+        4 * self.cache_bytes + 2 * self.unapplied_bytes.max(UNAPPLIED_BYTES_MAX)
     }
 
     /// Above this memory usage, only Paxos values covered by [`REPLACED_BYTES_MAX`] are accepted.

@@ -72,6 +72,7 @@ impl Storage {
         start: usize,
         bytes_max: usize,
     ) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
+        let bytes_max = group.records.expansion.stored_bytes(bytes_max);
         let (mut slots, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (slot, first) in group.indexes.range(start..) {
             if *slot > group.replica.log().floor() || group.indexes.slots(*slot) > 1 {

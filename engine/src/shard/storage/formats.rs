@@ -19,7 +19,8 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::CatalogCommand;
-use crate::state::formats::{of_header, of_state};
+use crate::state::compression;
+use crate::state::formats::{COMPRESSION, of_header, of_state};
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::sessions::command::{Command, is_command, is_session};
 
@@ -38,6 +39,8 @@ pub(super) struct FormatGuard {
     failed: bool,
     /// The open segment has a downgrade fence record, and every later segment gets one.
     fenced: bool,
+    /// The format of compressed batches is recorded.
+    has_compression: bool,
 }
 
 impl Storage {
@@ -72,6 +75,10 @@ impl Storage {
                 let header = payload.header();
                 if header.client != 0 && !is_session(header.client) {
                     self.guard_header(header, cx);
+                }
+                if !self.formats.has_compression && payload.is_compressed(received) {
+                    self.formats.has_compression = true;
+                    self.require_format(COMPRESSION, cx);
                 }
                 if group.records.has_unused_formats && !value.is_stub() && !is_command(header.client) {
                     self.guard_entries(group, payload, received, cx);
@@ -134,9 +141,10 @@ impl Storage {
 /// Calls [`Formats::take_needed`] for each entry of a batch. `parts` is the whole body, or its offset table and its
 /// data.
 fn take_needed_by_batch(unused: &mut Formats, parts: &[&[u8]], needed: &mut Vec<Format>) {
+    let Ok(body) = compression::plain(parts[0]) else { return };
     let batch = match parts {
         [head, bytes] => Ok(Batch::of_parts(head, bytes)),
-        _ => Batch::decode(parts[0]),
+        _ => Batch::decode(&body),
     };
     batch.iter().flat_map(Batch::iter).for_each(|entry| unused.take_needed(entry, needed));
 }

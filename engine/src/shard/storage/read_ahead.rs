@@ -9,8 +9,9 @@ use synod_core::planted::{Bug, is};
 use synod_wal::ops::{DiskError, RecordPlace};
 
 use super::Storage;
-use super::records::entries_of;
+use super::batches::{Expansion, entries_of};
 use crate::api::batch::Entries;
+use crate::api::limits::READ_BYTES_MAX;
 use crate::shard::request::ReadPurpose;
 
 /// Maximum reads ahead per shard. Further readers wait for the disk.
@@ -26,7 +27,7 @@ pub(super) struct ReadAhead {
 
 enum State {
     InFlight { request: u64 },
-    Ready { entries: Entries, until_ns: u64 },
+    Ready { entries: Entries, expansion: Expansion, until_ns: u64 },
 }
 
 impl Storage {
@@ -42,12 +43,12 @@ impl Storage {
     }
 
     /// Takes the entries of the batches at these locations, if they have been read ahead.
-    pub(crate) fn take_read_ahead(&mut self, locations: &[RecordPlace]) -> Option<Entries> {
+    pub(crate) fn take_read_ahead(&mut self, locations: &[RecordPlace]) -> Option<(Entries, Expansion)> {
         let position = self.position_ahead(locations)?;
-        let State::Ready { entries, .. } = &mut self.disk_reads.ahead[position].state else { return None };
-        let entries = std::mem::take(entries);
+        let State::Ready { entries, expansion, .. } = &mut self.disk_reads.ahead[position].state else { return None };
+        let read = (std::mem::take(entries), *expansion);
         self.disk_reads.ahead.swap_remove(position);
-        Some(entries)
+        Some(read)
     }
 
     /// Like [`Storage::read_disk`], but takes over a read ahead of the same locations that is in flight.
@@ -70,9 +71,12 @@ impl Storage {
         now_ns: u64,
     ) {
         let Some(position) = self.position_ahead(locations) else { return };
-        match entries_of(result, 0) {
+        let mut expansion = Expansion::default();
+        expansion.measure(&result);
+        match entries_of(&result, 0, READ_BYTES_MAX) {
             Ok(entries) => {
-                self.disk_reads.ahead[position].state = State::Ready { entries, until_ns: now_ns + EXPIRY_NS }
+                self.disk_reads.ahead[position].state =
+                    State::Ready { entries, expansion, until_ns: now_ns + EXPIRY_NS }
             }
             Err(_) => drop(self.disk_reads.ahead.swap_remove(position)),
         }
@@ -130,7 +134,7 @@ mod tests {
         assert_eq!(complete(&mut shard, &record()), 1);
         assert!(shard.storage.take_read_ahead(&at(8192)).is_none());
         assert!(shard.storage.take_read_ahead(&[at(4096), at(8192)].concat()).is_none());
-        assert_eq!(shard.storage.take_read_ahead(&at(4096)).unwrap().concatenated(), b"entry");
+        assert_eq!(shard.storage.take_read_ahead(&at(4096)).unwrap().0.concatenated(), b"entry");
         assert!(shard.storage.take_read_ahead(&at(4096)).is_none());
     }
 

@@ -8,15 +8,14 @@ use std::rc::Rc;
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::index::SlotLocation;
-use synod_wal::ops::DiskError;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
+use super::batches::Expansion;
 use super::frames::{FramedValue, InFlightFrame, TrackedRecord};
-use crate::api::batch::{Batch, Entries};
+use crate::api::batch::Entries;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
-use crate::api::reads::ReadError;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
@@ -53,19 +52,6 @@ pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])>
     }
 }
 
-/// The entries of the batches in WAL records, except for the first `skip` entries of the first batch.
-pub(crate) fn entries_of(records: Vec<Result<Vec<u8>, DiskError>>, mut skip: usize) -> Result<Entries, ReadError> {
-    let mut entries = Entries::new();
-    entries.bytes.reserve_exact(records.iter().flatten().map(Vec::len).sum());
-    for record in records {
-        let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
-        let batch = split_value_record(&record).and_then(|(_, body)| Batch::decode(body).ok());
-        let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
-        entries.append_batch(batch, std::mem::take(&mut skip));
-    }
-    Ok(entries)
-}
-
 /// Which of a group's records are appended, and which are durable.
 #[derive(Default)]
 #[repr(C)]
@@ -76,6 +62,7 @@ pub(crate) struct GroupRecords {
     pub(super) counted: Slot,
     /// Caches `!unused_formats.is_empty()`.
     pub(super) has_unused_formats: bool,
+    pub(crate) expansion: Expansion,
     pub(super) appended: RecordSeq,
     pub(super) durable: RecordSeq,
     /// The id of the WAL frame with the group's last record.
@@ -268,8 +255,8 @@ impl Storage {
     }
 
     /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
-    /// `alone`: nothing else waits for the shard's thread, so the write may block it.
-    pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+    /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
+    pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
         let open = self.frames.open.pop_front().expect("a frame is open");
         self.wal_end.idle_since = (cx.now_ns, open.is_marker);
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
@@ -311,6 +298,7 @@ impl Storage {
         }
         let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
         self.frames.in_flight.push_back(frame);
+        used as usize
     }
 
     /// Sends a vote once the group's record `seq` is durable. Every vote takes this path.

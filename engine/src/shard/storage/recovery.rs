@@ -21,7 +21,6 @@ use synod_wal::index::{Index, SlotLocation};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
-use crate::api::batch::Batch;
 use crate::api::groups::name_of;
 use crate::codec::persist::{Summary, base_of, is_interim, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
@@ -29,6 +28,7 @@ use crate::config::Config;
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::compacted::{CompactedValue, CompactedValues, LogStart};
+use crate::state::compression;
 use crate::state::indexes::Indexes;
 use crate::state::large::PartOf;
 use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
@@ -322,7 +322,10 @@ impl RecoveredGroup {
             kind::ACCEPT | kind::LEARNED => {
                 // A damaged batch is replayed without its body.
                 let has_body = body.len() == header.body_len as usize;
-                if header.flags == BATCH && has_body && Batch::decode(body).ok()?.len() != header.entries as usize {
+                if header.flags == BATCH
+                    && has_body
+                    && compression::count_entries(body).ok()? != header.entries as usize
+                {
                     return None;
                 }
                 self.promised = self.promised.max(ballot);

@@ -6,8 +6,9 @@ use synod_wal::ops::DiskError;
 use synod_wal::record::RecordHeader;
 
 use super::Storage;
+use super::batches::entries_of;
 use super::pins::CursorStep;
-use super::records::{entries_of, split_value_record};
+use super::records::split_value_record;
 use super::repair::is_damage;
 use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
@@ -102,7 +103,9 @@ impl Shard {
             }
             ReadPurpose::Learn { group, peer, cached } => on_learn_read(&groups[group], peer, result, cached, peers),
             ReadPurpose::Entries { group, request, skip } => {
-                let response = entries_of(result, skip).map(|entries| response_to(&request, entries, &groups[group]));
+                groups[group].records.expansion.measure(&result);
+                let response = entries_of(&result, skip, request.bytes_max)
+                    .map(|entries| response_to(&request, entries, &groups[group]));
                 clients.send_response(request.reply, response, cx);
             }
             ReadPurpose::Ahead { locations } => storage.on_read_ahead(&locations, result, cx.now_ns),

@@ -4,6 +4,8 @@
 //! - A rejected entry was never proposed.
 //! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
 
+use synod_core::planted::{Bug, is};
+
 use super::Writes;
 use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
@@ -44,6 +46,13 @@ impl Admission {
     pub(super) fn has_timed_out(&self, since_ns: u64, now_ns: u64) -> bool {
         now_ns.saturating_sub(since_ns) > self.queue_ns_max
     }
+}
+
+/// Whether a group may have `group_bytes` of the `shard_bytes` in a queue. The longer the group's queue, the more it
+/// must leave free, so backpressure reaches the groups that cause it, and not their neighbours.
+pub(super) fn has_queue_memory(group_bytes: usize, shard_bytes: usize, cx: &Context) -> bool {
+    let left_free = if is(Bug::QueuesAreFirstComeFirstServed) { 0 } else { group_bytes / 4 };
+    shard_bytes + left_free <= cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX)
 }
 
 /// Whether a batch with this session and sequence is a command that may free space in a full WAL.
@@ -106,7 +115,9 @@ impl Writes {
     ) -> Option<Overload> {
         if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
-        } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || storage.memory_full() {
+        } else if !has_queue_memory(group.proposals.open_bytes + bytes, self.proposals.dirty_bytes + bytes, cx)
+            || storage.memory_full()
+        {
             Some(Overload::Memory)
         } else if group.delivery.queue().is_some_and(|queue| queue.is_backlogged()) {
             Some(Overload::Machine)

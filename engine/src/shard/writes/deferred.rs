@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
+use super::admission::has_queue_memory;
+use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -50,9 +51,16 @@ impl DeferredRequests {
     }
 
     /// Defers a write request of `bytes`. Returns the request if it exceeds a queue limit.
-    pub(super) fn push(&mut self, group: GroupId, request: ShardRequest, bytes: usize) -> Option<ShardRequest> {
+    pub(super) fn push(
+        &mut self,
+        group: GroupId,
+        request: ShardRequest,
+        bytes: usize,
+        cx: &Context,
+    ) -> Option<ShardRequest> {
         let group_bytes = self.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
-        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
+        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || !has_queue_memory(group_bytes + bytes, self.bytes + bytes, cx)
+        {
             return Some(request);
         }
         mark(Mark::ProposalDeferred);

@@ -24,8 +24,9 @@ use synod_transport::frame::append_frame_with;
 use synod_transport::outbox::Chunk;
 
 use super::Writes;
+use super::admission::has_queue_memory;
 use crate::api::batch::Entries;
-use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
+use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
@@ -210,9 +211,9 @@ impl Writes {
             active.insert((group, 0));
         }
         due.insert((group, 0));
-        if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX {
+        if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX + submitter.window.measured_bytes(cx.now_ns) {
             submission.fail(Overload::Group.rejection().into());
-        } else if *bytes + submission.bytes() > SHARD_QUEUE_BYTES_MAX {
+        } else if !has_queue_memory(submitter.bytes() + submission.bytes(), *bytes + submission.bytes(), cx) {
             submission.fail(Overload::Memory.rejection().into());
         } else {
             *bytes += submission.bytes();

@@ -40,8 +40,10 @@ impl Writes {
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             batch.times.record(&mut cx.phases, now_ns, u64::from(batch.entries));
             self.proposals.window.on_committed(batch.bytes);
-            self.proposals.rounds.end(&batch.times);
-            self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
+            self.proposals.pacing.on_slot_applied(&batch.times);
+            let took_ns = now_ns.saturating_sub(batch.times.closed);
+            self.proposals.sharing.on_chosen((batch.ticket, batch.bytes), took_ns, now_ns);
+            self.admission.record_slot_latency(took_ns);
             let is_ours = origin == batch.origin && batch.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,

@@ -11,8 +11,9 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Slot};
 
 use super::Writes;
-use super::refill::Refill;
-use super::rounds::Rounds;
+use super::pacing::Pacing;
+use super::sharing::{Share, Sharing};
+use super::slots::compressor::{Backoff, Compressor};
 use super::window::Window;
 use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
@@ -23,13 +24,10 @@ use crate::metrics::SlotTimes;
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch, OpenBatch, PREFIX_SHIFT, ProposalReply, ProposalRun, ProposalRuns};
 use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
-/// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
-/// next.
-pub(super) const SLOTS_PER_FRAME_MAX: usize = 1024;
-/// Limit on one group's slots per WAL frame, when sessions prevent merging its batches.
-pub(super) const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
 /// How many closed `Proposer`s a shard remembers.
 pub(crate) const CLOSED_PROPOSERS_MAX: usize = 4096;
 
@@ -45,8 +43,9 @@ pub(crate) struct Proposals {
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
     pub(super) window: Window,
-    pub(super) rounds: Rounds,
-    pub(super) refill: Refill,
+    pub(super) pacing: Pacing,
+    pub(super) sharing: Sharing,
+    pub(super) compressor: Compressor,
     /// Outcomes awaiting delivery.
     pub(super) completions: Vec<(ProposalRun, GroupIdx, Outcome)>,
     /// Entries reported as committed in this event loop turn.
@@ -62,6 +61,8 @@ pub(crate) struct Proposals {
 #[derive(Default)]
 #[repr(C)]
 pub(crate) struct GroupProposals {
+    pub(super) share: Share,
+    pub(super) backoff: Backoff,
     /// Outcomes deferred until the state machine has applied their indexes.
     pub(super) deferred_outcomes: VecDeque<(u64, ProposalRun, Outcome)>,
     pub(super) open: VecDeque<OpenBatch>,
@@ -98,6 +99,13 @@ impl GroupProposals {
 
     /// Whether the group is in the shard's list of groups with open batches.
     pub(crate) fn is_dirty(&self) -> bool {
+        self.dirty
+    }
+
+    /// Whether the group has batches left after a pass, and so returns to that list.
+    pub(super) fn stays_dirty(&mut self) -> bool {
+        self.dirty = !self.open.is_empty();
+        debug_assert!(self.dirty || self.open_bytes == 0);
         self.dirty
     }
 
@@ -172,7 +180,9 @@ impl Writes {
     ) -> &'a mut OpenBatch {
         let fits = |batch: &OpenBatch| {
             let is_shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
-            is_shared && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
+            is_shared
+                && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
+                && batch.entries.bytes.len() < self.proposals.sharing.batch_bytes_max(cx.now_ns)
         };
         let open = &mut group.proposals.open;
         if !open.back().is_some_and(fits) {
@@ -205,16 +215,26 @@ impl Writes {
         &mut self,
         group: &mut Group,
         runs: ProposalRuns,
-        entries: u32,
-        bytes: usize,
+        (entries, bytes): (u32, usize),
+        rank: Option<u64>,
         times: SlotTimes,
     ) {
         let origin = group.replica.epoch().expect("only a leader proposes");
         let slot = group.replica.log().last().next();
         self.proposals.slots += 1;
         self.proposals.slot_bytes += bytes;
-        self.proposals.rounds.add(times.closed);
-        group.proposals.in_flight.push_back(InFlightBatch { slot, origin, runs, entries, bytes, acks: 0, times });
+        self.proposals.pacing.on_slot_proposed(times.closed);
+        let ticket = self.proposals.sharing.on_proposed(&mut group.proposals.share, rank, bytes, times.closed);
+        group.proposals.in_flight.push_back(InFlightBatch {
+            slot,
+            origin,
+            runs,
+            entries,
+            bytes,
+            acks: 0,
+            times,
+            ticket,
+        });
         debug_assert!(group.proposals.in_flight.len() <= self.proposals.slots);
     }
 
@@ -248,21 +268,36 @@ impl Writes {
         !self.forwarding.is_busy() && !groups.iter().any(|group| group.pending_work().proposals)
     }
 
+    /// Updates the latencies by which bulk groups are limited. Called on every tick.
+    pub(crate) fn adapt_sharing(&mut self, peers: &Peers, now_ns: u64) {
+        self.proposals.sharing.adapt(&self.proposals.pacing, peers, now_ns);
+    }
+
+    /// When the next WAL frame may start; `u64::MAX` if that takes another event.
+    pub(crate) fn next_frame_ns(&self, storage: &Storage, now_ns: u64) -> u64 {
+        let Proposals { dirty_bytes, sharing, pacing, .. } = &self.proposals;
+        if *dirty_bytes == 0 && storage.frames().open() == 0 || !storage.writer().may_start_frame() {
+            return u64::MAX;
+        }
+        // A second frame without the bulk would take the place of the one that keeps the disk busy.
+        let bytes = storage.frames().open_bytes() + if sharing.holds_bulk(now_ns) { 0 } else { *dirty_bytes };
+        pacing.delays_frame(bytes, now_ns).unwrap_or(now_ns)
+    }
+
     /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
-        let Proposals { refill, rounds, dirty_bytes, .. } = &self.proposals;
-        refill.delay(*dirty_bytes, now_ns).or_else(|| rounds.delay(*dirty_bytes, now_ns))
+        self.proposals.pacing.delays_proposals(self.proposals.dirty_bytes, now_ns)
     }
 
     /// How many more proposals and submissions would end the batching delay; 0 if no number would.
     pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
-        self.proposals.refill.wait(now_ns).map_or(0, |(_, missing)| missing)
+        self.proposals.pacing.awaited_proposals(now_ns)
     }
 
     /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
     /// batches are rejected.
     pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        self.proposals.rounds.abandon();
+        self.proposals.pacing.on_leadership_lost();
         for batch in std::mem::take(&mut groups[idx].proposals.in_flight) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;

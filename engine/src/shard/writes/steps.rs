@@ -1,31 +1,27 @@
-//! The write path's steps that span components: deferring and queueing proposals, closing batches into slots, starting
-//! WAL frames, delivering outcomes, and proposing session commands.
+//! The write path's steps that span components: deferring and queueing proposals, delivering outcomes, and proposing
+//! session commands.
 
 use std::rc::Rc;
 
 use synod_core::planted::{Bug, is};
-use synod_wal::record::body_crc;
 
 use super::admission::frees_space;
 use super::callers::PendingWakers;
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
-use super::proposals::{Proposals, SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
+
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
-use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES};
+use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
-use crate::metrics::{RecordWeighted, SlotTimes};
+use crate::metrics::RecordWeighted;
 use crate::shard::Shard;
 use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun};
-use crate::shard::groups::prefetch::PrefetchFor;
-use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
-use crate::state::large::{LargePermit, PartOf, SplitLimits};
-use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
-use crate::state::sessions::command::{Command, is_command};
+use crate::state::large::{LargePermit, SplitLimits};
+use crate::state::sessions::command::Command;
 
 /// A rejected proposal. It is returned to the caller, which must report the rejection.
 type Rejected = (ProposalRun, Rejection);
@@ -90,7 +86,7 @@ impl Shard {
         }
         let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
         let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
-        self.writes.proposals.refill.on_responses(callers + submitters, took_ns, self.cx.now_ns);
+        self.writes.proposals.pacing.on_responses(callers + submitters, took_ns, self.cx.now_ns);
         self.wake_producers();
     }
 
@@ -99,7 +95,7 @@ impl Shard {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
         if awaits_rewrite_hook(group, &self.cx, &self.groups) {
             // If the queue is full, the request is rejected as overloaded: `before_propose` is unavailable.
-            return self.writes.deferred.push(group, request, bytes);
+            return self.writes.deferred.push(group, request, bytes, &self.cx);
         }
         self.resume_group(group);
         debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
@@ -195,36 +191,6 @@ impl Shard {
         Ok(())
     }
 
-    /// Proposes the next part of the large entry at the head of a group's queue.
-    fn close_part(&mut self, idx: GroupIdx) {
-        let group = &mut self.groups[idx];
-        let origin = group.replica.epoch().expect("only a leader proposes");
-        let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
-        let large = batch.large.as_mut().expect("a large entry is first in the queue");
-        let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
-        assert!(part.number < part.count && !range.is_empty());
-        assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
-        large.next += 1;
-        large.origin = Some(origin);
-        let (client, sequence) = batch.session.unwrap_or((0, 0));
-        let (bytes, crc) = (range.len(), body_crc(&[&large.bytes[range.clone()]]));
-        let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };
-        let payload = Payload::new(header, PayloadLocation::Part(Rc::clone(&large.bytes), range));
-        let (opened, mut runs) = (batch.opened_ns, Default::default());
-        if part.is_last() {
-            runs = std::mem::take(&mut batch.runs);
-            let weight = large.weight();
-            group.proposals.open.pop_front();
-            group.proposals.open_bytes -= weight;
-            self.writes.proposals.dirty_bytes -= weight;
-        }
-        let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
-        self.writes.add_in_flight(group, runs, u32::from(part.is_last()), bytes, times);
-        self.step_replica(idx, &[], |replica, out| {
-            replica.propose(payload, out);
-        });
-    }
-
     /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
     pub(crate) fn propose(
         &mut self,
@@ -285,156 +251,6 @@ impl Shard {
         }
         self.writes.add_queued_bytes(idx, entry.len() + 4, &mut self.groups[idx]);
         Ok(())
-    }
-
-    /// Closes open batches into slots and starts WAL frames, as far as the WAL allows. The WAL thus paces batching: one
-    /// slot per group and frame.
-    pub(crate) fn start_wal_frames(&mut self) {
-        loop {
-            let pending = self.storage.frames().open_bytes() + self.writes.proposals.dirty_bytes;
-            if (pending == 0 && self.storage.frames().open() == 0) || !self.storage.writer().may_start_frame(pending) {
-                return;
-            }
-            let delays = self.writes.delays_proposals(self.cx.now_ns).is_some();
-            if delays && self.storage.frames().open() == 0 {
-                mark(Mark::RoundAwaited);
-                return;
-            }
-            let is_first = self.writes.proposals.slots == 0;
-            if self.storage.frames().open() < 2 && !delays {
-                self.close_batches();
-            }
-            if self.storage.format_failed() || self.storage.frames().open() == 0 {
-                return;
-            }
-            // No earlier slots await votes, so blocking the thread on this write delays nothing.
-            let alone = (is_first || self.writes.proposals.slots <= 1) && self.storage.frames().open() == 1;
-            self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
-        }
-    }
-
-    /// Closes the next batch of each queued group, as far as the WAL frame and the replication windows have room.
-    fn close_batches(&mut self) {
-        let dirty = std::mem::take(&mut self.writes.proposals.dirty);
-        let mut requeued = Vec::new();
-        let mut parts = 0;
-        self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
-        let has_reserve = self.storage.writer().has_reserve();
-        let slots_max = self.writes.proposals.slots + SLOTS_PER_FRAME_MAX;
-        let waits = |&(step, idx): &(usize, &GroupIdx)| {
-            if self.writes.proposals.slots >= slots_max {
-                return true;
-            }
-            self.groups.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
-            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*idx].is_large_stale();
-            let quorum_is_leaving = self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers);
-            let group = &mut self.groups[*idx];
-            let Some(batch) = group.proposals.open.front() else {
-                debug_assert_eq!(group.proposals.open_bytes, 0);
-                group.proposals.dirty = false;
-                return false;
-            };
-            if !has_reserve && group.kind.is_user_group() {
-                mark(Mark::ReserveKept);
-                return true;
-            }
-            let (bytes, is_large) = (batch.next_bytes(), batch.large.is_some());
-            if group.transfer.as_ref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
-                || quorum_is_leaving
-            {
-                return true;
-            }
-            if !group.replica.can_propose() || !self.storage.frames().fits(bytes) {
-                if group.replica.can_propose() {
-                    mark(Mark::FrameFull);
-                }
-                return true;
-            }
-            if self.writes.proposals.slot_bytes + bytes > self.storage.memory().window_bytes
-                && self.writes.proposals.slots > 0
-            {
-                mark(Mark::ShardWindowFull);
-                return true;
-            }
-            let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
-            if is_large && part_waits || !window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns) {
-                if is_large {
-                    mark(Mark::PartWaits);
-                }
-                return true;
-            }
-            if is_large {
-                parts += 1;
-                self.close_part(*idx);
-            } else {
-                let batch = group.proposals.open.pop_front().expect("the queue is not empty");
-                let session = batch.session;
-                self.close_batch(*idx, batch);
-                self.close_neighbours(*idx, session);
-            }
-            let group = &mut self.groups[*idx];
-            group.proposals.dirty = !group.proposals.open.is_empty();
-            if group.proposals.dirty {
-                // Round-robin: requeue behind the groups that got no slot.
-                requeued.push(*idx);
-            }
-            false
-        };
-        let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, idx)| *idx).collect();
-        dirty.append(&mut requeued);
-        dirty.append(&mut self.writes.proposals.dirty);
-        self.writes.proposals.dirty = dirty;
-        debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
-    }
-
-    /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
-    /// group's sessions do not cost a frame each.
-    fn close_neighbours(&mut self, idx: GroupIdx, mut previous: Option<(u64, u64)>) {
-        let is_user_session = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
-        for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
-            let group = &mut self.groups[idx];
-            let Some(next) =
-                group.proposals.open.front().filter(|next| is_user_session(previous) || is_user_session(next.session))
-            else {
-                return;
-            };
-            let bytes = next.next_bytes();
-            let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
-            let fits = self.storage.frames().fits(bytes)
-                && *slot_bytes + bytes <= self.storage.memory().window_bytes
-                && window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns);
-            if next.large.is_some() || !fits || !group.replica.can_propose() {
-                return;
-            }
-            let batch = group.proposals.open.pop_front().expect("the queue is not empty");
-            previous = batch.session;
-            self.close_batch(idx, batch);
-        }
-    }
-
-    /// Proposes a batch in the group's next slot.
-    fn close_batch(&mut self, idx: GroupIdx, batch: OpenBatch) {
-        debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
-        let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
-        let group = &mut self.groups[idx];
-        let (count, bytes) = (entries.len() as u32, entries.body_bytes());
-        group.proposals.open_bytes -= bytes - 4;
-        self.writes.proposals.dirty_bytes -= bytes - 4;
-        let (client, sequence) = session.unwrap_or((0, 0));
-        let crc = entries.with_parts(body_crc);
-        let header = BatchHeader { entries: count, bytes: bytes as u32, crc, client, sequence, part: None };
-        let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
-        let local: u64 = local_runs.map(|run| u64::from(run.count)).sum();
-        if local > 0 {
-            // Local producers append directly to the batch, so their queueing time is 0.
-            self.cx.phases.queue.record_weighted(0, local);
-        }
-        let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
-        self.writes.add_in_flight(group, runs, count, bytes, times);
-        let payload = Payload::new(header, PayloadLocation::Closed(entries));
-        self.step_replica(idx, &[], |replica, out| {
-            replica.propose(payload, out);
-        });
     }
 
     /// Proposes a session or retention command for a client.

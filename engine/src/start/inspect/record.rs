@@ -1,6 +1,7 @@
 //! A human-readable view of a WAL record.
 
 use std::fmt;
+use std::sync::OnceLock;
 
 use synod_core::Ballot;
 use synod_wal::ops::RecordPlace;
@@ -8,6 +9,7 @@ use synod_wal::record::RecordHeader;
 
 use crate::api::batch::Batch;
 use crate::codec::wire::kind;
+use crate::state::compression;
 use crate::state::configuration;
 use crate::state::payload::{BATCH, BATCH_STUB, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB};
 use crate::state::sessions::command::has_user_entries;
@@ -18,6 +20,8 @@ pub struct Record<'a> {
     pub(super) frame: u64,
     pub(super) header: &'a RecordHeader,
     pub(super) body: &'a [u8],
+    /// The body of a compressed batch, once it is decompressed.
+    pub(super) plain: OnceLock<Vec<u8>>,
 }
 
 pub(super) fn kind_name(header: &RecordHeader) -> &'static str {
@@ -49,7 +53,13 @@ impl Record<'_> {
     /// The entries, if the record's Paxos value is a batch of them.
     pub fn entries(&self) -> Option<Batch<'_>> {
         self.slot().filter(|_| self.header.flags == BATCH && has_user_entries(BATCH, self.header.numbers[5]))?;
-        Batch::decode(self.body).ok()
+        let decompress = || compression::plain(self.body).unwrap_or_default().into_owned();
+        Batch::decode(if compression::is_compressed(self.body) {
+            self.plain.get_or_init(decompress)
+        } else {
+            self.body
+        })
+        .ok()
     }
 
     fn value(&self) -> String {
@@ -85,6 +95,9 @@ impl fmt::Display for Record<'_> {
             kind::CHOSEN => write!(f, " chosen={chosen}")?,
             kind::SUMMARY => write!(f, " applied={slot} promised={ballot} chosen={chosen}")?,
             _ => {}
+        }
+        if self.slot().is_some() && self.header.flags == BATCH && compression::is_compressed(self.body) {
+            write!(f, " decompressed_bytes={}", compression::plain_bytes(self.body))?;
         }
         let RecordPlace { generation, offset, bytes } = self.place;
         write!(f, " frame={} segment={generation} offset={offset} bytes={bytes}", self.frame)

@@ -9,6 +9,7 @@ use crate::codec::persist::{Summary, arrival_header, readable_record, record_hea
 use crate::config::Member;
 use crate::data_dir::meta::{DataDir, DataDirLock};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity, Peers};
+use crate::state::formats::COMPRESSION;
 use crate::state::payload::{BatchHeader, PayloadLocation};
 
 mod merging;
@@ -375,6 +376,7 @@ fn another_survivor_adds_what_it_has() {
     write_log(&other, directory.log_id(0), |writer| push_all(writer, &other, &records));
     let with = RepairOptions { with: vec![other.dir.clone()], ..RepairOptions::default() };
     assert!(room.refusal(&with).contains("in use"), "its node runs");
+    directory.marker().require(COMPRESSION).unwrap();
     drop(lock);
     let twice = RepairOptions { with: vec![other.dir.clone(), other.dir.clone()], ..RepairOptions::default() };
     assert!(room.refusal(&twice).contains("in use"));
@@ -385,6 +387,7 @@ fn another_survivor_adds_what_it_has() {
     assert!(!finding.quorum);
     room.carry_out(repair, 6, 3);
     assert!(other.dir.join("repaired").exists());
+    assert!(meta::peek(&room.into.dir).unwrap().0.formats.contains(COMPRESSION), "the records keep their formats");
 }
 
 #[test]

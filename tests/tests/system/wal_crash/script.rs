@@ -12,7 +12,6 @@ pub(crate) fn config() -> WriterConfig {
         segment_bytes: SEGMENT_BYTES,
         spare_segments: 1,
         // A second frame may always be in flight.
-        second_frame_bytes_min: 0,
         bytes_max: 1 << 20,
         ..WriterConfig::new(3, 0x1122_3344_5566_7788_99aa_bbcc_ddee_ff00)
     }
@@ -53,7 +52,7 @@ pub(crate) fn run(seed: u64, acts: usize, watch: &mut Watch<'_>) -> Done {
             }
             18..30 => {
                 append(&mut log, number, &mut dice, watch);
-                if log.writer.may_start_frame(usize::MAX) {
+                if log.writer.may_start_frame() {
                     append(&mut log, number + (1 << 32), &mut dice, watch);
                     done.pairs += 1;
                 }
@@ -127,7 +126,7 @@ pub(crate) fn append(log: &mut SimLog, number: u64, dice: &mut Dice, watch: &mut
 
 /// Lets operations proceed until a frame may start.
 fn ready(log: &mut SimLog, dice: &mut Dice, watch: &mut Watch<'_>) {
-    while !log.writer.may_start_frame(usize::MAX) {
+    while !log.writer.may_start_frame() {
         assert!(log.turn(dice, watch), "the log waits for nothing");
     }
 }

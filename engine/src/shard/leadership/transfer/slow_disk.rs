@@ -169,7 +169,7 @@ impl Leadership {
             Some((own, peers)) if !was_slow => {
                 tracing::warn!(
                     shard,
-                    dir = %cx.config.dir.display(),
+                    dir = %cx.config.wal_disk(cx.shard).display(),
                     "this node's disk is slow: a sync takes {}, and {} on other nodes. They lead its groups until it recovers",
                     time_text(own),
                     time_text(peers)

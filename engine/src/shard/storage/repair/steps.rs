@@ -1,5 +1,6 @@
 //! The repair steps that involve other components: peers, state machines, checkpoints and readers.
 
+use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
@@ -103,7 +104,8 @@ impl Shard {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.
             Some(state @ RepairState::Failed)
-                if other_voters(group, cx).is_empty() && !group.replica.configuration().is_end() =>
+                if other_voters(group, cx).is_empty()
+                    && (!group.replica.configuration().is_end() || is(Bug::DroppedDamageIsFatal)) =>
             {
                 let error = state.read_error(group, index).expect("a failed repair is an error");
                 cx.fail(format!("group {} cannot be replayed: {error}", group.ids.id));

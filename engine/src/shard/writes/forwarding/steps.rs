@@ -27,7 +27,7 @@ impl Shard {
         for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
             forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
-        if self.writes.proposals.refill.wait(now_ns).is_some() {
+        if self.writes.awaited_proposals(now_ns) > 0 {
             return;
         }
         for key in std::mem::take(&mut self.writes.forwarding.due) {

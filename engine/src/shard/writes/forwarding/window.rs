@@ -1,6 +1,6 @@
 //! Decides whether a submitter may put another batch in flight.
 
-use crate::api::limits::{POSITIONS_MAX, WINDOW_SLOTS};
+use crate::api::limits::{POSITIONS_MAX, WIDE_WINDOW_BYTES, WINDOW_SLOTS};
 use crate::shard::peers::flow::Throughput;
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
@@ -27,9 +27,14 @@ impl SubmitWindow {
         self.completed.sample(self.path_ns, now_ns);
     }
 
+    /// The bytes that a long link takes; 0 for a short one.
+    pub(super) fn measured_bytes(&self, now_ns: u64) -> usize {
+        self.completed.window(self.path_ns, now_ns).min(WIDE_WINDOW_BYTES as usize)
+    }
+
     /// Whether a full batch may join `batches` in flight, which have `bytes`.
     pub(super) fn admits_full(&self, batches: usize, bytes: usize, now_ns: u64) -> bool {
-        batches < POSITIONS_MAX || batches < BATCHES_MAX && bytes < self.completed.window(self.path_ns, now_ns)
+        batches < POSITIONS_MAX || batches < BATCHES_MAX && bytes < self.measured_bytes(now_ns)
     }
 
     /// Whether a partial batch may join `batches` in flight, the newest of which was formed `age_ns` ago.

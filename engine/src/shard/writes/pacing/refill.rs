@@ -6,8 +6,6 @@
 //!
 //! Invariant: a wait is bounded by [`WAIT_NS_MAX`] and [`CALLERS_MAX`], and a lone caller never starts one.
 
-use super::rounds::BYTES_MAX;
-
 /// This many callers are enough to amortize a WAL frame.
 const CALLERS_MAX: u32 = 512;
 const WAIT_NS_MAX: u64 = 1_000_000;
@@ -15,7 +13,7 @@ const WAIT_NS_MAX: u64 = 1_000_000;
 const BACKOFF_MAX: u32 = 255;
 
 #[derive(Default, Debug)]
-pub(crate) struct Refill {
+pub(super) struct Refill {
     /// The number of callers that have not proposed again, and the deadline for them.
     missing: u32,
     until_ns: u64,
@@ -36,7 +34,7 @@ impl Refill {
         }
     }
 
-    pub(crate) fn on_proposal(&mut self) {
+    pub(super) fn on_proposal(&mut self) {
         if self.missing == 1 {
             self.backoff /= 2;
         }
@@ -44,7 +42,7 @@ impl Refill {
     }
 
     /// Ends a batching delay that has timed out. Called after the event loop turn's proposals.
-    pub(crate) fn expire(&mut self, now_ns: u64) {
+    pub(super) fn expire(&mut self, now_ns: u64) {
         debug_assert!(self.missing <= CALLERS_MAX && self.skips <= BACKOFF_MAX);
         if self.missing > 0 && now_ns >= self.until_ns {
             (self.missing, self.skips) = (0, self.backoff);
@@ -56,15 +54,11 @@ impl Refill {
     pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
         (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
     }
-
-    /// The time until which `bytes` of queued proposals wait, unless the awaited callers propose first.
-    pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
-        self.wait(now_ns).filter(|_| bytes < BYTES_MAX).map(|(until_ns, _)| until_ns)
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::{FRAME_WORTH_BYTES, Pacing};
     use super::*;
     use crate::api::outcome::Committed;
     use crate::shard::group::{ProposalReply, ProposalRun};
@@ -106,9 +100,12 @@ mod tests {
 
     #[test]
     fn a_large_batch_does_not_wait() {
-        let mut refill = Refill::default();
-        refill.on_responses(8, 400, 1000);
-        assert_eq!([BYTES_MAX - 1, BYTES_MAX].map(|bytes| refill.delay(bytes, 1000)), [Some(1200), None]);
+        let mut pacing = Pacing::default();
+        pacing.on_responses(8, 400, 1000);
+        assert_eq!(
+            [FRAME_WORTH_BYTES - 1, FRAME_WORTH_BYTES].map(|bytes| pacing.delays_proposals(bytes, 1000)),
+            [Some(1200), None]
+        );
     }
 
     #[test]

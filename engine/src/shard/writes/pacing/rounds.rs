@@ -3,18 +3,16 @@
 //!
 //! Without waiting, each lone entry would cost a WAL frame on every node. With unconditional waiting, distant voters
 //! would slow everything down. So entries wait only while a round takes at most twice as long as the local write, and
-//! never for longer than two rounds.
+//! never for longer than two rounds. Where WAL frames overlap, rounds do too.
 
 use crate::metrics::SlotTimes;
 
-/// With this many bytes queued, a WAL frame is worth starting at once.
-pub(super) const BYTES_MAX: usize = 64 << 10;
 /// The newest slot has a weight of one over this in the moving averages.
 const AVERAGE_OVER: u64 = 8;
 
 /// The newest replication round (a WAL frame of proposals), and the average latency of rounds.
 #[derive(Default, Debug)]
-pub(crate) struct Rounds {
+pub(super) struct Rounds {
     started_ns: u64,
     /// Slots of the newest replication round that are not applied yet.
     open: usize,
@@ -25,7 +23,7 @@ pub(crate) struct Rounds {
 
 impl Rounds {
     /// Records that a slot was proposed.
-    pub(crate) fn add(&mut self, now_ns: u64) {
+    pub(super) fn add(&mut self, now_ns: u64) {
         if self.started_ns != now_ns {
             (self.started_ns, self.open) = (now_ns, 0);
         }
@@ -33,7 +31,7 @@ impl Rounds {
     }
 
     /// Records that a locally proposed slot was applied.
-    pub(crate) fn end(&mut self, times: &SlotTimes) {
+    pub(super) fn end(&mut self, times: &SlotTimes) {
         if times.closed == self.started_ns {
             self.open = self.open.saturating_sub(1);
         }
@@ -45,15 +43,20 @@ impl Rounds {
     }
 
     /// Stops waiting for the newest replication round, after a loss of leadership.
-    pub(crate) fn abandon(&mut self) {
+    pub(super) fn abandon(&mut self) {
         self.open = 0;
     }
 
-    /// The time until which `bytes` of queued proposals wait, unless the replication round in flight ends first.
-    pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
-        let until_ns = self.started_ns + 2 * self.chosen_ns;
-        let waits = self.open > 0 && bytes < BYTES_MAX && self.chosen_ns <= 2 * self.write_ns && now_ns < until_ns;
-        waits.then_some(until_ns)
+    /// The time until which proposals wait, unless the round in flight ends first. `overlapping_ns` is the latency of
+    /// WAL frames, if they overlap.
+    pub(super) fn delay(&self, overlapping_ns: Option<u64>, now_ns: u64) -> Option<u64> {
+        let wait_ns = match overlapping_ns {
+            // A little more than half a write, or the frames would queue at the followers.
+            Some(write_ns) => (self.chosen_ns / 2).min(write_ns / 5 * 3),
+            None if self.chosen_ns <= 2 * self.write_ns => 2 * self.chosen_ns,
+            None => 0,
+        };
+        Some(self.started_ns + wait_ns).filter(|until_ns| self.open > 0 && now_ns < *until_ns)
     }
 }
 
@@ -76,11 +79,11 @@ mod tests {
     #[test]
     fn only_short_rounds_are_waited_for_and_not_for_long() {
         let near = rounds(500, 300);
-        assert!(near.delay(100, 400_000).is_some_and(|until_ns| (900_000..=1_000_000).contains(&until_ns)));
-        assert_eq!(near.delay(BYTES_MAX, 400_000), None, "there is enough for a frame");
-        assert_eq!(near.delay(100, 1_100_000), None, "something is wrong with this round");
-        assert_eq!(rounds(40_000, 300).delay(100, 400_000), None, "the others are far away");
-        assert_eq!(Rounds::default().delay(100, 0), None);
+        assert!(near.delay(None, 400_000).is_some_and(|until_ns| (900_000..=1_000_000).contains(&until_ns)));
+        assert_eq!(rounds(40_000, 2000).delay(Some(2_000_000), 400_000), Some(1_200_000), "frames overlap");
+        assert_eq!(near.delay(None, 1_100_000), None, "something is wrong with this round");
+        assert_eq!(rounds(40_000, 300).delay(None, 400_000), None, "the others are far away");
+        assert_eq!(Rounds::default().delay(None, 0), None);
     }
 
     #[test]
@@ -89,8 +92,8 @@ mod tests {
         rounds.add(0);
         let times = SlotTimes { closed: 0, durable: 300_000, chosen: 500_000, ..SlotTimes::default() };
         rounds.end(&times);
-        assert!(rounds.delay(100, 400_000).is_some());
+        assert!(rounds.delay(None, 400_000).is_some());
         rounds.end(&times);
-        assert_eq!(rounds.delay(100, 400_000), None);
+        assert_eq!(rounds.delay(None, 400_000), None);
     }
 }

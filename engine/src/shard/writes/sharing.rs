@@ -1,0 +1,127 @@
+//! Isolation: shares a shard's disk and links between its groups (`docs/internals/flow_control.md`).
+//!
+//! Once proposed, a slot passes outboxes, sockets and WALs in order, behind the slots of all other groups. So the only
+//! place to schedule is the groups' queues. *Light* groups, which have few bytes waiting, go first. *Bulk* groups share
+//! the rest by bytes (start-time fair queueing), and leave their backlog in their queues while a light group is active.
+//!
+//! Invariants:
+//! - A light group never waits here.
+//! - Without an active light group, no bulk group waits here either.
+
+mod budget;
+
+use synod_core::planted::{Bug, is};
+
+use super::pacing::Pacing;
+use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
+use crate::shard::group::{Group, Ticket};
+use crate::shard::peers::Peers;
+use budget::Budget;
+
+/// A group with more bytes than this, queued and in flight, is a bulk group.
+const LIGHT_BYTES_MAX: usize = 32 << 10;
+/// How long a group's class is remembered.
+const REMEMBERED_NS: u64 = 1_000_000_000;
+/// Beside a light group, batches are cut at this size, which still amortizes a slot.
+const QUANTUM_BYTES: usize = 64 << 10;
+
+/// A group's standing among the groups of its shard.
+#[derive(Default, Debug)]
+pub(super) struct Share {
+    /// The shard's [virtual time](Sharing::clock) at which the group's last bulk slot ends.
+    served_until: u64,
+    /// Until then a small slot is only the end of a burst, and does not make the group light.
+    bulk_until_ns: u64,
+}
+
+#[derive(Default, Debug)]
+pub(crate) struct Sharing {
+    /// Virtual time: the bytes that a bulk group has been served if it always had a backlog.
+    clock: u64,
+    bulk_until_ns: u64,
+    /// Another light write until then begins the isolation. A single one would gain nothing from it.
+    repeat_until_ns: u64,
+    light_until_ns: u64,
+    /// Until then another node leads a bulk group.
+    contended_until_ns: u64,
+    budget: Budget,
+}
+
+impl Sharing {
+    /// For a bulk group, its rank: the lowest goes first. `None` for a light group.
+    pub(super) fn bulk_rank(&mut self, group: &mut Group, now_ns: u64) -> Option<u64> {
+        if group.proposals.open_bytes + group.replica.unchosen_bytes() as usize <= LIGHT_BYTES_MAX {
+            return None;
+        }
+        self.bulk_until_ns = now_ns + REMEMBERED_NS;
+        group.proposals.share.bulk_until_ns = self.bulk_until_ns;
+        Some(group.proposals.share.served_until.max(self.clock))
+    }
+
+    /// A batch of `bytes` enters the WAL. Another node may lead its group, which uses the same disks and links.
+    pub(crate) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) {
+        if now_ns >= self.bulk_until_ns {
+            return;
+        }
+        let share = &mut group.proposals.share;
+        if bytes > LIGHT_BYTES_MAX {
+            share.bulk_until_ns = now_ns + REMEMBERED_NS;
+            if !group.replica.leads() {
+                self.contended_until_ns = share.bulk_until_ns;
+            }
+        } else if now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
+            if now_ns < self.repeat_until_ns {
+                self.light_until_ns = now_ns + REMEMBERED_NS;
+            }
+            self.repeat_until_ns = now_ns + REMEMBERED_NS;
+        }
+    }
+
+    /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
+    /// leaders would raise each other's base without end. So beside such a leader, an estimate limits the base.
+    pub(super) fn adapt(&mut self, pacing: &Pacing, peers: &Peers, now_ns: u64) {
+        let (typical_ns, shortest_ns) = pacing.write_ns();
+        let estimate_ns = || {
+            let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.shortest_ns());
+            round_trips.max().unwrap_or(0) + 2 * shortest_ns
+        };
+        self.budget.set_path(typical_ns, (now_ns < self.contended_until_ns).then(estimate_ns));
+    }
+
+    /// The size up to which proposals are merged into one batch.
+    pub(super) fn batch_bytes_max(&self, now_ns: u64) -> usize {
+        if now_ns >= self.light_until_ns {
+            return BATCH_BYTES_MAX;
+        }
+        // On a long link, one group's slots must be able to hold the whole budget.
+        (2 * self.budget.bytes() / WINDOW_SLOTS as usize).clamp(QUANTUM_BYTES, BATCH_BYTES_MAX)
+    }
+
+    /// When the spacing of bulk slots ends, if it holds them back now.
+    pub(super) fn next_slot_ns(&self, now_ns: u64) -> Option<u64> {
+        Some(self.budget.next_slot_ns()).filter(|due_ns| *due_ns > now_ns)
+    }
+
+    /// Whether all bulk groups must wait.
+    pub(super) fn holds_bulk(&self, now_ns: u64) -> bool {
+        now_ns < self.light_until_ns && self.budget.is_used_up(now_ns)
+    }
+
+    /// Whether a bulk group may propose a slot.
+    pub(super) fn admits(&mut self, group: &Group, now_ns: u64) -> bool {
+        now_ns >= self.light_until_ns || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns)
+    }
+
+    /// Accounts for a slot of `bytes`, given its group's [rank](Self::bulk_rank).
+    pub(super) fn on_proposed(&mut self, share: &mut Share, rank: Option<u64>, bytes: usize, now_ns: u64) -> Ticket {
+        let Some(rank) = rank else { return self.budget.light_ticket() };
+        let charge = if is(Bug::GroupsShareBySlots) { 1 } else { bytes as u64 };
+        (self.clock, share.served_until) = (self.clock.max(rank), rank + charge);
+        self.budget.bulk_ticket(bytes, now_ns < self.light_until_ns, now_ns)
+    }
+
+    /// A slot of `bytes` was chosen after `took_ns`.
+    pub(super) fn on_chosen(&mut self, (ticket, bytes): (Ticket, usize), took_ns: u64, now_ns: u64) {
+        self.budget.on_chosen((ticket, bytes), took_ns, now_ns);
+    }
+}

@@ -1,0 +1,142 @@
+//! Limits the bulk bytes in flight, so that they keep the disks and links busy but form only a short queue.
+//!
+//! The *base* latency is that of a bulk slot with nothing ahead of it. The budget grows while commits take less than the
+//! base plus an allowance, and shrinks otherwise. The base may change, so now and then a *probe* is sent alone. The
+//! budget is spread over one base latency: as a single burst it would queue behind itself, and then leave the link idle.
+//!
+//! Invariant: a slot that is never chosen does not hold the budget. The queues are FIFO, so its bytes have left them
+//! once any later slot is chosen; without such a slot, a timeout releases them.
+
+use crate::api::limits::SHARD_WINDOW_BYTES;
+use crate::shard::group::Ticket;
+
+const BYTES_MIN: usize = super::QUANTUM_BYTES;
+/// The shortest allowance. A shorter queue would run empty whenever a thread is preempted.
+const ALLOWANCE_NS_MIN: u64 = 1_000_000;
+/// The base is the shortest latency of this many probes.
+const PROBES: usize = 4;
+/// The interval of probes, in base latencies, while they agree and while they do not. A probe idles the pipeline for
+/// about two.
+const PROBE_EVERY: u64 = 200;
+const UNSETTLED_PROBE_EVERY: u64 = 20;
+const PROBE_INTERVAL_NS_MAX: u64 = 30_000_000_000;
+/// Bytes in flight are released after this time plus four base latencies without any commit.
+const TIMEOUT_NS: u64 = 50_000_000;
+
+#[derive(Default, Debug)]
+pub(super) struct Budget {
+    bytes: usize,
+    /// The bulk bytes that were ever proposed, and how many of them have left the queues.
+    sent: u64,
+    cleared: u64,
+    /// The size of the newest bulk slot. It does not count, so two slots of any size can be in flight.
+    newest_bytes: usize,
+    /// When bytes last left the queues, or entered empty ones.
+    progress_ns: u64,
+    next_slot_ns: u64,
+    write_ns: u64,
+    base_ns_max: Option<u64>,
+    /// The latencies of the last probes, newest first.
+    probes_ns: [Option<u64>; PROBES],
+    probe_due_ns: u64,
+}
+
+impl Budget {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.clamp(BYTES_MIN, SHARD_WINDOW_BYTES)
+    }
+
+    /// The earliest time for the next bulk slot.
+    pub(super) fn next_slot_ns(&self) -> u64 {
+        self.next_slot_ns
+    }
+
+    fn in_flight(&self) -> usize {
+        (self.sent - self.cleared) as usize
+    }
+
+    fn base_ns(&self) -> u64 {
+        self.probes_ns.into_iter().flatten().min().unwrap_or(0).min(self.base_ns_max.unwrap_or(u64::MAX))
+    }
+
+    /// Two writes fill both frames in flight. The share of the base covers the jitter of a long link.
+    fn allowance_ns(&self) -> u64 {
+        (2 * self.write_ns.min(self.base_ns())).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
+    }
+
+    /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
+    pub(super) fn set_path(&mut self, write_ns: u64, base_ns_max: Option<u64>) {
+        (self.write_ns, self.base_ns_max) = (write_ns, base_ns_max);
+    }
+
+    /// Whether another bulk slot may be proposed. `is_drained`: its group has none in flight.
+    pub(super) fn admits(&mut self, is_drained: bool, now_ns: u64) -> bool {
+        if now_ns > self.progress_ns + TIMEOUT_NS + 4 * self.base_ns() {
+            self.cleared = self.sent;
+        }
+        !self.is_used_up(now_ns) && (is_drained || now_ns < self.probe_due_ns)
+    }
+
+    pub(super) fn is_used_up(&self, now_ns: u64) -> bool {
+        if now_ns >= self.probe_due_ns {
+            return self.in_flight() > 0;
+        }
+        now_ns < self.next_slot_ns || self.in_flight() >= self.bytes() + self.newest_bytes
+    }
+
+    pub(super) fn light_ticket(&self) -> Ticket {
+        Ticket { position: self.sent, ..Ticket::default() }
+    }
+
+    /// `is_admitted`: the slot has passed [`Self::admits`].
+    pub(super) fn bulk_ticket(&mut self, bytes: usize, is_admitted: bool, now_ns: u64) -> Ticket {
+        if self.in_flight() == 0 {
+            self.progress_ns = now_ns;
+        }
+        (self.sent, self.newest_bytes) = (self.sent + bytes as u64, bytes);
+        if is_admitted {
+            let burst_ns = self.base_ns().min(self.allowance_ns()) / 2;
+            let spacing_ns = self.base_ns() * bytes as u64 / (self.bytes() + bytes) as u64;
+            self.next_slot_ns = self.next_slot_ns.max(now_ns.saturating_sub(burst_ns)) + spacing_ns;
+        } else {
+            // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
+            self.bytes = self.bytes.max(self.in_flight());
+        }
+        Ticket {
+            position: self.sent,
+            is_admitted,
+            is_probe: is_admitted && now_ns >= self.probe_due_ns,
+            fills_budget: 2 * self.in_flight() >= self.bytes() || now_ns < self.next_slot_ns,
+        }
+    }
+
+    pub(super) fn on_chosen(&mut self, (ticket, bytes): (Ticket, usize), took_ns: u64, now_ns: u64) {
+        if ticket.position > self.cleared {
+            (self.cleared, self.progress_ns) = (ticket.position, now_ns);
+        }
+        if ticket.is_probe {
+            return self.on_probe(took_ns, now_ns);
+        }
+        if !ticket.is_admitted {
+            return;
+        }
+        self.probes_ns[0] = self.probes_ns[0].map(|probe_ns| probe_ns.min(took_ns));
+        let target_ns = self.base_ns() + self.allowance_ns();
+        let half_of = |part_ns: u64, whole_ns: u64| (bytes as u64 * part_ns.min(whole_ns) / whole_ns / 2) as usize;
+        if took_ns > target_ns {
+            self.bytes = self.bytes().saturating_sub(half_of(took_ns - target_ns, target_ns));
+        } else if ticket.fills_budget {
+            self.bytes = self.bytes() + half_of(target_ns - took_ns, self.allowance_ns());
+        }
+    }
+
+    fn on_probe(&mut self, took_ns: u64, now_ns: u64) {
+        // The first probes may be full batches, or wait for a follower that still writes its backlog.
+        let expected_ns = self.base_ns() / 4 * 3..=2 * (self.base_ns() + self.allowance_ns());
+        let is_settled = self.probes_ns[PROBES - 1].is_some() && expected_ns.contains(&took_ns);
+        self.probes_ns.rotate_right(1);
+        self.probes_ns[0] = Some(took_ns);
+        let (base_ns, every) = (self.base_ns(), if is_settled { PROBE_EVERY } else { UNSETTLED_PROBE_EVERY });
+        self.probe_due_ns = now_ns + (every * base_ns.max(ALLOWANCE_NS_MIN)).min(PROBE_INTERVAL_NS_MAX);
+    }
+}

@@ -1,0 +1,20 @@
+//! Closing batches into slots: the limits of one WAL frame, and the compression of its batches.
+
+pub(super) mod compressor;
+mod steps;
+
+/// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
+/// next.
+const SLOTS_PER_FRAME_MAX: usize = 1024;
+/// Limit on a light group's slots per WAL frame, when sessions prevent merging its batches.
+const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
+
+/// One pass over the groups with open batches, which fills one WAL frame.
+struct Pass {
+    slots: usize,
+    /// Slots with a part of a large entry.
+    parts: usize,
+    /// The WAL has room for more than the catalogs' commands.
+    has_reserve: bool,
+    compresses: bool,
+}

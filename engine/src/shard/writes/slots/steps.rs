@@ -1,0 +1,237 @@
+//! The steps that close batches into slots, and start WAL frames.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::rc::Rc;
+
+use synod_wal::record::body_crc;
+
+use super::{Pass, SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
+use crate::api::limits::{BATCH_BYTES_MAX, PARTS_PER_FRAME_MAX};
+use crate::marks::{Mark, mark};
+use crate::metrics::{RecordWeighted, SlotTimes};
+use crate::shard::Shard;
+use crate::shard::group::{OpenBatch, ProposalReply};
+use crate::shard::groups::prefetch::PrefetchFor;
+use crate::shard::leadership::transfer::LeaderTransfer;
+use crate::shard::writes::proposals::Proposals;
+use crate::state::group_idx::GroupIdx;
+use crate::state::large::PartOf;
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
+use crate::state::sessions::command::is_command;
+
+/// Bulk groups by rank, the lowest first.
+type Ranked = BinaryHeap<Reverse<(u64, GroupIdx)>>;
+
+impl Shard {
+    /// Closes open batches into slots and starts WAL frames, as far as the WAL and the pacing allow.
+    pub(crate) fn start_wal_frames(&mut self) {
+        let now_ns = self.cx.now_ns;
+        while self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns {
+            let delays = self.writes.delays_proposals(now_ns).is_some();
+            if delays && self.storage.frames().open() == 0 {
+                mark(Mark::RoundAwaited);
+                return;
+            }
+            let is_first = self.writes.proposals.slots == 0;
+            if self.storage.frames().open() < 2 && !delays {
+                self.close_batches();
+            }
+            if self.storage.format_failed() || self.storage.frames().open() == 0 {
+                return;
+            }
+            // No earlier slots await votes, so blocking the thread on this write delays nothing.
+            let alone = (is_first || self.writes.proposals.slots <= 1)
+                && self.storage.frames().open() == 1
+                && self.writes.proposals.pacing.may_block();
+            let bytes = self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
+            self.writes.proposals.pacing.on_frame_started(bytes, now_ns);
+        }
+    }
+
+    /// Fills a WAL frame: first from the light groups in turn, then from the bulk groups.
+    fn close_batches(&mut self) {
+        let dirty = std::mem::take(&mut self.writes.proposals.dirty);
+        self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
+        let compresses = self.cx.config.compression && self.peers.support_compression();
+        let pass = &mut Pass { slots: 0, parts: 0, has_reserve: self.storage.writer().has_reserve(), compresses };
+        let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
+        for (step, &idx) in dirty.iter().enumerate() {
+            if pass.slots >= SLOTS_PER_FRAME_MAX {
+                waiting.extend_from_slice(&dirty[step..]);
+                break;
+            }
+            self.groups.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
+            if let Some(rank) = self.writes.proposals.sharing.bulk_rank(&mut self.groups[idx], self.cx.now_ns) {
+                bulk.push(Reverse((rank, idx)));
+                continue;
+            }
+            let queue = if self.close_light(idx, pass) { &mut served } else { &mut waiting };
+            queue.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
+        }
+        // The next pass sees all bulk groups, and then the light groups that got no slot.
+        let mut dirty = Vec::from_iter(bulk.iter().map(|Reverse((_, idx))| *idx));
+        self.close_bulk(bulk.into(), pass);
+        dirty.retain(|idx| self.groups[*idx].proposals.stays_dirty());
+        dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
+        self.writes.proposals.dirty = dirty;
+        debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
+    }
+
+    /// Closes a light group's next batch, and returns whether it could. A session's batch needs a slot of its own, so
+    /// its neighbours join the same WAL frame: otherwise a group's sessions would cost a frame each.
+    fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) -> bool {
+        let is_in_session = |batch: &OpenBatch| batch.session.is_some_and(|(id, _)| !is_command(id));
+        for closed in 0..SESSION_SLOTS_PER_FRAME_MAX {
+            if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, false)) {
+                return closed > 0;
+            }
+            let pair = || self.groups[idx].proposals.open.iter().take(2);
+            let continues = pair().any(is_in_session) && pair().all(|batch| batch.large.is_none());
+            self.close_next(idx, None, pass);
+            if !continues {
+                break;
+            }
+        }
+        true
+    }
+
+    /// Closes the batches of bulk groups by rank. No batch passes one that lacks room, which could otherwise starve.
+    fn close_bulk(&mut self, mut ranked: Ranked, pass: &mut Pass) {
+        let (now_ns, light_slots) = (self.cx.now_ns, pass.slots);
+        while let Some(Reverse((rank, idx))) = ranked.pop() {
+            let Some(bytes) = self.next_slot_bytes(idx, pass) else { continue };
+            if !self.writes.proposals.sharing.admits(&self.groups[idx], now_ns) {
+                if self.writes.proposals.sharing.holds_bulk(now_ns) {
+                    return;
+                }
+                continue;
+            }
+            // Light groups may fill every frame, so the first bulk slot always has room.
+            let is_first = pass.slots == light_slots;
+            if !is_first && pass.slots >= SLOTS_PER_FRAME_MAX || !self.has_room(bytes, is_first) {
+                return;
+            }
+            let parts = pass.parts;
+            self.close_next(idx, Some(rank), pass);
+            // A full batch is enough for a frame, which the followers write while the leader fills the next.
+            if bytes < BATCH_BYTES_MAX / 2 && pass.parts == parts {
+                let rank = self.writes.proposals.sharing.bulk_rank(&mut self.groups[idx], now_ns);
+                ranked.extend(rank.map(|rank| Reverse((rank, idx))));
+            }
+        }
+    }
+
+    /// The size of the group's next slot, if the group itself can propose one.
+    fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
+        let group = &self.groups[idx];
+        let batch = group.proposals.open.front()?;
+        if !pass.has_reserve && group.kind.is_user_group() {
+            mark(Mark::ReserveKept);
+            return None;
+        }
+        if group.transfer.as_ref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
+            || self.leadership.quorum_is_leaving(group, &self.cx, &self.peers)
+            || !group.replica.can_propose()
+        {
+            return None;
+        }
+        let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
+        let part_waits = batch.large.is_some() && (pass.parts >= PARTS_PER_FRAME_MAX || group.is_large_stale());
+        if part_waits || !window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns) {
+            if batch.large.is_some() {
+                mark(Mark::PartWaits);
+            }
+            return None;
+        }
+        Some(batch.next_bytes())
+    }
+
+    /// Whether the shard has room for a slot of `bytes`. If it `may_spill`, the slot can open the next WAL frame.
+    fn has_room(&self, bytes: usize, may_spill: bool) -> bool {
+        let Proposals { slots, slot_bytes, .. } = self.writes.proposals;
+        if !may_spill && !self.storage.frames().fits(bytes) {
+            mark(Mark::FrameFull);
+            return false;
+        }
+        let fits = slot_bytes + bytes <= self.storage.memory().window_bytes || slots == 0;
+        if !fits {
+            mark(Mark::ShardWindowFull);
+        }
+        fits
+    }
+
+    fn close_next(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &mut Pass) {
+        pass.slots += 1;
+        if self.groups[idx].proposals.open[0].large.is_some() {
+            pass.parts += 1;
+            self.close_part(idx, rank);
+        } else {
+            self.close_batch(idx, rank, pass.compresses);
+        }
+    }
+
+    /// Proposes a group's first open batch in its next slot.
+    fn close_batch(&mut self, idx: GroupIdx, rank: Option<u64>, compresses: bool) {
+        let batch = self.groups[idx].proposals.open.pop_front().expect("the queue is not empty");
+        debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
+        let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
+        let group = &mut self.groups[idx];
+        let (count, bytes) = (entries.len() as u32, entries.body_bytes());
+        group.proposals.open_bytes -= bytes - 4;
+        self.writes.proposals.dirty_bytes -= bytes - 4;
+        let (client, sequence) = session.unwrap_or((0, 0));
+        let (compressor, backoff) = (&mut self.writes.proposals.compressor, &mut group.proposals.backoff);
+        let compressed = (compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
+        let (bytes, crc, location) = match compressed {
+            Some((buffer, bytes)) => {
+                self.writes.recycle(entries);
+                (bytes, body_crc(&[&buffer[..bytes]]), PayloadLocation::Shared(buffer, 0..bytes))
+            }
+            None => (bytes, entries.with_parts(body_crc), PayloadLocation::Closed(entries)),
+        };
+        let header = BatchHeader { entries: count, bytes: bytes as u32, crc, client, sequence, part: None };
+        let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
+        let local: u64 = local_runs.map(|run| u64::from(run.count)).sum();
+        if local > 0 {
+            // Local producers append directly to the batch, so their queueing time is 0.
+            self.cx.phases.queue.record_weighted(0, local);
+        }
+        let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
+        self.writes.add_in_flight(group, runs, (count, bytes), rank, times);
+        let payload = Payload::new(header, location);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.propose(payload, out);
+        });
+    }
+
+    /// Proposes the next part of the large entry at the head of a group's queue.
+    fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>) {
+        let group = &mut self.groups[idx];
+        let origin = group.replica.epoch().expect("only a leader proposes");
+        let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
+        let large = batch.large.as_mut().expect("a large entry is first in the queue");
+        let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
+        assert!(part.number < part.count && !range.is_empty());
+        assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
+        large.next += 1;
+        large.origin = Some(origin);
+        let (client, sequence) = batch.session.unwrap_or((0, 0));
+        let (bytes, crc) = (range.len(), body_crc(&[&large.bytes[range.clone()]]));
+        let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };
+        let payload = Payload::new(header, PayloadLocation::Shared(Rc::clone(&large.bytes), range));
+        let (opened, mut runs) = (batch.opened_ns, Default::default());
+        if part.is_last() {
+            runs = std::mem::take(&mut batch.runs);
+            let weight = large.weight();
+            group.proposals.open.pop_front();
+            group.proposals.open_bytes -= weight;
+            self.writes.proposals.dirty_bytes -= weight;
+        }
+        let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
+        self.writes.add_in_flight(group, runs, (u32::from(part.is_last()), bytes), rank, times);
+        self.step_replica(idx, &[], |replica, out| {
+            replica.propose(payload, out);
+        });
+    }
+}

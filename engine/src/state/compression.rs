@@ -1,0 +1,112 @@
+//! The encoding of a compressed batch: `[count | 1 << 31: u32][end u32 x count][LZ4 block of the entries' bytes]`.
+//!
+//! The offsets are those of the [plain batch](crate::api::batch), so a replica checks a batch's sizes without
+//! decompressing it. Checksums cover the compressed bytes. Release 0.1.0 rejects the count as too high.
+//!
+//! Invariant: no body decompresses to more than a slot can hold.
+
+use std::borrow::Cow;
+
+use crate::api::batch::{Batch, Entries, MalformedBatch};
+use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
+
+/// The flag in the count's last byte.
+const COMPRESSED: u8 = 1 << 7;
+/// The plain body of a batch with the largest entry.
+const PLAIN_BYTES_MAX: usize = 8 + ENTRY_BYTES_MAX;
+
+pub(crate) fn is_compressed(body: &[u8]) -> bool {
+    body.get(3).is_some_and(|byte| byte & COMPRESSED != 0)
+}
+
+/// Writes the compressed body to the start of `buffer`, which only grows, and returns its length.
+pub(crate) fn compress(entries: &Entries, buffer: &mut Vec<u8>) -> usize {
+    entries.with_parts(|parts| {
+        let (offsets, bytes) = (parts[0], parts[1]);
+        buffer.resize(buffer.len().max(offsets.len() + lz4_flex::block::get_maximum_output_size(bytes.len())), 0);
+        let (head, block) = buffer.split_at_mut(offsets.len());
+        head.copy_from_slice(offsets);
+        head[3] |= COMPRESSED;
+        head.len() + lz4_flex::block::compress_into(bytes, block).expect("the buffer has the largest size of a block")
+    })
+}
+
+/// Validates a compressed body's count and offsets. Returns their length, and that of the plain body.
+fn lengths(body: &[u8]) -> Result<(usize, usize), MalformedBatch> {
+    let (count, words) = body.as_chunks::<4>().0.split_first().ok_or(MalformedBatch)?;
+    let count = (u32::from_le_bytes(*count) & u32::MAX >> 1) as usize;
+    let ends = words.get(..count).filter(|_| count <= BATCH_ENTRIES_MAX).ok_or(MalformedBatch)?;
+    let head = 4 + 4 * count;
+    let plain = head.saturating_add(u32::from_le_bytes(*ends.last().ok_or(MalformedBatch)?) as usize);
+    let is_valid = plain <= PLAIN_BYTES_MAX && ends.is_sorted_by_key(|end| u32::from_le_bytes(*end));
+    if is_valid { Ok((head, plain)) } else { Err(MalformedBatch) }
+}
+
+/// The number of entries in a plain or compressed body. Validates everything but the LZ4 block.
+pub(crate) fn count_entries(body: &[u8]) -> Result<usize, MalformedBatch> {
+    if is_compressed(body) { Ok(lengths(body)?.0 / 4 - 1) } else { Ok(Batch::decode(body)?.len()) }
+}
+
+/// The length of [`plain`], without decompressing.
+pub(crate) fn plain_bytes(body: &[u8]) -> usize {
+    if is_compressed(body) { lengths(body).map_or(0, |(_, plain)| plain) } else { body.len() }
+}
+
+/// The plain body of a batch, decompressed if necessary.
+pub(crate) fn plain(body: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBatch> {
+    if !is_compressed(body) {
+        return Ok(Cow::Borrowed(body));
+    }
+    let (head, bytes) = lengths(body)?;
+    let mut plain = vec![0; bytes];
+    plain[..head].copy_from_slice(&body[..head]);
+    plain[3] &= !COMPRESSED;
+    match lz4_flex::block::decompress_into(&body[head..], &mut plain[head..]) {
+        Ok(written) if head + written == bytes => Ok(Cow::Owned(plain)),
+        _ => Err(MalformedBatch),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Format 1: 40 times `a`, an empty entry, and `bcdefg`.
+    const GOLDEN: &[u8] = include_bytes!("../../tests/golden/compressed-batch-1.bin");
+
+    fn entries_of(body: &[u8]) -> Result<Vec<Vec<u8>>, MalformedBatch> {
+        let plain = plain(body)?;
+        let batch = Batch::decode(&plain)?;
+        assert_eq!((count_entries(body), plain_bytes(body)), (Ok(batch.len()), plain.len()));
+        Ok(batch.iter().map(Vec::from).collect())
+    }
+
+    #[test]
+    fn the_first_format_stays_readable_and_is_no_plain_batch() {
+        assert_eq!(entries_of(GOLDEN).unwrap(), [&[b'a'; 40][..], b"", b"bcdefg"]);
+        assert!(Batch::decode(GOLDEN).is_err());
+    }
+
+    #[test]
+    fn the_largest_and_the_emptiest_batches_come_back() {
+        let buffer = &mut Vec::new();
+        for all in [vec![vec![7; ENTRY_BYTES_MAX]], vec![Vec::new(); BATCH_ENTRIES_MAX], vec![vec![1, 2], vec![3]]] {
+            let mut entries = Entries::new();
+            all.iter().for_each(|entry| entries.push(entry).unwrap());
+            let bytes = compress(&entries, buffer);
+            assert_eq!(entries_of(&buffer[..bytes]).unwrap(), all);
+        }
+    }
+
+    #[test]
+    fn damage_gives_an_error_or_a_batch_within_the_limit() {
+        for (at, byte) in (0..GOLDEN.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let damaged = [&GOLDEN[..at], &[byte], &GOLDEN[at + 1..]].concat();
+            assert!(plain_bytes(&damaged) <= PLAIN_BYTES_MAX);
+            assert!(entries_of(&damaged).map_or(true, |entries| entries.concat().len() <= 46));
+            assert!(entries_of(&GOLDEN[..at]).is_err());
+        }
+        let huge = [&GOLDEN[..12], &[0xff; 4], &GOLDEN[16..]].concat();
+        assert_eq!(count_entries(&huge), Err(MalformedBatch));
+    }
+}

@@ -1,0 +1,167 @@
+//! Groups that share a shard's links, disk and memory. All rates and latencies are in simulated time.
+
+use std::collections::VecDeque;
+
+use synod::{GroupId, Outcome};
+
+use super::{Schedule, schedules};
+use crate::shards::{Distance, Setup, Shards, Told};
+
+const BYTES_PER_MS: usize = 100_000;
+const LIGHT: GroupId = 1;
+
+/// A closed loop at node 1.
+struct Bulk {
+    group: GroupId,
+    entry: Vec<u8>,
+    window: usize,
+    in_flight: VecDeque<Told<Outcome>>,
+    committed_bytes: usize,
+}
+
+struct Neighbours {
+    world: Shards,
+    bulk: Vec<Bulk>,
+    ms: usize,
+}
+
+impl Neighbours {
+    /// A bulk group for each entry size, with `window_bytes` in flight.
+    fn new(entry_bytes: &[usize], window_bytes: usize, configure: impl Fn(&mut synod::Config)) -> Self {
+        let world = Shards::new(Setup { segment_bytes: 8 << 20, ..Setup::default() });
+        let mut world = world
+            .configured(|config| (config.groups, config.retain_mib) = (1 + entry_bytes.len() as u64, 16))
+            .configured(configure)
+            .led();
+        world.distance = Some(Distance::new(2, BYTES_PER_MS));
+        let bulk = |(group, bytes): (GroupId, &usize)| Bulk {
+            group,
+            entry: vec![7; *bytes],
+            window: window_bytes / bytes,
+            in_flight: VecDeque::new(),
+            committed_bytes: 0,
+        };
+        Self { world, bulk: (LIGHT + 1..).zip(entry_bytes).map(bulk).collect(), ms: 0 }
+    }
+
+    fn step(&mut self) {
+        for bulk in &mut self.bulk {
+            bulk.in_flight.retain(|told| {
+                let outcome = *told.lock().unwrap();
+                bulk.committed_bytes += outcome.and_then(Result::ok).map_or(0, |_| bulk.entry.len());
+                outcome.is_none()
+            });
+            for _ in (bulk.in_flight.len()..bulk.window).take(4) {
+                bulk.in_flight.push_back(self.world.submit(bulk.group, 0, &bulk.entry));
+            }
+        }
+        self.world.run(1);
+        self.ms += 1;
+        for bound in self.world.nodes.iter().flat_map(|node| &node.shard).flat_map(|shard| shard.census()) {
+            assert!(bound.value <= bound.max, "{bound:?}");
+        }
+    }
+
+    /// Commits one small entry after the other at a node. Returns their median latency, and each bulk group's
+    /// percentage of the link.
+    fn run(&mut self, at: usize, ms: usize) -> (usize, Vec<usize>) {
+        self.ms = 0;
+        self.bulk.iter_mut().for_each(|bulk| bulk.committed_bytes = 0);
+        let mut latencies = Vec::new();
+        while self.ms < ms {
+            let (told, start_ms) = (self.world.submit(LIGHT, at, b"small"), self.ms);
+            while told.lock().unwrap().is_none() {
+                assert!(self.ms < start_ms + 5000, "the light group starves");
+                self.step();
+            }
+            assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
+            latencies.push(self.ms - start_ms);
+        }
+        latencies.sort_unstable();
+        let share = |bulk: &Bulk| 100 * bulk.committed_bytes / (self.ms * BYTES_PER_MS);
+        (latencies[latencies.len() / 2], self.bulk.iter().map(share).collect())
+    }
+}
+
+fn a_small_commit_overtakes_the_bulk_of_other_groups() {
+    let mut cluster = Neighbours::new(&[64 << 10; 4], 1 << 20, |_| ());
+    cluster.run(0, 500);
+    let (latency_ms, shares) = cluster.run(0, 500);
+    assert!(latency_ms <= 8 && shares.iter().all(|share| *share >= 20), "{latency_ms} ms, {shares:?}");
+}
+
+fn bulk_groups_share_a_link_by_bytes_whatever_their_entries() {
+    let mut cluster = Neighbours::new(&[16 << 10, 1 << 20, 3 << 20], 6 << 20, |_| ());
+    cluster.run(0, 500);
+    let (_, shares) = cluster.run(0, 1000);
+    let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
+    assert!(*least >= 18 && 2 * most <= 3 * least, "{shares:?}");
+}
+
+fn the_bulk_follows_a_changing_round_trip_beside_a_light_group() {
+    let mut cluster = Neighbours::new(&[64 << 10; 2], 4 << 20, |_| ());
+    for (round_trip_ms, adapt_ms) in [(2, 400), (40, 1500), (2, 800)] {
+        cluster.world.distance.as_mut().unwrap().round_trip_ms = round_trip_ms;
+        cluster.run(0, adapt_ms);
+        let (latency_ms, shares) = cluster.run(0, 500);
+        let is_fast = latency_ms as u64 <= round_trip_ms * 3 / 2 + 6;
+        assert!(is_fast && shares.iter().sum::<usize>() >= 75, "{round_trip_ms}: {latency_ms} ms, {shares:?}");
+    }
+}
+
+fn a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another() {
+    let mut cluster = Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ());
+    cluster.world.transfer(0, 2, 1000);
+    cluster.world.run(100);
+    cluster.run(1, 300);
+    let uid = cluster.world.shard(0).uid(LIGHT + 1);
+    cluster.world.nodes[1..].iter_mut().for_each(|node| node.misses = uid);
+    let (_, shares) = cluster.run(1, 500);
+    assert!(shares[0] == 0 && shares[1] >= 50, "{shares:?}");
+}
+
+fn full_queues_reject_only_the_groups_that_fill_them() {
+    let mut world = Neighbours::new(&[1; 4], 0, |config| config.buffer_mib = 72).world;
+    world.nodes[0].stalled = true;
+    for (group, bytes) in (2..=5).flat_map(|group| [(group, 1 << 20), (group, 10_000)]) {
+        while world.propose_in(group, 0, &vec![7; bytes]).lock().unwrap().is_none() {}
+    }
+    assert!(world.shard(0).census().iter().all(|bound| bound.value <= bound.max));
+    let told = world.propose_in(LIGHT, 0, &[7; 10_000]);
+    world.nodes[0].stalled = false;
+    world.run(100);
+    assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
+}
+
+fn the_smallest_buffers_last_through_overload_and_a_stopped_follower() {
+    let mut cluster = Neighbours::new(&[300_000, 1 << 20], 10 << 20, |config| config.buffer_mib = 72);
+    cluster.world.nodes[2].paused = true;
+    let (_, shares) = cluster.run(0, 500);
+    assert!(shares.iter().all(|share| *share >= 25), "{shares:?}");
+    cluster.world.nodes[2].paused = false;
+    cluster.world.run(5000);
+    cluster.world.agree(&[0, 1, 2]);
+}
+
+fn a_steady_load_on_slow_disks_commits_in_little_more_than_one_write() {
+    let mut world = Shards::new(Setup::default());
+    world.nodes.iter_mut().for_each(|node| node.sync_ms = 20);
+    let (mut world, mut in_flight, mut waited_ms) = (world.led(), Vec::new(), 0);
+    for ms in 0..1500 {
+        in_flight.push(world.propose(0));
+        world.run(1);
+        in_flight.retain(|told| told.lock().unwrap().is_none());
+        waited_ms += if ms < 500 { 0 } else { in_flight.len() };
+    }
+    assert!(waited_ms <= 28_000, "{waited_ms} us on average");
+}
+
+pub(super) const SCHEDULES: &[Schedule] = schedules! {
+    a_small_commit_overtakes_the_bulk_of_other_groups shows BulkFillsTheQueues,
+    bulk_groups_share_a_link_by_bytes_whatever_their_entries shows GroupsShareBySlots,
+    the_bulk_follows_a_changing_round_trip_beside_a_light_group,
+    a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
+    full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
+    the_smallest_buffers_last_through_overload_and_a_stopped_follower,
+    a_steady_load_on_slow_disks_commits_in_little_more_than_one_write shows SmallFramesNeverOverlap,
+};
