@@ -17,7 +17,8 @@ use clap::{Args, Parser, Subcommand};
 use synod::limits::ENTRY_BYTES_MAX;
 
 use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Machine, SyncMode};
-use crate::workload::Milliseconds;
+use crate::disk_model::DiskModel;
+use crate::workload::{Class, Milliseconds, Workload};
 use error::in_range;
 
 /// The largest entry that the engine takes, in bytes.
@@ -35,6 +36,8 @@ Examples:
   synod-bench local --rate 20000 --seconds 20 --kill-leader-after 8
       20,000 entries/s from a separate client; after 8 seconds the leader is
       killed and restarted
+  synod-bench local --groups 1 --rate 500 --class groups=4,payload=64KiB --disk-model cloud --rtt 1
+      small commits beside a busy neighbour, on cloud volumes in three zones
 
 What the numbers mean:
   commits/s   entries committed per second of measured time: durable on a
@@ -98,6 +101,8 @@ pub struct ChildArgs {
     /// Where a replica's state machines run.
     #[arg(value_enum, default_value_t = Machine::Shard)]
     pub machine: Machine,
+    /// The speed of a replica's volumes.
+    pub disk_model: Option<DiskModel>,
 }
 
 /// The unvalidated flags of `synod-bench local`; see [`LocalArgs::plan`].
@@ -146,6 +151,22 @@ pub struct LocalArgs {
     /// Add this round trip between the replicas, in milliseconds, such as 1.5 or 80ms (0 to 500)
     #[arg(long, alias = "rtt-ms", value_name = "MS")]
     pub rtt: Option<Milliseconds>,
+
+    /// Slow each replica's WALs down to a volume with this latency, IOPS and MB/s; `cloud` is 2ms,3000,125
+    #[arg(long, value_name = "MS,IOPS,MB/S")]
+    pub disk_model: Option<DiskModel>,
+
+    /// Spread each replica's shards over N such volumes (1 to --shards)
+    #[arg(long, value_name = "N", requires = "disk_model")]
+    pub volumes: Option<i64>,
+
+    /// Compress batches with LZ4; only entries from --samples shrink
+    #[arg(long)]
+    pub compression: bool,
+
+    /// Add groups with their own load and results, such as groups=4,payload=64KiB,window=64 or rate=500; repeatable
+    #[arg(long = "class", value_name = "SETTINGS", help_heading = "Workload")]
+    pub classes: Vec<Class>,
     /// The workload and the report files.
     #[command(flatten)]
     pub load: LoadArgs,
@@ -215,6 +236,10 @@ impl LocalArgs {
             retain_mib: Some(in_range("retain-mib", self.retain_mib, 64, 1 << 20)?),
             spin_us: Some(in_range("spin-us", self.spin_us, 0, 100_000)?),
             tls: self.tls,
+            disk_model: self.disk_model,
+            volumes: self.volumes.map(|volumes| in_range("volumes", volumes, 1, self.shards)).transpose()?,
+            compression: self.compression,
+            classes: self.classes,
             rtt_ms: self.rtt.filter(|rtt| rtt.0 != 0.0).map(|rtt| in_range("rtt", rtt.0, 0.0, 500.0)).transpose()?,
             ..plan.conditions
         };
@@ -223,7 +248,7 @@ impl LocalArgs {
         {
             return Err(UsageError::PayloadFromOutside { given: conditions.payload });
         }
-        if conditions.groups < conditions.shards.into() {
+        if conditions.all_groups() < conditions.shards.into() {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
         Ok(Plan { conditions, ..plan })
@@ -231,9 +256,10 @@ impl LocalArgs {
 
     fn client(&self, load: &Conditions) -> Result<Client, UsageError> {
         let seconds = load.seconds;
-        let default = match (load.workload.settings().into_iter().next(), self.client) {
-            (None, _) => Client::Inside,
-            (Some(_), None | Some(Client::Process)) => Client::Process,
+        let needs_process = Workload { samples: None, ..load.workload.clone() }.settings().into_iter().next();
+        let default = match (needs_process, self.client) {
+            _ if load.workload.is_plain() => Client::Inside,
+            (None, _) | (_, None | Some(Client::Process)) => Client::Process,
             (Some(setting), Some(client)) => return Err(UsageError::WorkloadInside { client, setting }),
         };
         if self.client == Some(Client::Submit) && self.copies.is_some() {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use synod::IoDriver;
 
-use crate::workload::Workload;
+use crate::disk_model::DiskModel;
+use crate::workload::{Class, Workload};
 
 /// The parameters of a benchmark run. Serialises to flat JSON keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -63,6 +64,18 @@ pub struct Conditions {
     /// The round trip that was added between replicas, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
+    /// The speed to which the WALs were slowed down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_model: Option<DiskModel>,
+    /// The modelled volumes of each replica; one by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<u16>,
+    /// Whether `local` had batches compressed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compression: bool,
+    /// The loads of further groups, which follow those of the main load.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<Class>,
 }
 
 /// Reports without `spin_us` are from releases that never spun.
@@ -102,7 +115,16 @@ impl Conditions {
             spin_us: None,
             tls: false,
             rtt_ms: None,
+            disk_model: None,
+            volumes: None,
+            compression: false,
+            classes: Vec::new(),
         }
+    }
+
+    /// The groups of the main load and of all classes.
+    pub(crate) fn all_groups(&self) -> u32 {
+        self.groups + self.classes.iter().map(|class| class.groups).sum::<u32>()
     }
 
     /// The length of the measurement.
@@ -352,6 +374,10 @@ pub(crate) fn sample() -> Conditions {
         copies: None,
         tls: false,
         rtt_ms: None,
+        disk_model: None,
+        volumes: None,
+        compression: false,
+        classes: Vec::new(),
     }
 }
 

@@ -193,28 +193,28 @@ pub fn run_child(cluster: &Path) {
         Err(error) => return respond(&Response::Failed { text: error.to_string() }),
     };
     respond(&Response::Ready);
-    let mut generator = None;
+    let mut generators = Vec::new();
     for request in requests() {
         respond(&match request {
-            Request::Load(LoadPlan { groups, shards, payload, load, workload, seed, .. }) => {
-                let job =
-                    Job { groups: (1..=groups).collect(), threads: shards as usize, payload, load, workload, seed };
+            Request::Load(LoadPlan { first_group, groups, shards, payload, load, workload, seed, .. }) => {
+                let groups = Vec::from_iter(first_group..=groups);
+                let job = Job { threads: groups.len().min(shards as usize), groups, payload, load, workload, seed };
                 match Prepared::new(&cluster, job) {
                     Ok(prepared) => {
-                        generator = Some(prepared.start());
+                        generators.push(prepared.start());
                         Response::Done
                     }
                     Err(error) => Response::Failed { text: error.to_string() },
                 }
             }
             Request::Measure => {
-                generator.as_ref().map(Generator::sample);
+                generators.iter().map(Generator::sample).for_each(drop);
                 Response::Done
             }
-            Request::Sample => Response::Sample(generator.as_ref().map(Generator::sample).unwrap_or_default().into()),
+            Request::Sample => Response::Sample(Sample::of_loads(generators.iter().map(Generator::sample)).into()),
             Request::StopLoad => {
-                let outcomes = generator.take().map(Generator::stop).unwrap_or_default();
-                Response::Outcomes(outcomes.into_iter().map(|outcome| (outcome.group, outcome.acknowledged)).collect())
+                let outcomes = generators.drain(..).flat_map(Generator::stop);
+                Response::Outcomes(outcomes.map(|outcome| (outcome.group, outcome.acknowledged)).collect())
             }
             Request::Phases | Request::Status | Request::Evidence => {
                 Response::Failed { text: "bug: a replica's request was sent to the client process".to_owned() }

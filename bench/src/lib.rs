@@ -21,6 +21,7 @@ pub mod args;
 mod bare_channel;
 pub mod child;
 pub mod conditions;
+pub mod disk_model;
 pub mod files;
 pub mod format;
 pub mod generator;

@@ -6,7 +6,7 @@
 //! Invariants: a turn visits only groups that have work; a group's outcomes arrive in proposal order.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -14,11 +14,12 @@ use std::time::{Duration, Instant};
 use synod::{GroupId, Handle, LocalShard, Outcome, Producer, ProposeError, Rejection};
 
 use crate::messages::{LoadPlan, Sample};
-use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
+use crate::pace::{Chunk, Completion, Pace, Payloads, Stream};
 use crate::verify::{Acknowledged, Stamp};
 
 thread_local! {
-    static LOAD: RefCell<Option<Rc<RefCell<ShardLoad>>>> = const { RefCell::new(None) };
+    /// The loads of this shard, by their first groups.
+    static LOADS: RefCell<BTreeMap<GroupId, Rc<RefCell<ShardLoad>>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// The interval for rechecking the groups that this node does not lead. It grows with their number, to bound the CPU
@@ -33,6 +34,7 @@ const TIMER_INTERVAL_MIN_NS: u64 = 100_000;
 /// A node's in-process load generator, usable from any thread.
 pub struct InsideLoad {
     handle: Handle,
+    first_group: GroupId,
     shards: u64,
 }
 
@@ -40,23 +42,26 @@ impl InsideLoad {
     /// Starts proposing to all groups that this node leads, now or later.
     ///
     /// # Errors
-    /// When the node is stopping.
-    pub fn start(handle: &Handle, plan: &LoadPlan) -> Result<Self, Rejection> {
-        let pace = Pace::new(plan.load, plan.groups, synod::now_ns());
+    /// When the node is stopping, or the samples are unreadable.
+    pub fn start(handle: &Handle, plan: &LoadPlan) -> std::io::Result<Self> {
+        let pace = plan.pace();
         for shard in 0..plan.shards {
-            let plan = plan.clone();
-            handle.on_shard(shard, move |local| {
-                let load = Rc::new(RefCell::new(ShardLoad::new(&plan, shard, pace)));
-                LOAD.set(Some(Rc::clone(&load)));
-                local.attach(Box::new(ShardProducer(load)));
-            })?;
+            let (plan, payloads) = (plan.clone(), plan.payloads()?);
+            handle
+                .on_shard(shard, move |local| {
+                    let load = Rc::new(RefCell::new(ShardLoad::new(&plan, shard, pace, payloads)));
+                    LOADS.with_borrow_mut(|loads| loads.insert(plan.first_group, Rc::clone(&load)));
+                    local.attach(Box::new(ShardProducer(load)));
+                })
+                .map_err(std::io::Error::other)?;
         }
-        Ok(Self { handle: handle.clone(), shards: plan.shards })
+        Ok(Self { handle: handle.clone(), first_group: plan.first_group, shards: plan.shards })
     }
 
     fn on_all<T: Send + 'static>(&self, run: fn(&mut ShardLoad) -> T) -> impl Iterator<Item = T> {
+        let first_group = self.first_group;
         let on_shard = move |_: &mut LocalShard<'_>| {
-            let load = LOAD.with_borrow(|load| load.clone()).expect("the load was started on all shards");
+            let load = LOADS.with_borrow(|loads| Rc::clone(&loads[&first_group]));
             run(&mut load.borrow_mut())
         };
         (0..self.shards).filter_map(move |shard| self.handle.on_shard(shard, on_shard).ok())
@@ -115,7 +120,7 @@ struct ShardLoad {
     recheck_ns: u64,
     /// Open loop: how many scheduled entries were due at the last check.
     seen: u64,
-    noise: Noise,
+    payloads: Payloads,
     sample: Sample,
     stopping: bool,
 }
@@ -133,9 +138,9 @@ impl Producer for ShardProducer {
 }
 
 impl ShardLoad {
-    fn new(plan: &LoadPlan, shard: u64, pace: Pace) -> Self {
+    fn new(plan: &LoadPlan, shard: u64, pace: Pace, payloads: Payloads) -> Self {
         let group = |group| Group {
-            stream: Stream::new(group, plan.origin),
+            stream: Stream::new(group, plan.origin).counted_from(plan.first_group),
             in_flight: VecDeque::new(),
             next_tag: 1,
             completed_tag: 1,
@@ -152,7 +157,7 @@ impl ShardLoad {
             groups,
             recheck_ns: 0,
             seen: 0,
-            noise: Noise::new(plan.payload),
+            payloads,
             sample: Sample::default(),
             stopping: false,
         }
@@ -212,9 +217,9 @@ impl ShardLoad {
         if let Pace::Open(schedule) = self.pace {
             let mut seen = self.seen;
             for stream in schedule.newly_due(&mut seen, now_ns) {
-                let group = stream + 1;
-                if group % self.shards == self.first_group % self.shards {
-                    self.set_due(self.index_of(group));
+                let first = self.groups.first().and_then(|group| stream.checked_sub(group.stream.number()));
+                if let Some(offset) = first.filter(|offset| offset % self.shards == 0) {
+                    self.set_due((offset / self.shards) as usize);
                 }
             }
             self.seen = seen;
@@ -252,7 +257,7 @@ impl ShardLoad {
         let mut accepted = 0;
         let mut refused = None;
         while accepted < room {
-            let entry = self.noise.entry(Stamp { producer, sequence: sequence + accepted });
+            let entry = self.payloads.entry(Stamp { producer, sequence: sequence + accepted });
             if let Err(rejection) = shard.propose(group.stream.group, group.next_tag + accepted, entry) {
                 refused = Some(rejection);
                 break;

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::{decimal, micros, plural, thousands};
 use crate::histogram::LatencyHistogram;
+use crate::report::LatencyUs;
+use crate::workload::Class;
 
 /// The results of a load beside its commits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -25,9 +27,33 @@ pub struct LoadResults {
     pub verified_replicas: Option<u16>,
     /// The parts of verification and of the nodes' statistics that were skipped, and why.
     pub caveats: Vec<String>,
+    /// The results of the groups beside the main load.
+    pub class_results: Vec<ClassResults>,
     /// The results of reads and readers.
     #[serde(flatten)]
     pub readers: ReaderResults,
+}
+
+/// The results of one `--class`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ClassResults {
+    /// The class's settings.
+    pub class: Class,
+    /// Entries committed per second.
+    pub commits_per_second: f64,
+    /// Proposals that were rejected, or have an unknown outcome.
+    pub errors: u64,
+    /// The latency of the committed entries.
+    pub latency_us: LatencyUs,
+}
+
+impl ClassResults {
+    fn row(&self) -> (&'static str, String) {
+        let (Self { class, commits_per_second: rate, latency_us: us, .. }, errors) = (self, thousands(self.errors));
+        let (rate, megabytes) = (decimal(*rate, 0), decimal(rate * f64::from(class.payload) / 1e6, 1));
+        let [p50, p99] = [us.p50, us.p99].map(micros);
+        ("class", format!("{class}: {rate} commits/s, {megabytes} MB/s, p50 {p50} us, p99 {p99} us; {errors} failed"))
+    }
 }
 
 /// The results of reads and readers; `None` for those that the workload lacks.
@@ -162,6 +188,7 @@ impl LoadResults {
             let seeds = self.seeds.iter().map(|seed| format!("seed = {seed}"));
             rows.push(("workload", Vec::from_iter(self.workload_settings.iter().cloned().chain(seeds)).join(", ")));
         }
+        rows.extend(self.class_results.iter().map(ClassResults::row));
         rows.extend(self.readers.rows());
         let cpu = self.generator_cpu_percent.map(|percent| format!("its busiest thread used {percent:.0}% of a CPU"));
         rows.extend(self.generator_limit.clone().or(cpu).map(|text| ("generator", text)));
@@ -180,6 +207,7 @@ impl LoadResults {
         }
         self.verified_replicas = self.verified_replicas.into_iter().chain(other.verified_replicas).min();
         self.seeds.extend(&other.seeds);
+        self.class_results.extend_from_slice(&other.class_results);
         self.trimmed_unread = self.trimmed_unread.saturating_add(other.trimmed_unread);
         let new: Vec<_> = other.caveats.iter().filter(|text| !self.caveats.contains(text)).cloned().collect();
         self.caveats.extend(new);

@@ -57,9 +57,9 @@ pub fn run(plan: &Plan, command: String) -> Result<Outcome, LocalError> {
     run.idle(Stage::Start, Duration::ZERO);
     let mut cluster = Cluster::start(&dir, conditions)?;
     if let Some(copies) = conditions.copies {
-        cluster.place(conditions.groups, copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
+        cluster.place(conditions.all_groups(), copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
     }
-    cluster.wait_until_ready(conditions.groups, |elapsed| run.idle(Stage::Start, elapsed))?;
+    cluster.wait_until_ready(conditions.all_groups(), |elapsed| run.idle(Stage::Start, elapsed))?;
     run.interrupt.catch();
     cluster.load(conditions, plan.seed)?;
     let mut loaded = Loaded { cluster, conditions, kill: Kill::None, cpu_before: None, written_before: None };
@@ -175,7 +175,7 @@ fn verify(cluster: &mut Cluster, run: &mut Measurement<'_>) -> Result<Verdict, C
     let evidence = cluster.evidence()?;
     let mut groups: BTreeMap<u64, GroupEvidence<'_>> = BTreeMap::new();
     let nothing = Acknowledged::new();
-    for group in 1..=u64::from(conditions.groups) {
+    for group in 1..=u64::from(conditions.all_groups()) {
         let acknowledged = acknowledged_by_group.get(&group).unwrap_or(&nothing);
         groups.insert(group, GroupEvidence { group, acknowledged, replicas: Vec::new() });
     }

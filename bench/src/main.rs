@@ -29,7 +29,7 @@ fn main() -> ExitCode {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => eprintln!("synod-bench: {error}"),
         },
-        Command::Replica(child) => replica::run(&child.file, child.machine),
+        Command::Replica(child) => replica::run(&child),
         Command::Client(child) => generator::run_child(&child.file),
     }
     ExitCode::FAILURE

@@ -16,6 +16,7 @@ use crate::files::{FilesError, write_reports};
 use crate::format::{decimal, micros, thousands};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
+use crate::load_results::ClassResults;
 use crate::messages::Sample;
 use crate::report::{Event, EventKind, LatencyUs, PhaseUs, PhasesUs, Report, Second, Verification, round3};
 use crate::stalls::StallMonitor;
@@ -223,6 +224,13 @@ impl<'a> Measurement<'a> {
         report.latency_us = LatencyUs::from(&total.latencies);
         report.histogram = Some(total.latencies.clone());
         report.load_results.readers = total.readers.clone();
+        let classes = report.conditions.classes.iter().zip(&total.classes).map(|(&class, sample)| ClassResults {
+            class,
+            commits_per_second: round3(sample.commits as f64 / time.as_secs_f64()),
+            errors: sample.errors(),
+            latency_us: LatencyUs::from(&sample.latencies),
+        });
+        report.load_results.class_results = classes.collect();
         if report.conditions.client == Client::Process {
             report.megabytes_per_second = Some(round3(total.bytes as f64 / time.as_secs_f64() / 1e6));
             let percent = (100.0 * total.busiest_thread_ns as f64 / time.as_nanos() as f64).round().min(100.0);

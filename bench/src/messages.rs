@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::load_results::ReaderResults;
+use crate::pace::{Pace, Payloads};
 use crate::verify::{Acknowledged, Observer};
 use crate::workload::Workload;
 
@@ -15,7 +16,7 @@ use crate::workload::Workload;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Start proposing. Response: [`Response::Done`].
+    /// Start proposing: first the main load, then each class. Response: [`Response::Done`].
     Load(LoadPlan),
     /// Start the measurement, discarding earlier samples. Response: [`Response::Done`].
     Measure,
@@ -34,9 +35,9 @@ pub enum Request {
 /// The parameters of a load generator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoadPlan {
-    /// The first group to propose to. Must be 1 for a fixed-rate load.
+    /// The first group to propose to.
     pub first_group: u64,
-    /// Groups of the cluster, numbered from 1.
+    /// The last group to propose to.
     pub groups: u64,
     /// Shards of each node; a group's shard is its number modulo this.
     pub shards: u64,
@@ -56,6 +57,14 @@ pub struct LoadPlan {
 }
 
 impl LoadPlan {
+    pub(crate) fn pace(&self) -> Pace {
+        Pace::new(self.load, self.groups + 1 - self.first_group, synod::now_ns())
+    }
+
+    pub(crate) fn payloads(&self) -> std::io::Result<Payloads> {
+        Payloads::new(&self.workload, self.payload).map_err(std::io::Error::other)
+    }
+
     /// The groups of one shard, ascending.
     pub fn groups_of(&self, shard: u64) -> impl Iterator<Item = u64> + use<> {
         let shards = self.shards;
@@ -111,9 +120,17 @@ pub struct Sample {
     pub scheduled: u64,
     /// The sum of the times by which the load generator noticed those too late, in nanoseconds.
     pub late_ns: u64,
+    /// The results of each [`Class`](crate::workload::Class). The other fields cover only the main load.
+    pub classes: Vec<Self>,
 }
 
 impl Sample {
+    /// Joins the samples of the main load and of the classes.
+    pub(crate) fn of_loads(mut loads: impl Iterator<Item = Self>) -> Self {
+        let main = loads.next().unwrap_or_default();
+        Self { classes: loads.collect(), ..main }
+    }
+
     /// Adds another load generator's results for the same period.
     pub fn merge(&mut self, other: &Self) {
         self.commits += other.commits;
@@ -126,6 +143,8 @@ impl Sample {
         self.busiest_thread_ns = self.busiest_thread_ns.max(other.busiest_thread_ns);
         self.scheduled += other.scheduled;
         self.late_ns = self.late_ns.saturating_add(other.late_ns);
+        self.classes.resize_with(self.classes.len().max(other.classes.len()), Self::default);
+        self.classes.iter_mut().zip(&other.classes).for_each(|(class, other)| class.merge(other));
     }
 
     /// Adds the results of the next period.

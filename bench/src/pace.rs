@@ -7,6 +7,7 @@
 use crate::conditions::Load;
 use crate::messages::Sample;
 use crate::verify::{Acknowledged, Stamp};
+use crate::workload::{EntrySource, SamplesError, Workload};
 
 const NS_PER_SECOND: u128 = 1_000_000_000;
 
@@ -140,6 +141,8 @@ pub enum Completion {
 pub struct Stream {
     /// The group.
     pub group: u64,
+    /// The first group of the load.
+    first_group: u64,
     next: Stamp,
     outstanding: u64,
     /// Open loop: the next entry's position in the schedule.
@@ -152,13 +155,19 @@ impl Stream {
     #[must_use]
     pub fn new(group: u64, origin: u32) -> Self {
         let next = Stamp { producer: u64::from(origin) << 32, sequence: 1 };
-        Self { group, next, outstanding: 0, position: 0, outcomes: Acknowledged::new() }
+        Self { group, next, first_group: 1, outstanding: 0, position: 0, outcomes: Acknowledged::new() }
+    }
+
+    /// For a load that begins at another group than 1.
+    #[must_use]
+    pub fn counted_from(self, first_group: u64) -> Self {
+        Self { first_group, ..self }
     }
 
     /// The zero-based index of this stream's group.
     #[must_use]
     pub const fn number(&self) -> u64 {
-        self.group - 1
+        self.group - self.first_group
     }
 
     /// The next entry's producer and sequence number.
@@ -261,40 +270,51 @@ impl Stream {
     }
 }
 
-/// Generates payloads: a producer id and a sequence number, followed by incompressible bytes.
+/// Generates payloads: a producer id and a sequence number, followed by incompressible bytes or the rest of a sample.
 #[derive(Debug)]
-pub struct Noise {
-    block: Vec<u8>,
+pub struct Payloads {
+    samples: Option<EntrySource>,
+    noise: Vec<u8>,
     payload: usize,
+    /// The number of the next sample, or the offset of the next noise.
+    next: usize,
 }
 
-impl Noise {
-    /// The number of offsets in the random block at which a payload may start.
-    const STARTS: usize = 4096;
+impl Payloads {
+    /// Noise repeats after this many bytes, which is further than LZ4 looks back.
+    const PERIOD_BYTES: usize = 68 << 10;
 
-    /// A generator for entries of `payload` bytes.
-    #[must_use]
-    pub fn new(payload: u32) -> Self {
-        let payload = payload as usize;
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state as u8
-        };
-        Self { block: (0..payload + Self::STARTS).map(|_| next()).collect(), payload }
+    /// A generator for the workload's samples, in their order, or else for entries of `payload` bytes.
+    ///
+    /// # Errors
+    /// If the samples are unreadable.
+    pub fn new(workload: &Workload, payload: u32) -> Result<Self, SamplesError> {
+        let samples = workload.samples.as_ref().map(|_| EntrySource::new(workload, payload)).transpose()?;
+        let mut noise = vec![0; payload as usize + Self::PERIOD_BYTES];
+        fastrand::Rng::with_seed(1).fill(&mut noise);
+        Ok(Self { samples, noise, payload: payload as usize, next: 0 })
     }
 
     /// A payload that begins with `stamp`.
     #[inline]
     pub fn entry(&mut self, stamp: Stamp) -> &[u8] {
-        // Advance by a cache line per entry, so that consecutive payloads differ.
-        let start = (stamp.sequence as usize).wrapping_mul(64) % Self::STARTS;
-        let entry = &mut self.block[start..start + self.payload];
+        let entry = if let Some(samples) = &mut self.samples {
+            self.next += 1;
+            samples.nth_mut(self.next - 1)
+        } else {
+            let start = if self.next < Self::PERIOD_BYTES { self.next } else { 0 };
+            self.next = start + self.payload;
+            &mut self.noise[start..self.next]
+        };
         stamp.write(entry);
         entry
     }
+}
+
+/// By default, Linux may end this thread's sleeps 50 us late, which would count as latency.
+pub(crate) fn sleep_precisely() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1000));
 }
 
 #[cfg(test)]
@@ -365,13 +385,13 @@ mod tests {
 
     #[test]
     fn entries_bear_their_stamp_and_differ() {
-        let mut noise = Noise::new(128);
+        let mut noise = Payloads::new(&Workload::default(), 128).unwrap();
         let stamp = |sequence| Stamp { producer: 7, sequence };
         let one = noise.entry(stamp(1)).to_vec();
         let two = noise.entry(stamp(2)).to_vec();
         assert_eq!((Stamp::read(&one), Stamp::read(&two)), (Some(stamp(1)), Some(stamp(2))));
         assert_ne!(one[16..], two[16..]);
-        assert_eq!(Noise::new(16).entry(stamp(3)).len(), 16);
+        assert_eq!(Payloads::new(&Workload::default(), 16).unwrap().entry(stamp(3)).len(), 16);
     }
 
     proptest! {

@@ -1,28 +1,30 @@
 //! A replica process: a node whose state machines record the applied entries, and its in-process load generator.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use synod::{Config, Event, Handle, Node, OnEvent, Options};
 
+use crate::args::ChildArgs;
 use crate::child::{log, requests, respond};
 use crate::conditions::{Client, Machine};
+use crate::disk_model::ModelledStore;
 use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
 use crate::measure::unix_seconds;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::task_load::{Call, TaskLoad};
+use crate::verify::Acknowledged;
 use crate::watch::Observers;
 
 /// How often the record of applied entries is saved to disk.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs the node of a config file until the parent process is gone. Returns only when the node cannot start.
-pub fn run(config: &Path, machine: Machine) {
+pub fn run(child: &ChildArgs) {
     log();
-    match Replica::start(config, machine) {
+    match Replica::start(child) {
         Ok(mut replica) => {
             respond(&Response::Ready);
             for request in requests() {
@@ -38,6 +40,22 @@ enum Load {
     Tasks(TaskLoad),
 }
 
+impl Load {
+    fn sample(&self) -> Sample {
+        match self {
+            Self::Inside(load) => load.sample(),
+            Self::Tasks(load) => load.sample(),
+        }
+    }
+
+    fn stop(&self) -> Result<Vec<(u64, Acknowledged)>, String> {
+        match self {
+            Self::Inside(load) => Ok(load.stop()),
+            Self::Tasks(load) => load.stop(),
+        }
+    }
+}
+
 struct Replica {
     // Dropping this field would stop the node.
     _node: Node,
@@ -46,19 +64,19 @@ struct Replica {
     shards: u64,
     observers: Observers,
     nodes: u64,
-    load: Option<Load>,
+    loads: Vec<Load>,
     /// Elections won before the measurement.
     elections: u64,
     takeovers: Receiver<(f64, u64)>,
 }
 
 impl Replica {
-    fn start(path: &Path, machine: Machine) -> Result<Self, String> {
-        let config = Config::read(path).map_err(|error| error.to_string())?;
+    fn start(child: &ChildArgs) -> Result<Self, String> {
+        let config = Config::read(&child.file).map_err(|error| error.to_string())?;
         let (groups, shards, nodes) = (config.groups, config.shards, config.members.len() as u64);
         let observers = Observers::new(&config.dir, shards);
         let machines = observers.machines().map_err(|error| error.to_string())?;
-        let apply_threads = if machine == Machine::Threads { shards } else { 0 };
+        let apply_threads = if child.machine == Machine::Threads { shards } else { 0 };
         let (own_id, (took_over, takeovers)) = (config.node, channel());
         let events: OnEvent = Arc::new(move |event| match event {
             Event::LeaderChanged { group, leader, .. } if *leader == Some(own_id) && *group <= groups => {
@@ -66,7 +84,9 @@ impl Replica {
             }
             _ => {}
         });
-        let options = Options { machines: Some(machines), events: Some(events), apply_threads, ..Options::default() };
+        let log_store = child.disk_model.map(|model| Arc::new(ModelledStore::new(model, &config)) as _);
+        let options =
+            Options { log_store, machines: Some(machines), events: Some(events), apply_threads, ..Options::default() };
         let node = Node::start(config, options).map_err(|error| error.to_string())?;
         let handle = node.handle();
         let (saver, saved) = (observers.clone(), handle.clone());
@@ -85,7 +105,7 @@ impl Replica {
             shards: shards as u64,
             observers,
             nodes,
-            load: None,
+            loads: Vec::new(),
             elections: 0,
             takeovers,
         })
@@ -95,7 +115,7 @@ impl Replica {
         match request {
             Request::Load(plan) => match self.start_load(&plan) {
                 Ok(load) => {
-                    self.load = Some(load);
+                    self.loads.push(load);
                     Response::Done
                 }
                 Err(text) => Response::Failed { text },
@@ -109,12 +129,9 @@ impl Replica {
                 Response::Done
             }
             Request::Sample => Response::Sample(self.sample().into()),
-            Request::StopLoad => match &self.load {
-                None => Response::Outcomes(Vec::new()),
-                Some(Load::Inside(load)) => Response::Outcomes(load.stop()),
-                Some(Load::Tasks(load)) => {
-                    load.stop().map_or_else(|text| Response::Failed { text }, Response::Outcomes)
-                }
+            Request::StopLoad => match self.loads.iter().map(Load::stop).collect::<Result<Vec<_>, _>>() {
+                Ok(outcomes) => Response::Outcomes(outcomes.concat()),
+                Err(text) => Response::Failed { text },
             },
             Request::Phases => Response::Phases(self.phases()),
             Request::Status => Response::Status(self.status()),
@@ -136,11 +153,7 @@ impl Replica {
     }
 
     fn sample(&self) -> Sample {
-        match &self.load {
-            None => Sample::default(),
-            Some(Load::Inside(load)) => load.sample(),
-            Some(Load::Tasks(load)) => load.sample(),
-        }
+        Sample::of_loads(self.loads.iter().map(Load::sample))
     }
 
     fn elections_won(&self) -> u64 {

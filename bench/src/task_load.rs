@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use crate::bare_channel::BareChannel;
 use crate::load::DRAIN_TIMEOUT;
 use crate::messages::{LoadPlan, Sample};
-use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
+use crate::pace::{Chunk, Completion, Pace, Payloads, Stream};
 use crate::verify::Acknowledged;
 
 /// How long a task waits after a failure.
@@ -49,7 +49,7 @@ struct ShardTasks {
 
 struct State {
     streams: Vec<Stream>,
-    noise: Noise,
+    payloads: Payloads,
     sample: Sample,
     stopping: bool,
 }
@@ -68,18 +68,16 @@ impl TaskLoad {
         };
         let mut shards = Vec::new();
         for shard in 0..plan.shards {
-            let streams =
-                Vec::from_iter(plan.groups_of(shard).filter(is_ours).map(|group| Stream::new(group, plan.origin)));
+            let streams = Vec::from_iter(
+                plan.groups_of(shard)
+                    .filter(is_ours)
+                    .map(|group| Stream::new(group, plan.origin).counted_from(plan.first_group)),
+            );
             let bare = streams.first().filter(|_| call == Call::Bare);
             let bare = bare.map(|stream| BareChannel::open(handle, stream.group, plan.groups as usize));
-            let state = Mutex::new(State {
-                streams,
-                noise: Noise::new(plan.payload),
-                sample: Sample::default(),
-                stopping: false,
-            });
-            let (bare, pace) =
-                (bare.transpose().map_err(std::io::Error::other)?, Pace::new(plan.load, plan.groups, synod::now_ns()));
+            let state =
+                Mutex::new(State { streams, payloads: plan.payloads()?, sample: Sample::default(), stopping: false });
+            let (bare, pace) = (bare.transpose().map_err(std::io::Error::other)?, plan.pace());
             let tasks = Arc::new(ShardTasks { handle: handle.clone(), bare, pace, state });
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
             tasks.start(&runtime, call)?;
@@ -168,6 +166,7 @@ impl ShardTasks {
             Pace::Open(schedule) => {
                 let (tasks, runtime) = (Arc::clone(self), runtime.handle().clone());
                 std::thread::Builder::new().spawn(move || {
+                    crate::pace::sleep_precisely();
                     for number in 0.. {
                         let Some(&idx) = numbers.get(&schedule.stream_of(number)) else { continue };
                         std::thread::sleep(Duration::from_nanos(
@@ -208,13 +207,13 @@ impl ShardTasks {
 
     /// Records the `committed` entry, and proposes the next one unless the load generator is stopping.
     fn next<F>(&self, idx: usize, committed: Option<Chunk>, call: impl Fn(GroupId, &[u8]) -> F) -> Option<(Chunk, F)> {
-        let (State { streams, noise, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
+        let (State { streams, payloads, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
         let stream = &mut streams[idx];
         committed
             .into_iter()
             .for_each(|chunk| stream.complete(chunk, Completion::Committed, &self.pace, now_ns, sample));
         let chunk = (!*stopping).then(|| stream.take(1, &self.pace, now_ns))?;
-        Some((chunk, call(stream.group, noise.entry(chunk.first))))
+        Some((chunk, call(stream.group, payloads.entry(chunk.first))))
     }
 
     fn complete(&self, idx: usize, chunk: Chunk, completion: Completion) {

@@ -1,14 +1,16 @@
 //! The shape of a load beyond its rate and size: entry sizes, group skew, arrivals, reads and readers.
 //!
-//! Invariant: the default [`Workload`] is the plain load that every load generator can make; any other needs the
-//! [`generator`](crate::generator).
+//! Invariant: the default [`Workload`] is the plain load that every load generator can make; any other, except
+//! for samples, needs the [`generator`](crate::generator).
 
 mod arrivals;
+mod class;
 mod entries;
 mod sizes;
 mod units;
 
 pub(crate) use arrivals::{GroupChoice, Timetable, group_weights};
+pub use class::Class;
 pub use entries::{EntrySource, Piece, SamplesError};
 pub use sizes::Sizes;
 pub use units::{Bytes, Milliseconds, Seconds, Share};

@@ -59,6 +59,31 @@ fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
 }
 
 #[test]
+fn classes_have_results_of_their_own_with_every_client() {
+    for client in ["inside", "tasks", "process"] {
+        let classes = "--class payload=64KiB,window=2 --class groups=2,rate=300";
+        let (report, output) =
+            run(&format!("--seconds 1 --replicas 1 --shards 2 --groups 1 --client {client} {classes}"));
+        let rates = [0, 1].map(|class| {
+            report["classes"][class]["groups"]
+                .as_u64()
+                .zip(report["class_results"][class]["commits_per_second"].as_f64())
+        });
+        assert!(matches!(rates, [Some((1, 1.0..)), Some((2, 1.0..))]), "{rates:?}");
+        assert!(text(&output.stdout).contains("groups=2,payload=128,rate=300: "));
+    }
+}
+
+#[test]
+fn samples_are_compressed_on_modelled_volumes() {
+    let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.lock");
+    let (report, output) =
+        run(&format!("--seconds 0.5 --client submit --samples {samples} --compression --disk-model cloud --volumes 1"));
+    assert!(report["latency_us"]["p50"].as_f64().unwrap() >= 2000.0, "no commit is faster than the model");
+    assert!(text(&output.stdout).contains("on 1 modelled volume of 2 ms, 3000 IOPS and 125 MB/s"));
+}
+
+#[test]
 fn a_closed_loop_inside_the_leader() {
     let (report, output) = run("--seconds 1.5 --groups 3 --window 16");
     for key in ["commits_per_second", "megabytes_per_second", "cpu_seconds", "measured_seconds"] {

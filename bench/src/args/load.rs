@@ -30,7 +30,7 @@ struct WorkloadArgs {
     /// Entry sizes from a distribution instead: uniform:64..4KiB, lognormal:MEDIAN,SIGMA or mix:128=9,16KiB=1
     #[arg(long, value_name = "SIZES", overrides_with_all = ["payload", "samples"])]
     sizes: Option<Sizes>,
-    /// Entries from a file instead: each line is one, chosen at random
+    /// Entries from a file instead: each line is one, chosen at random, or in order by a load inside a replica
     #[arg(long, value_name = "FILE", overrides_with = "payload")]
     samples: Option<PathBuf>,
     /// Closed loop: operations in flight per group (1 to 1048576) [default: 64]

@@ -126,9 +126,7 @@ impl Writer {
     }
 
     pub(super) fn run(mut self, start_ns: u64, shared: &Shared) -> Vec<GroupOutcome> {
-        // By default, Linux may end a sleep 50 us late, which an open loop would count as latency.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1000));
+        crate::pace::sleep_precisely();
         let mut timetable = self.start(start_ns);
         let (mut ended, mut cpu) = (Vec::new(), CpuMeter::default());
         while !shared.is_stopping() {

@@ -11,10 +11,11 @@ use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, 
 
 use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
-use crate::conditions::{Client, Conditions, Disk, Leaders, Machine, SyncMode};
+use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
 use crate::files::RunDir;
 use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::verify::Acknowledged;
+use crate::workload::{Class, Workload};
 
 /// How long a child process may take to start, including WAL recovery.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,7 +91,8 @@ pub(super) struct Cluster {
     client: Option<Process>,
     segments: usize,
     shards: u16,
-    machine: Machine,
+    /// A replica's arguments after its config file.
+    arguments: Vec<String>,
     _proxies: Vec<DelayProxy>,
 }
 
@@ -109,13 +111,19 @@ impl Cluster {
             client: None,
             segments,
             shards: conditions.shards,
-            machine: conditions.state_machine,
+            arguments: [conditions.state_machine.to_string()]
+                .into_iter()
+                .chain(conditions.disk_model.map(|model| model.to_string()))
+                .collect(),
             // The cluster file has the direct addresses, so the client gets no delay.
             _proxies: delay_peers(&mut configs, conditions).map_err(ClusterError::Delay)?,
         };
         for config in configs {
             Node::init(&config)?;
-            let process = start_replica(dir.path(), &config, cluster.machine)?;
+            for path in config.wal_dirs.iter().cloned() {
+                std::fs::create_dir(&path).map_err(|source| ClusterError::Write { path, source })?;
+            }
+            let process = start_replica(dir.path(), &config, &cluster.arguments)?;
             cluster.replicas.push(Replica { node: config.node, config, process, down: false });
         }
         for replica in &mut cluster.replicas {
@@ -234,7 +242,7 @@ impl Cluster {
     /// Starts the load.
     pub(super) fn load(&mut self, conditions: &Conditions, seed: u64) -> Result<(), ClusterError> {
         for (at, process) in self.loads().into_iter().enumerate() {
-            let plan = LoadPlan {
+            let mut plan = LoadPlan {
                 first_group: 1,
                 client: conditions.client,
                 groups: conditions.groups.into(),
@@ -245,7 +253,12 @@ impl Cluster {
                 workload: conditions.workload.clone(),
                 seed,
             };
-            call(process, &Request::Load(plan), done)?;
+            call(process, &Request::Load(plan.clone()), done)?;
+            for &Class { groups, payload, load } in &conditions.classes {
+                let (first_group, groups) = (plan.groups + 1, plan.groups + u64::from(groups));
+                plan = LoadPlan { first_group, groups, payload, load, workload: Workload::default(), ..plan };
+                call(process, &Request::Load(plan.clone()), done)?;
+            }
         }
         Ok(())
     }
@@ -379,7 +392,7 @@ impl Cluster {
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it was there");
         // The WAL already has enough segments, and preallocating more would disturb the measurement.
         replica.config.spare_segments = RESTART_SPARES;
-        replica.process = start_replica(&self.dir, &replica.config, self.machine)?;
+        replica.process = start_replica(&self.dir, &replica.config, &self.arguments)?;
         Ok(())
     }
 }
@@ -389,16 +402,13 @@ fn leaders(status: &[(u64, Vec<GroupStatus>)]) -> std::collections::BTreeSet<u64
     status.iter().flat_map(|(_, groups)| groups).filter(|group| group.leads).map(|group| group.group).collect()
 }
 
-fn start_replica(dir: &Path, config: &Config, machine: Machine) -> Result<Process, ClusterError> {
+fn start_replica(dir: &Path, config: &Config, arguments: &[String]) -> Result<Process, ClusterError> {
     let name = format!("node-{}", config.node);
     let path = dir.join(format!("{name}.toml"));
     write_toml(&path, config)?;
     let log = dir.join(format!("{name}.log"));
-    Ok(Process::start(
-        format!("node {}", config.node),
-        &["replica".as_ref(), path.as_os_str(), machine.to_string().as_ref()],
-        &log,
-    )?)
+    let arguments = ["replica".as_ref(), path.as_os_str()].into_iter().chain(arguments.iter().map(AsRef::as_ref));
+    Ok(Process::start(format!("node {}", config.node), &Vec::from_iter(arguments), &log)?)
 }
 
 fn wait_ready(process: &mut Process) -> Result<(), ProcessError> {
@@ -455,7 +465,10 @@ pub(crate) fn default_configs(dir: &RunDir, nodes: u16) -> Result<Vec<Config>, C
 
 fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, ClusterError> {
     let configure = |mut config: Config| {
-        config.groups = conditions.groups.into();
+        config.groups = conditions.all_groups().into();
+        config.compression = conditions.compression;
+        config.wal_dirs =
+            (0..conditions.volumes.unwrap_or(0)).map(|volume| config.dir.join(format!("volume-{volume}"))).collect();
         config.shards = conditions.shards.into();
         config.sync = match conditions.sync {
             SyncMode::Durable | SyncMode::Unknown => Sync::Durable,

@@ -2,15 +2,16 @@
 //!
 //! It needs no privileges. TCP sees only the short hops to and from the proxy, so the result is that of a link without
 //! loss or slow start, whose socket buffers have [`IN_FLIGHT_BYTES_MAX`].
+//!
+//! The harnesses in `bench/peers` include this file, so that all systems get the same delay.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
-
-use crossbeam_channel::unbounded;
 
 /// Beyond this many bytes in one direction, the sender gets backpressure.
 const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
@@ -56,7 +57,7 @@ impl Drop for DelayProxy {
 /// Starts the two threads of one direction.
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
-    let ((send, chunks), (report_written, written)) = (unbounded(), unbounded::<usize>());
+    let ((send, chunks), (report_written, written)) = (channel(), channel::<usize>());
     thread::Builder::new().spawn(move || {
         let (mut buffer, mut in_flight) = (vec![0; READ_BYTES], 0);
         while let Ok(bytes @ 1..) = from.read(&mut buffer)

@@ -63,8 +63,9 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     let kill = run.kill_leader_after.map_or_else(String::new, |at| format!(", leader killed after {}", seconds(at)));
     let time = format!("{} measured after {} of warm-up", seconds(run.seconds), seconds(run.warmup));
     let rtt = run.rtt_ms.map_or_else(String::new, |ms| format!(", {ms} ms round trip"));
+    let compression = if run.compression { ", compressed" } else { "" };
     [
-        format!("{shape}{rtt}; {load}"),
+        format!("{shape}{compression}{rtt}; {load}"),
         format!("{client}, {leaders}{machine}; {time}{kill}"),
         durability_and_host(report),
     ]
@@ -83,8 +84,15 @@ fn durability_and_host(report: &Report) -> String {
     let kernel = report.machine.kernel.as_deref().unwrap_or(ABSENT);
     let tls = if report.conditions.tls { "; TLS" } else { "" };
     let (disk, io) = (&report.conditions.disk, &report.conditions.io);
+    let model = report.conditions.disk_model.map_or_else(String::new, |model| {
+        let volumes = plural(report.conditions.volumes.unwrap_or(1).into(), "modelled volume");
+        format!(
+            ", on {volumes} of {} ms, {} IOPS and {} MB/s",
+            model.latency_ms, model.iops, model.megabytes_per_second
+        )
+    });
     let whose = if report.conditions.cluster.is_some() { "the generator's " } else { "" };
-    format!("durability: {durability}; disk {disk}{tls}; {whose}CPUs {cpus}, Linux {kernel}; io {io}")
+    format!("durability: {durability}; disk {disk}{model}{tls}; {whose}CPUs {cpus}, Linux {kernel}; io {io}")
 }
 
 fn conditions(report: &Report) -> String {

@@ -12,8 +12,8 @@ use super::Workload;
 
 /// How many sizes are drawn from a distribution.
 const DRAWN_SIZES: usize = 1 << 16;
-/// Entries of random bytes start at this many different cache lines, so that they differ.
-const STARTS: usize = 64;
+/// Entries of random bytes start anywhere in this many bytes, so that a batch seldom repeats itself.
+const STARTS: usize = 1 << 20;
 const SAMPLES_BYTES_MAX: u64 = 256 << 20;
 
 /// The bytes of one entry in an [`EntrySource`].
@@ -53,13 +53,13 @@ impl EntrySource {
         let mut rng = Rng::with_seed(1);
         let sizes = match &workload.sizes {
             Some(sizes) => (0..DRAWN_SIZES).map(|_| sizes.draw(&mut rng)).collect(),
-            None => vec![payload as usize; STARTS],
+            None => vec![payload as usize; DRAWN_SIZES],
         };
-        let piece = |(number, bytes): (usize, usize)| Piece {
-            start: (number % STARTS * 64) as u32,
+        let piece = |bytes: usize| Piece {
+            start: rng.usize(..STARTS) as u32,
             bytes: bytes.clamp(least, ENTRY_BYTES_MAX) as u32,
         };
-        let pieces: Vec<_> = sizes.into_iter().enumerate().map(piece).collect();
+        let pieces: Vec<_> = sizes.into_iter().map(piece).collect();
         let mut block = vec![0; pieces.iter().map(|piece| piece.start + piece.bytes).max().unwrap_or(0) as usize];
         rng.fill(&mut block);
         Ok(Self { block, pieces })
@@ -104,6 +104,12 @@ impl EntrySource {
     #[inline]
     pub fn choose(&self, rng: &mut Rng) -> Piece {
         self.pieces[rng.usize(..self.pieces.len())]
+    }
+
+    /// Entry `number` in the order of the file, which repeats.
+    pub(crate) fn nth_mut(&mut self, number: usize) -> &mut [u8] {
+        let piece = self.pieces[number % self.pieces.len()];
+        &mut self.block[piece.start as usize..][..piece.bytes as usize]
     }
 
     /// The bytes of an entry.
