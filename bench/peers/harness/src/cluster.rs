@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
+use crate::delay::DelayProxy;
 use crate::replica::Event;
 use crate::{Flags, NODES};
 
@@ -85,6 +86,7 @@ pub(crate) fn run(flags: &Flags) -> Result<Value> {
 fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Option<String>)>) -> Result<Value> {
     let (mut ports, mut logs) = (NODES.map(|_| None), NODES.map(|_| None));
     let (mut cpu_seconds, mut measurement) = (0.0, None);
+    let mut proxies = Vec::new();
     while logs.contains(&None) {
         let timeout = flags.warmup + flags.seconds + TIMEOUT;
         let Ok((index, line)) = lines.recv_timeout(timeout) else {
@@ -93,7 +95,9 @@ fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Op
         let line = line.with_context(|| format!("replica {} exited before the end of the run", NODES[index]))?;
         match serde_json::from_str(&line)? {
             Event::Listening { port } => {
-                ports[index] = Some(port);
+                let delay = |ms| DelayProxy::start(([127, 0, 0, 1], port).into(), Duration::from_millis(ms));
+                proxies.extend(flags.rtt.map(delay).transpose()?);
+                ports[index] = Some(proxies.last().map_or(port, |proxy| proxy.address().port()));
                 if !ports.contains(&None) {
                     for child in &mut replicas.0 {
                         writeln!(child.stdin.as_mut().expect("it is piped"), "{}", json!(ports))?;

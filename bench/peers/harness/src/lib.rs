@@ -3,6 +3,8 @@
 //! A harness is one program. It starts itself three times as a replica, and prints the verified result as JSON.
 
 mod cluster;
+#[path = "../../../src/local/delay.rs"]
+mod delay;
 mod load;
 mod machine;
 pub mod net;
@@ -37,6 +39,12 @@ struct Flags {
     /// Bytes per entry
     #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = value_parser!(u32).range(16..=65536))]
     payload: u32,
+    /// Entries from a file instead: its bytes in order, cut into pieces of --payload
+    #[arg(long, value_name = "FILE", value_parser = absolute)]
+    samples: Option<PathBuf>,
+    /// Add this round trip between the replicas, in milliseconds
+    #[arg(long, value_name = "MS", value_parser = value_parser!(u64).range(1..=500))]
+    rtt: Option<u64>,
     /// Closed loop: entries in flight per group
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u32).range(1..=16384))]
     window: u32,
@@ -52,6 +60,13 @@ struct Flags {
     /// A directory on the disk to measure; the replicas write to a temporary directory inside it
     #[arg(long, default_value = ".")]
     dir: PathBuf,
+}
+
+/// The replicas run in another directory.
+fn absolute(text: &str) -> Result<PathBuf, &'static str> {
+    Some(PathBuf::from(text))
+        .filter(|path| path.is_absolute() && path.is_file())
+        .ok_or("expected the absolute path of a file")
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {

@@ -15,8 +15,8 @@ const NS_PER_SECOND: u128 = 1_000_000_000;
 const SLEEP_MIN_NS: u64 = 100_000;
 /// Backpressure for an open loop, since the libraries accept any backlog. Later entries keep their due times.
 const OPEN_IN_FLIGHT_MAX: u64 = 16_384;
-/// The number of offsets in the random block at which a payload may start.
-const NOISE_STARTS: usize = 4096;
+/// Random payloads repeat after this many bytes, as in `synod-bench`.
+const NOISE_BYTES: usize = 68 << 10;
 
 /// The first 16 bytes of an entry.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,9 @@ pub(crate) struct Load {
     flags: Flags,
     start_ns: u64,
     stage: Stage,
-    noise: Vec<u8>,
+    /// The samples, or random bytes; and where the next payload starts.
+    content: Vec<u8>,
+    next: usize,
     /// For each group, the sequence number of the next entry.
     sequences: Vec<u64>,
     /// For each group, how many entries its next batch has.
@@ -82,12 +84,18 @@ impl Load {
             Some(state ^ state << 17)
         };
         let noise = std::iter::successors(Some(0x9e37_79b9_7f4a_7c15), xorshift).map(|state| state as u8);
+        let mut content = match &flags.samples {
+            Some(path) => std::fs::read(path).expect("the samples are readable"),
+            None => noise.take(flags.payload as usize + NOISE_BYTES).collect(),
+        };
+        content.resize(content.len().max(flags.payload as usize), 0);
         let groups = flags.groups as usize;
         let mut load = Self {
             flags: flags.clone(),
             start_ns: now_ns,
             stage: Stage::Warmup,
-            noise: noise.take(flags.payload as usize + NOISE_STARTS).collect(),
+            content,
+            next: 0,
             sequences: vec![0; groups],
             room: vec![0; groups],
             due_groups: Vec::new(),
@@ -167,8 +175,9 @@ impl Load {
         self.sequences[group] += entries;
         let mut bytes = Vec::with_capacity(entries as usize * payload);
         for sequence in first..first + entries {
-            let (offset, noise) = (bytes.len(), sequence as usize * 64 % NOISE_STARTS);
-            bytes.extend_from_slice(&self.noise[noise..noise + payload]);
+            let (offset, start) = (bytes.len(), if self.next + payload <= self.content.len() { self.next } else { 0 });
+            self.next = start + payload;
+            bytes.extend_from_slice(&self.content[start..self.next]);
             Stamp { group, sequence, due_ns: due_ns(self, sequence) }.write(&mut bytes[offset..]);
         }
         let mut bytes = Bytes::from(bytes);

@@ -71,8 +71,8 @@ pub enum Disk {
 }
 
 impl Disk {
-    pub fn open(dir: &Path, prefill_mib: u64, thread: bool) -> Result<Self> {
-        let engine = open_engine(dir, prefill_mib).context("cannot open raft-engine")?;
+    pub fn open(dir: &Path, prefill_mib: u64, compression: bool, thread: bool) -> Result<Self> {
+        let engine = open_engine(dir, prefill_mib, compression).context("cannot open raft-engine")?;
         if !thread {
             return Ok(Self::Inline(Box::new(engine)));
         }
@@ -123,13 +123,11 @@ impl Disk {
 
 /// Opens an engine in the state of one that has run for long: its next writes overwrite recycled files, so that a sync
 /// has no file system metadata to write.
-fn open_engine(dir: &Path, prefill_mib: u64) -> Result<Engine> {
-    let mut config = Config {
-        dir: dir.to_string_lossy().into_owned(),
-        // The payloads are random.
-        batch_compression_threshold: ReadableSize(0),
-        ..Config::default()
-    };
+fn open_engine(dir: &Path, prefill_mib: u64, compression: bool) -> Result<Engine> {
+    let mut config = Config { dir: dir.to_string_lossy().into_owned(), ..Config::default() };
+    if !compression {
+        config.batch_compression_threshold = ReadableSize(0);
+    }
     if prefill_mib == 0 {
         return Ok(Engine::open(config)?);
     }
@@ -139,7 +137,8 @@ fn open_engine(dir: &Path, prefill_mib: u64) -> Result<Engine> {
     let engine = Engine::open(config)?;
     // The first file is never a recycled one, so an unused group fills it.
     let mut batch = LogBatch::default();
-    let filler = Entry { index: 1, data: vec![0; (FILE_MIB << 20) as usize].into(), ..Entry::default() };
+    let incompressible = (0..FILE_MIB << 17).flat_map(|word| word.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    let filler = Entry { index: 1, data: Vec::from_iter(incompressible).into(), ..Entry::default() };
     batch.add_entries::<EntryIndex>(u64::MAX, &[filler])?;
     engine.write(&mut batch, true)?;
     // raft-engine leaves the zeros in the page cache, where they would stall the first sync of each file.

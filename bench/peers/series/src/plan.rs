@@ -68,6 +68,8 @@ pub fn tables() -> Vec<Table> {
         closed(8, 1024, 1024),
         closed(4096, 128, 1),
     ];
+    let wide = closed(1, 1024, 16_384);
+    let links = [(1, wide), (30, wide), (80, wide), (80, open(1, 60_000))];
     vec![
         Table::new("main", main, |load| {
             let client = match load {
@@ -99,6 +101,14 @@ pub fn tables() -> Vec<Table> {
         Table::new("steady", [SLOW, open(1, 60_000), SPREAD], |load| {
             let systems = SYSTEMS.map(|program| system(program, load, LatencyAndCpu));
             [("entries of 128 bytes", label(load))].into_iter().chain(systems).collect()
+        }),
+        Table::new("links", links, |(ms, load)| {
+            let run = |program| {
+                let run = best(program, load);
+                Run { flags: format!("{} --rtt {ms}", run.flags).trim().to_owned(), ..run }
+            };
+            let systems = SYSTEMS.map(|program| (program.name(), Cell::Figure(run(program), RateAndLatency)));
+            [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))].into_iter().chain(systems).collect()
         }),
         Table::new("variants", [LONE, closed(64, 128, 64)], |load| {
             let share = |flags| Cell::Ratio(synod(load, flags), synod(load, ""), Throughput);
