@@ -437,6 +437,6 @@ mod tests {
         for part in ["What the numbers mean", "Examples:", "--kill-leader-after <SECONDS>", "exit status is 1"] {
             assert!(help.contains(part), "{part} is missing in: {help}");
         }
-        assert_eq!(help.matches("\n  synod-bench local").count(), 3);
+        assert_eq!(help.matches("\n  synod-bench local").count(), 4);
     }
 }

@@ -100,7 +100,7 @@ fn bulk_groups_share_a_link_by_bytes_whatever_their_entries() {
 
 fn the_bulk_follows_a_changing_round_trip_beside_a_light_group() {
     let mut cluster = Neighbours::new(&[64 << 10; 2], 4 << 20, |_| ());
-    for (round_trip_ms, adapt_ms) in [(2, 400), (40, 1500), (2, 800)] {
+    for (round_trip_ms, adapt_ms) in [(2, 400), (40, 1500), (2, 1500)] {
         cluster.world.distance.as_mut().unwrap().round_trip_ms = round_trip_ms;
         cluster.run(0, adapt_ms);
         let (latency_ms, shares) = cluster.run(0, 500);

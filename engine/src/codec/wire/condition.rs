@@ -169,7 +169,7 @@ mod tests {
         for (condition, number) in golden {
             assert_eq!(condition.pack(), number);
             assert_eq!(Condition::unpack(number), Some(condition));
-            assert_eq!(Condition::unpack(number | 1 << 60), Some(condition));
+            assert_eq!(Condition::unpack(number | 1 << 43), Some(condition));
         }
         assert_eq!(Condition::unpack(0x000f_0000_1234), None);
     }

@@ -41,6 +41,7 @@ fn every_key_comes_from_its_variable() {
     let text = |key: &str| match (key, key.split('.').fold(&table, |table, name| &table[name])) {
         ("members", _) => REQUIRED[2].1.into(),
         ("witnesses", _) => "3".into(),
+        ("wal_dirs", _) => "/a, /b".into(),
         ("tls.names", _) => "db=node/1".into(),
         (_, Value::String(text)) => text.clone(),
         (_, value) => value.to_string(),

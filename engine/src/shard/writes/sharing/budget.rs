@@ -120,7 +120,11 @@ impl Budget {
         if !ticket.is_admitted {
             return;
         }
-        self.probes_ns[0] = self.probes_ns[0].map(|probe_ns| probe_ns.min(took_ns));
+        if took_ns < self.base_ns() {
+            // The path has become faster, and perhaps by more than this slot shows.
+            self.probes_ns[0] = Some(took_ns);
+            self.probe_due_ns = self.probe_due_ns.min(now_ns + UNSETTLED_PROBE_EVERY * took_ns);
+        }
         let target_ns = self.base_ns() + self.allowance_ns();
         let half_of = |part_ns: u64, whole_ns: u64| (bytes as u64 * part_ns.min(whole_ns) / whole_ns / 2) as usize;
         if took_ns > target_ns {
