@@ -16,6 +16,8 @@ mod runs;
 mod signal;
 mod smooth;
 #[cfg(all(feature = "uring", target_os = "linux"))]
+mod sync_probe;
+#[cfg(all(feature = "uring", target_os = "linux"))]
 mod uring;
 mod writing;
 mod zeros;

@@ -28,10 +28,7 @@ fn nodes_that_spin_or_write_in_another_way_commit_and_say_how_they_write() {
         lines[1].contains("blocking, ") && lines[2].contains("writer thread") && lines[2].contains(" portable 1:"),
         "{table}"
     );
-    assert!(
-        !crate::seccomp::has_uring() || lines[3].contains("ring, fdatasync") && lines[3].contains(" uring "),
-        "{table}"
-    );
+    assert!(!crate::seccomp::has_uring() || lines[3].contains("ring, ") && lines[3].contains(" uring "), "{table}");
 }
 
 #[test]

@@ -184,6 +184,13 @@ impl SegmentFiles {
         self.kind.syncs_writes
     }
 
+    /// Whether the ring may use `RWF_DSYNC`. A copy-on-write file system can fail such a write for lack of space, and
+    /// the completion would not tell a write that may be retried from a failed sync.
+    #[cfg(all(feature = "uring", target_os = "linux"))]
+    pub(crate) fn ring_writes_can_sync(&self) -> bool {
+        self.kind.syncs_writes && self.direct && !self.kind.copies_on_write
+    }
+
     /// Fails unless a new segment leaves enough free space for the writes to the existing spares. That always holds
     /// where preallocation reserves blocks.
     pub(crate) fn check_room(&self) -> io::Result<()> {

@@ -1,7 +1,8 @@
 //! The io_uring driver: a direct write linked to an fdatasync, on a dedicated ring.
 //!
 //! Invariants:
-//! - a write succeeds only if its fdatasync does, which runs only after the whole write (a short write breaks the
+//! - a small write may have `RWF_DSYNC` instead, and then succeeds only if it is whole;
+//! - any other succeeds only if its fdatasync does, which runs only after the whole write (a short write breaks the
 //!   link). Any other completion fails it, except that a write that hit ENOSPC is retried;
 //! - a ring that did not submit a write and its sync together is abandoned for blocking calls: a sync submitted
 //!   separately proves nothing about the write;
@@ -26,9 +27,11 @@ use crate::{
         files::SegmentFiles,
         helper::{FileThread, Job},
         signal::Signal,
+        sync_probe::SyncProbe,
         writing::{BlockingPolicy, OpenSegment, WriteCall, short_write},
     },
     ops::{DiskDone, DiskError, DiskOp, WriteData},
+    writer::BLOCKING_WRITE_BYTES_MAX,
 };
 
 /// Entries of the io_uring: far more than the writer's two WAL frames and a segment header need.
@@ -49,6 +52,7 @@ pub struct UringDisk {
     /// Writes that ran within `submit`, or failed before reaching the ring.
     completed: Vec<DiskDone>,
     blocking_policy: BlockingPolicy,
+    sync_probe: SyncProbe,
     open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
@@ -66,6 +70,7 @@ struct Pending {
     generation: u64,
     offset: u64,
     data: WriteData,
+    call: WriteCall,
     since: Instant,
     /// Held open: the kernel looks up the file of a linked request only when that request starts.
     file: Arc<File>,
@@ -120,6 +125,7 @@ impl UringDisk {
             pending: Vec::with_capacity(WRITES_MAX),
             completed: Vec::new(),
             blocking_policy: BlockingPolicy::default(),
+            sync_probe: SyncProbe::new(),
             open: OpenSegment::default(),
             files,
             sync: config.sync,
@@ -143,11 +149,19 @@ impl UringDisk {
         self.abandoned_at.is_some() || alone && self.blocking_policy.block()
     }
 
+    /// Whether the probe chooses a write's sync. The latency of a large write depends on its size, and hardly on the sync.
+    fn is_probed(&self, data: &WriteData) -> bool {
+        self.sync == SyncMode::Durable
+            && self.files.ring_writes_can_sync()
+            && data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX
+    }
+
     /// Submits a write to the ring.
     fn write(&mut self, ticket: u64, generation: u64, offset: u64, data: WriteData) -> Result<(), DiskError> {
         assert!(self.pending.len() < WRITES_MAX, "the writer has at most two frames and a header in flight");
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
-        self.pending.push(Pending { ticket, generation, offset, data, since: Instant::now(), file });
+        let call = WriteCall::new(self.sync, self.is_probed(&data) && self.sync_probe.choose());
+        self.pending.push(Pending { ticket, generation, offset, data, call, since: Instant::now(), file });
         self.push();
         let taken = self.submit_queued();
         if taken.is_ok() && self.ring.submission().is_empty() {
@@ -213,9 +227,10 @@ impl UringDisk {
         let pending = self.pending.last().expect("a write was just added");
         let fd = types::Fd(pending.file.as_raw_fd());
         let bytes = pending.data.bytes();
-        let write = opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32).offset(pending.offset).build();
-        let pushed = match self.sync {
-            SyncMode::Durable => {
+        let write = opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32).offset(pending.offset);
+        let write = write.rw_flags(if pending.call == WriteCall::Synced { libc::RWF_DSYNC } else { 0 }).build();
+        let pushed = match pending.call {
+            WriteCall::ThenSync => {
                 let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build();
                 let pair =
                     [write.flags(self.link_flags).user_data(pending.ticket), sync.user_data(pending.ticket | SYNC)];
@@ -223,7 +238,7 @@ impl UringDisk {
                 // reaped, or are leaked; a sealed frame or page is immutable.
                 unsafe { self.ring.submission().push_multiple(&pair) }
             }
-            SyncMode::Os => {
+            WriteCall::Synced | WriteCall::Unsynced => {
                 // SAFETY: as above.
                 unsafe { self.ring.submission().push(&write.user_data(pending.ticket)) }
             }
@@ -243,11 +258,15 @@ impl UringDisk {
             };
             let of_sync = entry.user_data() & SYNC != 0;
             let is_whole = entry.result() == self.pending[at].data.bytes().len() as i32;
-            if self.sync == SyncMode::Durable && !of_sync && is_whole {
+            if self.pending[at].call == WriteCall::ThenSync && !of_sync && is_whole {
                 continue;
             }
             let pending = self.pending.swap_remove(at);
-            self.blocking_policy.record(pending.data.bytes().len(), pending.since.elapsed());
+            let latency = pending.since.elapsed();
+            self.blocking_policy.record(pending.data.bytes().len(), latency);
+            if self.is_probed(&pending.data) {
+                self.sync_probe.record(pending.call == WriteCall::Synced, latency);
+            }
             let result = self.outcome(&pending, entry.result(), of_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
         }
@@ -255,9 +274,9 @@ impl UringDisk {
 
     /// The outcome of a write, given the `result` of its completion or, with `of_sync`, of its sync's.
     fn outcome(&self, pending: &Pending, result: i32, of_sync: bool) -> Result<(), DiskError> {
-        let is_done = match self.sync {
-            SyncMode::Durable => of_sync && result == 0,
-            SyncMode::Os => result == pending.data.bytes().len() as i32,
+        let is_done = match pending.call {
+            WriteCall::ThenSync => of_sync && result == 0,
+            WriteCall::Synced | WriteCall::Unsynced => result == pending.data.bytes().len() as i32,
         };
         if is_done {
             return Ok(());
@@ -268,7 +287,7 @@ impl UringDisk {
             short_write(result as usize, pending.data.bytes())
         };
         // A failed sync may have dropped other writes' pages too, so it is never retried.
-        if error.kind() == io::ErrorKind::StorageFull && !of_sync {
+        if error.kind() == io::ErrorKind::StorageFull && !of_sync && pending.call != WriteCall::Synced {
             // The ring first tries without blocking, and btrfs then fails instead of making space, even for allocated
             // blocks. Nothing was written, and a blocking call may succeed.
             return self.write_to(&pending.file, pending.generation, pending.offset, &pending.data);
@@ -333,6 +352,7 @@ impl Disk for UringDisk {
     fn lone_write(&self) -> &'static str {
         match (self.blocks(true), self.sync) {
             (true, _) => self.call().name(),
+            (false, SyncMode::Durable) if self.sync_probe.prefers_flag() => "ring, RWF_DSYNC",
             (false, SyncMode::Durable) => "ring, fdatasync",
             (false, SyncMode::Os) => "ring, no sync",
         }
@@ -445,6 +465,30 @@ mod tests {
     }
 
     #[test]
+    fn a_write_with_the_sync_flag_completes_by_itself_and_is_never_retried() {
+        if is_refused() {
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let segment_bytes = 8 * PAGE_BYTES as u64;
+        let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
+        let mut disk = UringDisk::new(config).unwrap();
+        execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+        while !disk.sync_probe.choose() {}
+        disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(7), alone: false });
+        assert_eq!(disk.pending[0].call == WriteCall::Synced, disk.files.ring_writes_can_sync());
+        if disk.files.ring_writes_can_sync() {
+            for result in [0, 512, -Errno::NOSPC.raw_os_error()] {
+                assert!(disk.outcome(&disk.pending[0], result, false).is_err(), "{result}");
+            }
+        }
+        let mut done = Vec::new();
+        disk.wait(&mut done);
+        assert!(matches!(done[..], [DiskDone::Written { ticket: 1, result: Ok(()) }]));
+        assert!(std::fs::read(directory.path().join(segment_name(1))).unwrap().starts_with(&[7; PAGE_BYTES]));
+    }
+
+    #[test]
     fn a_write_that_finds_no_room_at_first_is_tried_again() {
         if is_refused() {
             return;
@@ -456,7 +500,8 @@ mod tests {
         execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         let (offset, since) = (PAGE_BYTES as u64, Instant::now());
         let file = disk.open.file(&disk.files, 1).unwrap();
-        let pending = Pending { ticket: 1, generation: 1, offset, data: page(7), since, file };
+        let pending =
+            Pending { ticket: 1, generation: 1, offset, data: page(7), call: WriteCall::ThenSync, since, file };
         assert!(disk.outcome(&pending, -Errno::IO.raw_os_error(), false).is_err());
         assert!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), true).is_err(), "a failed sync stays failed");
         assert_eq!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), false), Ok(()));
