@@ -43,6 +43,9 @@ use crate::state::sessions::command::is_session;
 pub(crate) enum ProposalReply {
     /// A producer on this shard, by number. The producer's tag identifies the proposal.
     Local(u32),
+    /// A producer's entries that have failed in the queue. They ride along with the batch before them, because a
+    /// producer gets its outcomes in order.
+    FailedLocal(u32, Box<ProposeError>),
     /// A client's request: connection and request id.
     Client(u64, u64),
     /// A caller of [`Handle::propose`](crate::Handle::propose).
@@ -67,7 +70,7 @@ impl ProposalReply {
             Self::Callback(reply) => reply(Err(rejection.into())),
             Self::Executed(reply) => reply(Err(rejection.into())),
             Self::ExecutedBatch(reply) => reply(Err(rejection.into())),
-            Self::Local(_) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
+            Self::Local(_) | Self::FailedLocal(..) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
                 unreachable!("these proposers are notified by the shard")
             }
         }

@@ -45,3 +45,41 @@ fn a_producer_on_a_single_voter_does_not_starve_the_mailbox() {
     node.on_shard(1, move |shard| shard.attach(Box::new(producer))).unwrap();
     assert!(report.recv_timeout(PATIENCE).unwrap());
 }
+
+/// Proposes more large entries at once than a group's window holds.
+struct Burst {
+    next_tag: u64,
+    outcomes: Sender<(u64, Outcome)>,
+}
+
+impl Producer for Burst {
+    fn completed(&mut self, _: GroupId, tag: u64, _: u32, outcome: Outcome, _: u64) {
+        self.outcomes.send((tag, outcome)).unwrap();
+    }
+
+    fn wake(&mut self, shard: &mut LocalShard<'_>) {
+        while self.next_tag < 10 {
+            shard.propose(1, self.next_tag, &vec![7; 1 << 20]).unwrap();
+            self.next_tag += 1;
+        }
+    }
+}
+
+#[test]
+fn entries_that_time_out_in_the_queue_are_reported_after_those_in_flight() {
+    let cluster = Cluster::start(2, |c| {
+        (c.shards, c.preferred_leader, c.leader_timeout_ms, c.queue_ms_max) = (1, Some(1), 3000, 100)
+    });
+    synod_sim::wait_until("node 1 leads", || cluster.leader(1).node() == 1);
+    let (leader, (outcomes, reported)) = (cluster.node(1), channel());
+    // The follower's shard is blocked, so nothing commits until the queue has timed out.
+    cluster
+        .node(2)
+        .on_shard(1, move |_| {
+            leader.on_shard(1, |shard| shard.attach(Box::new(Burst { next_tag: 0, outcomes }))).unwrap();
+            std::thread::sleep(std::time::Duration::from_millis(600));
+        })
+        .unwrap();
+    let outcomes = Vec::from_iter((0..10).map(|_| reported.recv_timeout(PATIENCE).unwrap()));
+    assert!(outcomes.iter().map(|(tag, _)| *tag).eq(0..10) && outcomes[9].1.is_err(), "{outcomes:?}");
+}

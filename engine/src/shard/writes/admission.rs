@@ -184,7 +184,7 @@ impl Writes {
                 if let Some(handle) = run.handle {
                     self.close_proposer(handle);
                 }
-                self.queue_failure(idx, run, error, &mut groups[idx]);
+                self.fail_queued(idx, run, error, &mut groups[idx]);
             }
         }
     }

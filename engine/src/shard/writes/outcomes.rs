@@ -7,12 +7,12 @@
 use synod_core::{Ballot, Slot};
 
 use super::Writes;
-use super::proposals::rewind;
+use super::proposals::{GroupProposals, rewind};
 use crate::api::outcome::{Committed, Outcome, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, ProposalRun};
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
 use crate::shard::groups::Groups;
 use crate::state::apply::Effect;
 use crate::state::group_idx::GroupIdx;
@@ -87,6 +87,20 @@ impl Writes {
             self.proposals.deferring.push(idx);
         }
         group.proposals.deferred_outcomes.push_back((index, run, outcome));
+    }
+
+    /// Fails entries that were never proposed, while earlier ones may still be in flight.
+    pub(super) fn fail_queued(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, group: &mut Group) {
+        let GroupProposals { open, in_flight, .. } = &mut group.proposals;
+        let earlier =
+            open.back_mut().map(|batch| &mut batch.runs).or(in_flight.back_mut().map(|batch| &mut batch.runs));
+        match (&run.reply, earlier) {
+            (&ProposalReply::Local(producer), Some(runs)) => {
+                runs.push(ProposalRun { reply: ProposalReply::FailedLocal(producer, Box::new(error)), ..run });
+            }
+            (ProposalReply::FailedLocal(..), Some(runs)) => runs.push(run),
+            _ => self.queue_failure(idx, run, error, group),
+        }
     }
 
     /// Queues a proposer's failure behind the group's deferred outcomes.

@@ -38,6 +38,8 @@ impl Shard {
             let (mut completions, mut wakers) = (completions.into_iter(), PendingWakers::default());
             while let Some((run, idx, outcome)) = completions.next() {
                 PendingWakers::prefetch(completions.as_slice());
+                let outcome =
+                    if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // Forwarded entries are counted by the leader, not by replicas that only report responses.
                 let is_counted = !matches!(run.reply, ProposalReply::Watched(_));
@@ -59,7 +61,7 @@ impl Shard {
                     (callers, took_ns) = (callers + 1, latency_ns);
                 }
                 match run.reply {
-                    ProposalReply::Local(producer) => {
+                    ProposalReply::Local(producer) | ProposalReply::FailedLocal(producer, _) => {
                         self.complete_producer(producer, idx, run.tag, run.count, outcome)
                     }
                     ProposalReply::Client(connection, request) => {
