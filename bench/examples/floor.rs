@@ -3,12 +3,14 @@
 //! ```sh
 //! cargo run --release -p synod-bench --example floor               # one entry at a time
 //! cargo run --release -p synod-bench --example floor -- --rate 5000  # entries that are due at fixed times
+//! cargo run --release -p synod-bench --example floor -- --rate 500 --bulk-kib 256  # beside a busy neighbour
 //! ```
 //!
 //! There is no consensus or verification: the leader sends 256 bytes to two followers, all three write and sync a page
 //! of a preallocated file, and the followers acknowledge. Each process is one thread with blocking calls. Entries that
 //! become due during a round are batched into the next. The difference from Synod's results is Synod's overhead.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -18,6 +20,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use memmap2::{Advice, MmapMut};
 use rustix::fs::OFlags;
 use rustix::io::{ReadWriteFlags, pwritev2};
 use synod_bench::histogram::LatencyHistogram;
@@ -25,6 +28,8 @@ use synod_bench::histogram::LatencyHistogram;
 const PAGE_BYTES: usize = 4096;
 const FILE_BYTES: usize = 64 << 20;
 const MESSAGE_BYTES: usize = 256;
+/// Room for the largest bulk, even if compression enlarges it.
+const BUFFER_BYTES: usize = 4 << 20;
 const FOLLOWERS: usize = 2;
 
 /// Measure a lower bound for replicated commit latency on this host.
@@ -36,6 +41,15 @@ struct Args {
     /// Open loop: entries per second. The default is one entry at a time.
     #[arg(long)]
     rate: Option<u64>,
+    /// Add this many KiB to every round, and never pause between rounds.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=2048))]
+    bulk_kib: u16,
+    /// Rounds that may await their acknowledgement.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    depth: u16,
+    /// Take the bulk from this file. The leader compresses it with LZ4, and all three processes decompress it.
+    #[arg(long, requires = "bulk_kib")]
+    samples: Option<PathBuf>,
     /// Where to write.
     #[arg(long, default_value = "target/floor")]
     dir: PathBuf,
@@ -43,14 +57,12 @@ struct Args {
     follow: Option<String>,
 }
 
-/// A page, aligned for `O_DIRECT`.
-#[repr(align(4096))]
-struct Page([u8; PAGE_BYTES]);
-
 /// A zero-filled file, so that a write changes no file system metadata.
 struct Log {
     file: File,
-    page: Box<Page>,
+    /// The next write: the message, and then the bulk. The message has the bulk's size, and whether it is compressed.
+    buffer: MmapMut,
+    plain: Vec<u8>,
     offset: usize,
 }
 
@@ -58,20 +70,40 @@ impl Log {
     fn create(path: &Path) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).custom_flags(OFlags::DIRECT.bits() as i32);
-        let log = Self { file: options.open(path)?, page: Box::new(Page([0; PAGE_BYTES])), offset: 0 };
-        for offset in (0..FILE_BYTES).step_by(PAGE_BYTES) {
-            log.file.write_all_at(&log.page.0, offset as u64)?;
+        let (file, mut buffer) = (options.open(path)?, MmapMut::map_anon(BUFFER_BYTES)?);
+        // A contiguous buffer makes fewer and larger requests to the disk.
+        let _ = buffer.advise(Advice::HugePage);
+        buffer.fill(0);
+        for offset in (0..FILE_BYTES).step_by(BUFFER_BYTES) {
+            file.write_all_at(&buffer, offset as u64)?;
         }
-        log.file.sync_all()?;
-        Ok(log)
+        file.sync_all()?;
+        buffer.fill(1);
+        Ok(Self { file, buffer, plain: vec![0; BUFFER_BYTES], offset: 0 })
     }
 
-    /// Writes the next page, and waits until it is durable.
+    fn set_bulk(&mut self, bytes: usize, sample: Option<&[u8]>) -> io::Result<()> {
+        let compressed = sample.map(|sample| lz4_flex::block::compress_into(sample, &mut self.buffer[MESSAGE_BYTES..]));
+        let bytes = compressed.transpose().map_err(io::Error::other)?.unwrap_or(bytes);
+        self.buffer[..4].copy_from_slice(&(bytes as u32).to_le_bytes());
+        self.buffer[4] = sample.is_some().into();
+        Ok(())
+    }
+
+    fn end(&self) -> usize {
+        MESSAGE_BYTES + u32::from_le_bytes(*self.buffer.first_chunk().expect("the buffer has a message")) as usize
+    }
+
+    /// Writes the buffer, and waits until it is durable.
     fn append(&mut self) -> io::Result<()> {
-        self.page.0[0] = self.page.0[0].wrapping_add(1);
-        let written = pwritev2(&self.file, &[IoSlice::new(&self.page.0)], self.offset as u64, ReadWriteFlags::DSYNC)?;
-        self.offset = (self.offset + PAGE_BYTES) % FILE_BYTES;
-        if written == PAGE_BYTES { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+        let pages = &self.buffer[..self.end().next_multiple_of(PAGE_BYTES)];
+        let written = pwritev2(&self.file, &[IoSlice::new(pages)], self.offset as u64, ReadWriteFlags::DSYNC)?;
+        self.offset = (self.offset + pages.len()) % (FILE_BYTES - BUFFER_BYTES);
+        if self.buffer[4] == 1 {
+            lz4_flex::block::decompress_into(&self.buffer[MESSAGE_BYTES..self.end()], &mut self.plain)
+                .map_err(io::Error::other)?;
+        }
+        if written == pages.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 }
 
@@ -79,9 +111,12 @@ fn follow(leader: &str, dir: &Path) -> io::Result<()> {
     let mut log = Log::create(&dir.join(format!("log-{}", std::process::id())))?;
     let mut leader = TcpStream::connect(leader)?;
     leader.set_nodelay(true)?;
-    let mut message = [0; MESSAGE_BYTES];
     // The first message signals that the file is ready.
-    while leader.write_all(&message).is_ok() && leader.read_exact(&mut message).is_ok() {
+    while leader.write_all(&[0; MESSAGE_BYTES]).is_ok() && leader.read_exact(&mut log.buffer[..MESSAGE_BYTES]).is_ok() {
+        let end = log.end();
+        if leader.read_exact(&mut log.buffer[MESSAGE_BYTES..end]).is_err() {
+            break;
+        }
         log.append()?;
     }
     Ok(())
@@ -112,19 +147,20 @@ impl Followers {
         Ok(Self { streams, processes })
     }
 
-    fn send(&mut self) -> io::Result<()> {
+    fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         for (stream, owes) in &mut self.streams {
-            stream.write_all(&[1; MESSAGE_BYTES])?;
+            stream.write_all(bytes)?;
             *owes += 1;
         }
         Ok(())
     }
 
-    /// Waits until one follower has acknowledged everything. Alternates between them, so that neither falls behind.
-    fn wait(&mut self) -> io::Result<()> {
+    /// Waits until one follower has acknowledged all but `pending` rounds. Alternates between the followers, so that
+    /// neither falls behind.
+    fn wait(&mut self, pending: u64) -> io::Result<()> {
         self.streams.reverse();
         let (stream, owes) = &mut self.streams[0];
-        while *owes > 0 {
+        while *owes > pending {
             stream.read_exact(&mut [0; MESSAGE_BYTES])?;
             *owes -= 1;
         }
@@ -157,19 +193,31 @@ fn main() -> io::Result<()> {
     if let Some(leader) = &args.follow {
         return follow(leader, &args.dir);
     }
+    let (bulk_bytes, samples) = (usize::from(args.bulk_kib) << 10, args.samples.map(std::fs::read).transpose()?);
+    if samples.as_ref().is_some_and(|samples| !(1..=samples.len()).contains(&bulk_bytes)) {
+        return Err(io::Error::other("--samples needs a file of at least --bulk-kib"));
+    }
+    let mut samples = samples.iter().flat_map(|samples| samples.chunks_exact(bulk_bytes).cycle());
     std::fs::create_dir_all(&args.dir)?;
     let mut log = Log::create(&args.dir.join("log"))?;
     let mut followers = Followers::start(&args.dir)?;
     let every = args.rate.map(|rate| Duration::from_nanos(1_000_000_000 / rate.max(1)));
     let mut latencies = LatencyHistogram::new();
     let (before, begin) = (cpu_seconds(&followers)?, Instant::now());
-    let (mut due, mut rounds) = (begin, 0_u64);
+    let (mut due, mut rounds, mut in_flight) = (begin, 0_u64, VecDeque::new());
     while due < begin + Duration::from_secs(args.seconds) {
-        std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        let taken = Instant::now();
-        followers.send()?;
+        if bulk_bytes == 0 {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+        in_flight.push_back(Instant::now());
+        log.set_bulk(bulk_bytes, samples.next())?;
+        followers.send(&log.buffer[..log.end()])?;
         log.append()?;
-        followers.wait()?;
+        if in_flight.len() < args.depth.into() {
+            continue;
+        }
+        followers.wait(u64::from(args.depth) - 1)?;
+        let taken = in_flight.pop_front().expect("a round was just added");
         rounds += 1;
         let committed = Instant::now();
         let mut record = |since: Instant| latencies.record_n((committed - since).as_nanos() as u64, 1);
@@ -197,6 +245,9 @@ fn main() -> io::Result<()> {
         rounds / seconds
     );
     println!("CPU time: {:.0} us per entry, {:.0} us per round", cpu_us / entries, cpu_us / rounds);
+    if bulk_bytes > 0 {
+        println!("bulk: {:.0} MB/s", rounds * bulk_bytes as f64 / seconds / 1e6);
+    }
     std::fs::remove_dir_all(&args.dir)?;
     Ok(())
 }

@@ -8,8 +8,7 @@
 //!
 //! Each `--synod` gets its own cluster of three nodes, and the programs take turns. The figures are medians.
 //!
-//! 1. `synod append` fills a log with lines of 1,000 bytes. The WAL grows, so every byte is written twice: a new
-//!    segment is first filled with zeros.
+//! 1. `synod append` fills a log with lines of 1,000 bytes. The WAL grows, so it needs new segments.
 //! 2. `synod tail` reads that log from the disk, alone and beside commits of one entry at a time to another group of
 //!    the same shard. The disk's rate is that of direct reads of the same segments, 1 MiB at a time. The commits
 //!    also run beside such reads at half of that rate, which shows the share of the disk in their slowdown.
