@@ -9,6 +9,7 @@ mod admin;
 mod appender;
 mod async_client;
 mod connector;
+mod depth;
 mod error;
 mod incarnation;
 mod leaders;
@@ -21,6 +22,7 @@ pub(crate) mod placement;
 mod polled_client;
 pub mod protocol;
 mod read_ahead;
+pub(crate) mod read_stream;
 mod retry;
 pub(crate) mod roles;
 mod sessions;
@@ -48,7 +50,7 @@ pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
 pub use polled_client::PolledClient;
 use protocol::{ReplyV1, Request};
-use read_ahead::ReadStart;
+use read_ahead::ReadAhead;
 use retry::Deadline;
 
 /// The default timeout of a call, including retries.
@@ -72,8 +74,7 @@ pub struct Client {
     last_contact: Option<NodeId>,
     read_ends: HashMap<GroupId, ReadEnd>,
     reads_ahead: bool,
-    /// The read that was sent ahead, and its request id.
-    sent_ahead: Option<(ReadStart, u64)>,
+    ahead: ReadAhead,
 }
 
 impl Client {
@@ -93,7 +94,7 @@ impl Client {
             last_contact: None,
             read_ends: HashMap::new(),
             reads_ahead: false,
-            sent_ahead: None,
+            ahead: ReadAhead::default(),
         }
     }
 
@@ -155,7 +156,7 @@ impl Client {
         timeout: Duration,
         run: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
-        self.sent_ahead = None;
+        self.ahead.abandon();
         let deadline = self.deadline();
         let member =
             self.cluster.find_by(node, self.call_deadline.upgrade().map_or(Deadline::after(timeout), |of| *of))?;

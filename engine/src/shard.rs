@@ -217,6 +217,7 @@ impl Shard {
         self.deliver_completions();
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
+        self.serve_streams();
         self.serve_index_reads();
         self.resume_lookups();
 

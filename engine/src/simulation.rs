@@ -390,6 +390,11 @@ impl SimShard {
         self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply });
     }
 
+    /// Requests a checkpoint of a group.
+    pub fn checkpoint(&mut self, group: GroupId) {
+        self.shard.on_request(group, ShardRequest::Checkpoint { reply: Box::new(drop) });
+    }
+
     /// Requests a group's read index at the given consistency.
     pub fn read_index(
         &mut self,

@@ -25,6 +25,7 @@ use stateright::{Model, Property};
 
 use memo::Memo;
 pub use oracle::Fault;
+pub(crate) use packet::Batch;
 pub use packet::Packet;
 pub use state::State;
 

@@ -9,6 +9,7 @@ mod ballots;
 mod checkpoints;
 mod compression;
 mod damage;
+mod elections;
 pub(crate) mod embedding;
 mod epochs;
 mod frames;
@@ -72,6 +73,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             compression::SCHEDULES,
             neighbours::SCHEDULES,
             damage::SCHEDULES,
+            elections::SCHEDULES,
             embedding::SCHEDULES,
             incarnations::SCHEDULES,
             links::SCHEDULES,

@@ -271,6 +271,8 @@ RepairsStayOnTheirShard,
     SlotsAreNotSpread,
     /// A catch-up response from the WAL does not continue with the values in memory.
     CatchUpEndsAtTheCache,
+    /// A distant replica requests chosen values only after the previous response has arrived.
+    CatchUpStopsAndWaits,
     /// A node is ready although a dropped group's state machine blocks the next group with its id.
     BlockedSuccessorsAreReady,
     /// A damaged entry of a dropped group stops its node.
@@ -283,6 +285,8 @@ RepairsStayOnTheirShard,
     SmallFramesNeverOverlap,
     /// Bulk groups fill the outboxes, sockets and WALs although a light group is active.
     BulkFillsTheQueues,
+    /// Readers of old entries get the disk whenever they ask.
+    ReadersTakeTheDisk,
     /// Bulk groups get equal numbers of slots, whatever their size.
     GroupsShareBySlots,
     /// A few groups may take all of a shard's queue memory.

@@ -11,8 +11,10 @@
 //! Timeouts count only the time spent inside the appender's methods.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use super::depth::Depth;
 use super::leaders::Search;
 use super::protocol::{RejectionV1, ReplyV1, Request};
 use super::retry::{Deadline, GRACE};
@@ -27,6 +29,9 @@ use crate::api::outcome::{Committed, GroupId, NodeId};
 const WINDOW_BYTES: usize = 512 << 10;
 const WINDOW_BYTES_MAX: usize = POSITIONS_MAX * BATCH_BYTES_MAX;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
+/// Batches in flight, once the window is at its maximum. A group remembers the log positions of `POSITIONS_MAX`, so
+/// only a long link gets more.
+const BATCHES: RangeInclusive<usize> = POSITIONS_MAX..=48;
 /// A response slower than this indicates congestion in the network or the cluster.
 const SLOW_RESPONSE: Duration = Duration::from_secs(1);
 /// The response timeout: a base value, plus `RESPONSE_TIMEOUT_PER_MIB` for each MiB in flight.
@@ -52,8 +57,9 @@ pub struct Appended {
 /// Pipelines appends to a group within a session: see [`Client::appender`].
 ///
 /// Entries take effect in order and exactly once, even if connections break or the leader changes. Up to eight batches
-/// of 512 KiB (4 MiB in total) are in flight; the window shrinks while responses take longer than a second. Further
-/// entries are collected in the next batch; once that is full, the call blocks. An entry above 1 MiB is sent alone.
+/// of 512 KiB (4 MiB in total) are in flight, or up to 48 full ones on a long link; the window shrinks while responses
+/// take longer than a second. Further entries are collected in the next batch; once that is full, the call blocks. An
+/// entry above 1 MiB is sent alone.
 ///
 /// An appender has no background thread: it sends, receives and retries only inside its methods. Call
 /// [`Appender::flush`] or [`Appender::wait`] before you turn to other work.
@@ -79,6 +85,7 @@ pub struct Appender {
     link: Option<(NodeId, NodeClient)>,
     /// Bytes that may be in flight.
     window: usize,
+    depth: Depth,
     /// The smoothed round-trip time.
     rtt: Duration,
     /// When the last batch was sent.
@@ -102,6 +109,8 @@ struct Batch {
     closed: bool,
     /// The id and send time of the request in flight.
     request: Option<(u64, Duration)>,
+    /// How many batches were in flight when this one was sent.
+    ahead: usize,
     /// Whether an attempt to send this batch may have taken effect, or still may.
     may_take_effect: bool,
     settled: Option<Appended>,
@@ -165,6 +174,7 @@ impl Client {
             search: Search::new(self.leaders.get(&group).copied(), self.candidates()),
             link: None,
             window: WINDOW_BYTES,
+            depth: Depth::new(BATCHES),
             rtt: Duration::ZERO,
             last_sent: Duration::ZERO,
             acknowledged: Vec::new(),
@@ -352,6 +362,7 @@ impl Appender {
     /// Halves the window of bytes in flight, at most once per go-back-N round.
     fn shrink_window(&mut self) {
         if self.ended.is_none() {
+            self.depth = Depth::new(BATCHES);
             self.window = (self.window / 2).max(WINDOW_BYTES_MIN);
         }
     }
@@ -377,10 +388,11 @@ impl Appender {
             }
             let (in_flight, bytes) =
                 self.in_flight().fold((0, 0), |(n, sum), of| (n + 1, sum + of.entries.bytes.len()));
-            // A group remembers the log positions of only `POSITIONS_MAX` batches, so send no further ahead.
-            let fits =
-                self.sent < POSITIONS_MAX && bytes + batch.entries.bytes.len() <= self.window && !batch.is_large();
             let is_last = self.sent + 1 == self.batches.len();
+            let is_wide = self.window == WINDOW_BYTES_MAX && !is_last;
+            let depth = if is_wide { self.depth.get() } else { POSITIONS_MAX };
+            let window = self.window / POSITIONS_MAX * depth;
+            let fits = self.sent < depth && bytes + batch.entries.bytes.len() <= window && !batch.is_large();
             if in_flight > 0 && (!fits || (is_last && !self.linger(batch).is_zero())) {
                 return;
             }
@@ -420,7 +432,7 @@ impl Appender {
         self.last_sent = now;
         self.sent += 1;
         // Mark the batch as in flight first: even a failed send may reach the node.
-        batch.closed = true;
+        (batch.closed, batch.ahead) = (true, position);
         batch.request = Some((0, now));
         let session = Some((self.session, batch.sequence));
         if batch.is_large() {
@@ -538,6 +550,7 @@ impl Appender {
         // A large entry is slow on any link, so it says nothing about congestion.
         if !batch.is_large() {
             self.rtt = (3 * self.rtt + took) / 4;
+            self.depth.on_response(batch.ahead, took);
             self.window = match took {
                 took if took < SLOW_RESPONSE => (self.window + batch.entries.bytes.len()).min(WINDOW_BYTES_MAX),
                 took if took < 2 * SLOW_RESPONSE => self.window,
@@ -571,7 +584,7 @@ impl Appender {
 
 impl Batch {
     fn new(sequence: u64, entries: Entries, calls: Vec<u32>) -> Self {
-        Self { sequence, entries, calls, closed: false, request: None, may_take_effect: false, settled: None }
+        Self { sequence, entries, calls, closed: false, request: None, ahead: 0, may_take_effect: false, settled: None }
     }
 
     fn is_large(&self) -> bool {

@@ -58,12 +58,20 @@ impl Client {
             check_uid(group, bound, before)?;
             let entries = read(self)?;
             let absent = || ClientError::Failed(format!("node {node}: {}", ReadError::UnknownGroup(group)));
-            let uid = self.uid_at(node, group, timeout)?.ok_or_else(absent)?;
+            let uid = self.beside_stream(|client| client.uid_at(node, group, timeout)?.ok_or_else(absent))?;
             if before.replace(uid) == Some(uid) {
                 let next_index = entries.first_index.saturating_add(entries.entries.len() as u64);
                 self.read_ends.insert(group, ReadEnd { uid, next_index, node: Some(node) });
                 return Ok(entries);
             }
+            self.ahead.abandon();
+        }
+    }
+
+    /// Records a read that the node has bound to the group of the previous one.
+    pub(super) fn extend_read_end(&mut self, group: GroupId, read: &CommittedEntries) {
+        if let Some(end) = self.read_ends.get_mut(&group) {
+            end.next_index = read.first_index.saturating_add(read.entries.len() as u64);
         }
     }
 

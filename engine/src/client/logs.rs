@@ -44,19 +44,25 @@ impl Client {
         answer: Duration,
     ) -> Result<CommittedEntries, ClientError> {
         let (start, timeout) = (ReadStart { node, group, from_index }, wait.saturating_add(answer));
-        let read = self.read_same_group(start, timeout, |client| client.read_once(start, wait, answer))?;
+        let read = match self.receive_bound(start, timeout)? {
+            Some(reply) => self.finish_read(start, reply, answer).inspect(|read| self.extend_read_end(group, read))?,
+            None => self.read_same_group(start, timeout, |client| {
+                let reply = client.call_read(start, wait, timeout)?;
+                client.finish_read(start, reply, answer)
+            })?,
+        };
         self.send_ahead(start, &read, timeout);
         Ok(read)
     }
 
-    fn read_once(
+    fn finish_read(
         &mut self,
         start: ReadStart,
-        wait: Duration,
+        reply: ReplyV1,
         answer: Duration,
     ) -> Result<CommittedEntries, ClientError> {
         let ReadStart { node, group, .. } = start;
-        match self.call_read(start, wait, wait.saturating_add(answer))? {
+        match reply {
             ReplyV1::InParts { index, parts, next_index } => {
                 let read = self.with_connection(node, group, answer, |connection| {
                     connection.read_in_parts(group, index, parts, answer)

@@ -7,12 +7,20 @@ use super::ErrorKind;
 use super::log_requests::{LogReply, LogRequest};
 use super::protocol::{ReplyV1, Request};
 use super::submissions::{SubmitRequest, SubmitResponse};
+use crate::api::binding::Binding;
+use crate::api::outcome::GroupId;
 
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     V1(Request),
     Log(LogRequest),
     Submit(SubmitRequest),
+    /// A [stream's](super::read_stream) read, once the node knows its start.
+    BoundRead {
+        group: GroupId,
+        from_index: u64,
+        binding: Binding,
+    },
 }
 
 impl ClientRequest {
@@ -27,6 +35,7 @@ impl ClientRequest {
             Self::V1(request) => request.needs(),
             Self::Log(request) => request.needs(),
             Self::Submit(request) => request.needs(),
+            Self::BoundRead { .. } => Access::Read,
         }
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
-use std::time::Duration;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
 
 use synod_transport::frame::{Decoder, append_frame};
 
 use super::connector::Stream;
+use super::depth::Depth;
 use super::error::{lost, older_release};
 use super::log_requests::LogRequest;
 use super::message::Response;
@@ -19,8 +21,11 @@ use crate::api::outcome::GroupId;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::{Cluster, Member};
 
-/// Maximum parts of a large entry in flight.
-pub(super) const PARTS_IN_FLIGHT: usize = 4;
+/// Parts of a large entry in flight. The parts that are read must fit into the node's outbox.
+pub(super) const PARTS_IN_FLIGHT: RangeInclusive<usize> = 4..=24;
+
+/// Requests for parts: each one's id, when it was sent, and behind how many others.
+type Parts = VecDeque<(u64, Instant, usize)>;
 
 /// A blocking connection to one node.
 pub struct NodeClient {
@@ -30,6 +35,7 @@ pub struct NodeClient {
     next_request: u64,
     write_timeout: Duration,
     deadline: Deadline,
+    parts: Depth,
 }
 
 impl NodeClient {
@@ -41,6 +47,7 @@ impl NodeClient {
             next_request: 1,
             write_timeout: Duration::MAX,
             deadline: Deadline::never(),
+            parts: Depth::new(PARTS_IN_FLIGHT),
         }
     }
 
@@ -187,6 +194,20 @@ impl NodeClient {
     ) -> Result<R, ClientError> {
         let deadline = Deadline::after(timeout);
         let id = self.send_bodies(std::iter::once(body), deadline)?;
+        self.response_as(id, deadline, decode)
+    }
+
+    /// Waits for the response to one request, and skips all others.
+    pub(super) fn response_to(&mut self, id: u64, deadline: Deadline) -> Result<ReplyV1, ClientError> {
+        self.response_as(id, deadline, |body| ReplyV1::decode(body).ok())
+    }
+
+    fn response_as<R>(
+        &mut self,
+        id: u64,
+        deadline: Deadline,
+        decode: impl Fn(&[u8]) -> Option<R>,
+    ) -> Result<R, ClientError> {
         loop {
             match self.receive_as(deadline.left(), &decode)? {
                 Some((of, reply)) if of == id => return Ok(reply),
@@ -210,13 +231,13 @@ impl NodeClient {
         let mut parts = (0..).step_by(APPEND_PART_BYTES_MAX).zip(entry.chunks(APPEND_PART_BYTES_MAX));
         let (mut in_flight, mut last) = (VecDeque::new(), None);
         loop {
-            while in_flight.len() < PARTS_IN_FLIGHT
+            while in_flight.len() < self.parts.get()
                 && let Some((offset, bytes)) = parts.next()
             {
                 let ends = offset as usize + bytes.len() == entry.len();
                 let part = Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() };
                 let id = self.send_bodies(std::iter::once(part.encode()), Deadline::after(timeout))?;
-                in_flight.push_back(id);
+                in_flight.push_back((id, Instant::now(), in_flight.len()));
                 last = ends.then_some(id);
             }
             let Some(reply) = self.reply_to(&mut in_flight, timeout)? else { continue };
@@ -241,8 +262,9 @@ impl NodeClient {
         let (mut next, mut received) = (0, BTreeMap::new());
         let mut in_flight = VecDeque::new();
         for part in 0..count {
-            while next < count && in_flight.len() < PARTS_IN_FLIGHT {
-                in_flight.push_back(self.send(&[Request::ReadPart { group, index, part: next }])?);
+            while next < count && in_flight.len() < self.parts.get() {
+                let id = self.send(&[Request::ReadPart { group, index, part: next }])?;
+                in_flight.push_back((id, Instant::now(), in_flight.len()));
                 next += 1;
             }
             while !received.contains_key(&part) {
@@ -263,14 +285,11 @@ impl NodeClient {
     }
 
     /// The next response to one of the requests in flight; `None` if it belongs to an abandoned request.
-    fn reply_to(
-        &mut self,
-        in_flight: &mut VecDeque<u64>,
-        timeout: Duration,
-    ) -> Result<Option<(u64, ReplyV1)>, ClientError> {
+    fn reply_to(&mut self, in_flight: &mut Parts, timeout: Duration) -> Result<Option<(u64, ReplyV1)>, ClientError> {
         let Some((id, reply)) = self.receive(timeout)? else { return Err(self.failed("does not answer")) };
-        let before = in_flight.len();
-        in_flight.retain(|of| *of != id);
-        Ok((in_flight.len() < before).then_some((id, reply)))
+        let request = in_flight.iter().position(|(of, ..)| *of == id).and_then(|position| in_flight.remove(position));
+        let Some((_, sent_at, ahead)) = request else { return Ok(None) };
+        self.parts.on_response(ahead, sent_at.elapsed());
+        Ok(Some((id, reply)))
     }
 }

@@ -3,9 +3,11 @@
 //! Invariant: a request that was sent ahead is forgotten at the next use of any connection. Calls skip responses to
 //! requests that they did not send, so its response is then discarded.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::protocol::{ReplyV1, Request};
+use super::read_stream::ReadPipeline;
+use super::retry::Deadline;
 use super::{Client, ClientError, milliseconds};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::{GroupId, NodeId};
@@ -26,10 +28,25 @@ impl ReadStart {
     }
 }
 
+/// The reads that were sent ahead, by request id.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// Where the caller's last read ended.
+    position: Option<ReadStart>,
+    pipeline: ReadPipeline<u64>,
+}
+
+impl ReadAhead {
+    pub(super) fn abandon(&mut self) {
+        self.pipeline.abandon();
+    }
+}
+
 impl Client {
     /// Enables read-ahead, for a caller that reads a log from one index on; off by default. While a node has more
-    /// entries than [`Client::read`] returns, the client requests the next ones at once. The next read may therefore
-    /// return entries that were trimmed in the meantime, and an older `next_index`. Any other call discards them.
+    /// entries than [`Client::read`] returns, the client requests the next ones at once: 1 MiB, or on a long link up
+    /// to 48 MiB. The next reads may therefore return entries that were trimmed in the meantime, and an older
+    /// `next_index`. Any other call discards them.
     pub fn set_read_ahead(&mut self, enabled: bool) {
         self.reads_ahead = enabled;
     }
@@ -41,38 +58,62 @@ impl Client {
         wait: Duration,
         timeout: Duration,
     ) -> Result<ReplyV1, ClientError> {
-        let ahead = self.sent_ahead.and_then(|(sent, id)| (sent == start).then_some(id));
-        match ahead.map(|id| self.receive_ahead(start, id, timeout)).transpose()?.flatten() {
+        match self.receive_ahead(start, timeout)? {
             Some(reply) => Ok(reply),
             None => self.call(start.node, &start.request(wait), timeout),
         }
     }
 
+    /// The next response of a stream. The node has bound the stream to a group whose uid the caller has checked.
+    pub(super) fn receive_bound(
+        &mut self,
+        start: ReadStart,
+        timeout: Duration,
+    ) -> Result<Option<ReplyV1>, ClientError> {
+        if self.ahead.pipeline.is_bound() { self.receive_ahead(start, timeout) } else { Ok(None) }
+    }
+
+    /// Runs calls that must not end a stream. They must not skip any of its responses.
+    pub(super) fn beside_stream<R>(
+        &mut self,
+        run: impl FnOnce(&mut Self) -> Result<R, ClientError>,
+    ) -> Result<R, ClientError> {
+        let ahead = std::mem::take(&mut self.ahead);
+        run(self).inspect(|_| self.ahead = ahead)
+    }
+
     /// Requests the entries after `read`, if the node has any.
     pub(super) fn send_ahead(&mut self, start: ReadStart, read: &CommittedEntries, timeout: Duration) {
         let next = ReadStart { from_index: read.first_index.saturating_add(read.entries.len() as u64), ..start };
-        if self.reads_ahead && !read.entries.is_empty() && next.from_index < read.next_index {
-            let request = next.request(Duration::ZERO);
+        if self.ahead.position.replace(next) != Some(start) {
+            self.ahead.pipeline = ReadPipeline::default();
+        }
+        while self.reads_ahead
+            && let Some(request) = self.ahead.pipeline.next_request(start.group, read)
+        {
+            let send = |client: &mut Self| {
+                client.with_connection(start.node, start.group, timeout, |node| node.send(&[request]))
+            };
             // If the connection is broken, the next read reconnects.
-            let id = self.with_connection(next.node, next.group, timeout, |node| node.send(&[request]));
-            self.sent_ahead = id.ok().map(|id| (next, id));
+            let Ok(id) = self.beside_stream(send) else { return };
+            self.ahead.pipeline.push(id);
         }
     }
 
-    /// The response to a request that was sent ahead; `None` unless it has entries, because a failure may be outdated.
-    fn receive_ahead(&mut self, start: ReadStart, id: u64, timeout: Duration) -> Result<Option<ReplyV1>, ClientError> {
-        let begin = Instant::now();
-        self.with_connection(start.node, start.group, timeout, |node| {
-            loop {
-                match node.receive(timeout.saturating_sub(begin.elapsed()))? {
-                    Some((of, reply)) if of == id => {
-                        return Ok(matches!(&reply, ReplyV1::Entries { ends, .. } if !ends.is_empty()).then_some(reply));
-                    }
-                    None if timeout <= begin.elapsed() => return Err(node.failed("does not answer")),
-                    _ => {}
-                }
+    /// The next response with entries to a request that was sent ahead.
+    fn receive_ahead(&mut self, start: ReadStart, timeout: Duration) -> Result<Option<ReplyV1>, ClientError> {
+        let deadline = Deadline::after(timeout);
+        while self.ahead.position == Some(start)
+            && let Some((id, sent)) = self.ahead.pipeline.pop()
+        {
+            let reply = self.beside_stream(|client| {
+                client.with_connection(start.node, start.group, timeout, |node| node.response_to(id, deadline))
+            })?;
+            if self.ahead.pipeline.accepts(sent, &reply, start.from_index) {
+                return Ok(Some(reply));
             }
-        })
+        }
+        Ok(None)
     }
 }
 
@@ -136,8 +177,8 @@ mod tests {
         let mut client = reader(&[&node]);
         for index in 1..=4 {
             assert_eq!(read(&mut client, 1, index).unwrap(), [index as u8]);
-            assert_eq!(client.sent_ahead.is_some(), index < 4);
         }
+        assert!(client.ahead.pipeline.pop().is_none());
         assert_eq!(*received.lock().unwrap(), [1, 2, 3, 4]);
     }
 

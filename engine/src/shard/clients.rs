@@ -4,9 +4,10 @@
 //! - There are at most `CLIENTS_MAX` connections, each with at most one upload of a large entry.
 //! - An upload never exceeds its declared size, and nothing is proposed before the upload is complete.
 
+pub(crate) mod streams;
 pub(crate) mod submissions;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
 use rkyv::api::high::to_bytes_in;
@@ -21,11 +22,14 @@ use super::peers::peer::PeerOutbox;
 use super::request::{Notice, ReplyTo};
 use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX, ENTRY_BYTES_MAX};
 use crate::api::outcome::{GroupId, Outcome};
+use crate::api::reads::ReadError;
 use crate::client::message::Response;
 use crate::client::protocol::{ArchivedReplyV1, ReplyV1};
+use crate::client::read_stream::StreamRead;
 use crate::client::roles::denial;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::large::LargePermit;
+use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;
 
 /// The largest body of a client's wire frame: a full batch plus the request's other fields.
@@ -42,6 +46,8 @@ pub(crate) struct Clients {
     pub(crate) ready: Vec<u64>,
     /// Incomplete uploads of large entries, by connection.
     uploads: HashMap<u64, Upload>,
+    /// Connections with queued reads of streams.
+    streaming: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
@@ -50,6 +56,13 @@ struct Connection {
     /// Dropped with the connection: see [`ClientLiveness`].
     open: Arc<()>,
     access: Option<Access>,
+    streams: Streams,
+}
+
+impl Connection {
+    fn has_stream_read(&self) -> bool {
+        self.streams.is_ready(self.outbox.queued_bytes())
+    }
 }
 
 /// Identifies a large entry's upload: group, session and total size in bytes.
@@ -71,13 +84,15 @@ impl Clients {
             return false;
         }
         let outbox = PeerOutbox::with_limits(CLIENT_OUTBOX_BYTES_MAX, BULK_BYTES_MAX);
-        self.connections.insert(connection, Connection { outbox, open: Arc::default(), access });
+        self.connections
+            .insert(connection, Connection { outbox, open: Arc::default(), access, streams: Streams::default() });
         true
     }
 
     /// Forgets a connection. Returns false if it is not a client.
     pub(crate) fn remove(&mut self, connection: u64) -> bool {
         self.uploads.remove(&connection);
+        self.streaming.remove(&connection);
         self.connections.remove(&connection).is_some()
     }
 
@@ -105,6 +120,31 @@ impl Clients {
         true
     }
 
+    pub(crate) fn queue_stream_read(&mut self, connection: u64, request: u64, read: StreamRead, cx: &mut Context) {
+        if self.connections.get_mut(&connection).is_some_and(|client| client.streams.queue(request, read)) {
+            self.streaming.insert(connection);
+        } else {
+            self.reply(connection, request, &ReplyV1::Failed { text: ReadError::Overloaded.to_string() }, cx);
+        }
+    }
+
+    pub(crate) fn has_stream_read(&self) -> bool {
+        self.streaming.iter().any(|connection| self.connections[connection].has_stream_read())
+    }
+
+    /// Takes the next read of each connection that has room: the connection, the request, and the start if it is known.
+    pub(crate) fn take_stream_reads(&mut self) -> Vec<(u64, u64, Option<StreamPosition>)> {
+        let mut reads = Vec::new();
+        self.streaming.retain(|connection| {
+            let client = self.connections.get_mut(connection).expect("a closed connection is not listed");
+            if client.has_stream_read() {
+                reads.extend(client.streams.start().map(|(request, position)| (*connection, request, position)));
+            }
+            client.streams.has_queued()
+        });
+        reads
+    }
+
     /// Drops uploads that have timed out.
     pub(crate) fn expire_uploads(&mut self, cx: &Context) {
         self.uploads.retain(|_, upload| upload.last_part_ns + UPLOAD_TIMEOUT_NS > cx.now_ns);
@@ -129,6 +169,13 @@ impl Clients {
 
     /// Queues a reply. Closes the connection if its outbox is full.
     pub(crate) fn reply(&mut self, connection: u64, request: u64, reply: &ReplyV1, cx: &mut Context) {
+        self.encode_reply(connection, request, reply, cx);
+        if let Some(client) = self.connections.get_mut(&connection) {
+            client.streams.on_reply(request, reply);
+        }
+    }
+
+    fn encode_reply(&mut self, connection: u64, request: u64, reply: &ReplyV1, cx: &mut Context) {
         if let ReplyV1::Entries { ends, bytes, .. } = reply
             && let body_bytes = size_of::<ArchivedReplyV1>() + size_of_val(&ends[..]) + bytes.len() + FRAME_ALIGN
             && body_bytes <= FRAME_BODY_BYTES_MAX as usize
@@ -156,8 +203,9 @@ impl Clients {
     }
 
     fn send_frame(&mut self, connection: u64, frame: Vec<u8>, cx: &mut Context) {
-        let Some(outbox) = self.outbox(connection) else { return };
-        match outbox.push_control(frame) {
+        let Some(client) = self.connections.get_mut(&connection) else { return };
+        client.streams.on_queued(frame.len());
+        match client.outbox.push_control(frame) {
             Ok(()) => self.ready.push(connection),
             Err(full) => {
                 tracing::warn!(connection, %full, "closing a client that is not reading its replies");

@@ -125,7 +125,8 @@ impl Shard {
     /// The next tick, the end of a batching delay, or a producer's deadline. Valid from a turn until the next event.
     pub(crate) fn next_wake(&self) -> Wake {
         let now_ns = self.cx.now_ns;
-        if self.applier.reassembly().has_more_work() || self.writes.wants_turn(now_ns) {
+        if self.applier.reassembly().has_more_work() || self.writes.wants_turn(now_ns) || self.clients.has_stream_read()
+        {
             return Wake { at_ns: 0, proposals: ProposalsWake::AtOnce };
         }
         let (due_ns, proposals) = match self.writes.delays_proposals(now_ns) {
@@ -138,6 +139,7 @@ impl Shard {
         };
         // A frame that is already due waits for another event, such as a vote.
         let frame_ns = Some(self.writes.next_frame_ns(&self.storage, now_ns)).filter(|frame_ns| *frame_ns > now_ns);
+        let due_ns = due_ns.min(self.storage.next_read_ns());
         Wake { at_ns: due_ns.min(self.tick_due_ns()).min(frame_ns.unwrap_or(u64::MAX)), proposals }
     }
 
@@ -159,7 +161,7 @@ impl Shard {
     /// Passes all new work to the driver. Outputs of one kind keep their order.
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
         self.applier.take_jobs().for_each(|job| take(Output::Job(job)));
-        self.storage.disk_ops().drain(..).for_each(|op| take(Output::Disk(op)));
+        self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
         self.catch_up.store_ops().drain(..).for_each(|op| take(Output::Store(op)));
         self.peers.udp().outgoing.drain(..).for_each(|datagram| take(Output::Datagram(datagram)));
         self.catalog.take_cursor_updates().for_each(|(group, name, index)| take(Output::Cursor { group, name, index }));

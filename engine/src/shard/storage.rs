@@ -11,6 +11,7 @@
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
 //! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
+mod background;
 pub(crate) mod batches;
 pub(crate) mod cache;
 pub(crate) mod compaction;
@@ -137,6 +138,7 @@ impl Storage {
     }
 
     /// The disk operations that the driver must submit, in order.
+    #[cfg(test)]
     pub(crate) fn disk_ops(&mut self) -> &mut Vec<DiskOp> {
         &mut self.disk_ops
     }

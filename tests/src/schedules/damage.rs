@@ -373,16 +373,19 @@ fn a_dropped_group_is_removed_although_its_entry_cannot_be_repaired() {
         let mut world = with_dynamic_group(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() });
         fill(&mut world, 9, 1..=ENTRIES);
         world.nodes[2].misses = Some(directory_uid(&world.nodes[2].config, 0));
-        world.nodes[2].config.checkpoint_seconds = 1;
         if !has_seen_the_end {
             world.cut_off(2);
         }
         world.change_groups(0, 9, false, 5000);
         world.run(5000);
         stop(&mut world, &[2]);
-        world.held.clear();
         harm_entry(&mut world, 2, Harm::BodyBit, 5);
+        // A checkpoint is planned before the peers have said that they lack the entry.
+        world.cut_off(2);
         world.start(2);
+        world.shard(2).checkpoint(9);
+        world.run(300);
+        world.held.clear();
         world.run(6000);
         assert!(world.shard(0).uid(9).is_none() && world.shard(2).uid(9).is_some());
         world.nodes[2].misses = None;

@@ -174,6 +174,16 @@ fn a_distant_follower_catches_up_under_load() {
     cluster.finish(&[0, 1, 2]);
 }
 
+fn a_distant_follower_gains_on_a_load_that_takes_most_of_its_link() {
+    let mut cluster = Loaded::new(BYTES_PER_MS);
+    cluster.world.kill(2);
+    cluster.run(215, 2000);
+    cluster.world.start(2);
+    cluster.run(215, 6000);
+    let (lag, rate) = (cluster.lag(2), cluster.run(215, 5000));
+    assert!(rate >= 690 && cluster.lag(2) + 700 < lag, "from {lag} to {} at {rate}/s", cluster.lag(2));
+}
+
 fn a_changing_round_trip_and_a_stopped_follower_lose_nothing() {
     let mut cluster = Loaded::new(BYTES_PER_MS);
     for (round_trip_ms, is_stopped, ms) in [(1, false, 500), (200, false, 2500), (200, true, 1000), (1, false, 500)] {
@@ -194,5 +204,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     submissions_fill_a_long_link_and_take_effect_once_across_a_failover shows WindowsAreFixed,
     a_new_leader_adopts_a_wide_window,
     a_distant_follower_catches_up_under_load shows WindowsAreFixed CatchUpEndsAtTheCache,
+    a_distant_follower_gains_on_a_load_that_takes_most_of_its_link shows CatchUpStopsAndWaits,
     a_changing_round_trip_and_a_stopped_follower_lose_nothing,
 };

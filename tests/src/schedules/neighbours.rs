@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use synod::{GroupId, Outcome};
 
 use super::{Schedule, schedules};
-use crate::shards::{Distance, Setup, Shards, Told};
+use crate::shards::{Distance, Setup, Shards, Told, answer};
 
 const BYTES_PER_MS: usize = 100_000;
 const LIGHT: GroupId = 1;
@@ -156,6 +156,42 @@ fn a_steady_load_on_slow_disks_commits_in_little_more_than_one_write() {
     assert!(waited_ms <= 28_000, "{waited_ms} us on average");
 }
 
+fn old_readers_get_a_share_of_a_busy_disk_and_all_of_an_idle_one() {
+    let mut world = Neighbours::new(&[1], 0, |config| config.cache_mib = 1).world;
+    for _ in 0..8 {
+        world.propose_in(LIGHT + 1, 0, &vec![7; 1 << 20]);
+        world.run(30);
+    }
+    world.nodes[0].sync_ms = 10;
+    let [busy, idle] = [true, false].map(|is_busy| {
+        let mut ms = 0;
+        for index in [1, 3, 5].repeat(10) {
+            let (told, tell) = answer();
+            world.shard(0).read(LIGHT + 1, index, tell);
+            while told.lock().unwrap().is_none() {
+                assert!(ms < 5000, "the reader starves");
+                drop(is_busy.then(|| world.propose(0)));
+                world.run(1);
+                ms += 1;
+            }
+            assert_eq!(told.lock().unwrap().take().unwrap().unwrap().entries.len(), 1);
+        }
+        ms
+    });
+    assert!(idle < 450 && (2 * idle..4 * idle).contains(&busy), "{busy} ms beside writes, {idle} ms alone");
+}
+
+fn a_leader_whose_disk_lags_serves_readers_from_memory_beyond_its_cache() {
+    let mut world = Neighbours::new(&[], 0, |config| config.cache_mib = 1).world;
+    world.run(500);
+    world.nodes[0].stalled = true;
+    world.propose_in(LIGHT, 0, &vec![7; 1 << 20]);
+    world.run(50);
+    let (told, tell) = answer();
+    world.shard(0).read(LIGHT, 1, tell);
+    assert_eq!(told.lock().unwrap().take().expect("no read waits for the disk").unwrap().entries.len(), 1);
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_small_commit_overtakes_the_bulk_of_other_groups shows BulkFillsTheQueues,
     bulk_groups_share_a_link_by_bytes_whatever_their_entries shows GroupsShareBySlots,
@@ -164,4 +200,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,
     a_steady_load_on_slow_disks_commits_in_little_more_than_one_write shows SmallFramesNeverOverlap,
+    old_readers_get_a_share_of_a_busy_disk_and_all_of_an_idle_one shows ReadersTakeTheDisk,
+    a_leader_whose_disk_lags_serves_readers_from_memory_beyond_its_cache shows ValuesLeaveEarly,
 };

@@ -8,6 +8,7 @@ mod checkers;
 mod checkpoints;
 mod cluster;
 mod database;
+mod distant_clients;
 mod embedding;
 mod events;
 mod file_sets;

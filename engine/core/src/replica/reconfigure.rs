@@ -269,6 +269,13 @@ impl<P: Payload> Replica<P> {
         self.sender_chosen = chosen;
     }
 
+    /// Makes a catch-up in progress continue at least to `target`, which must be chosen elsewhere.
+    pub fn extend_learning(&mut self, target: Slot) {
+        if let Some(learning) = &mut self.learning {
+            learning.target = learning.target.max(target);
+        }
+    }
+
     /// Whether to switch peers after a response with the slots after `since`: it was small, and its sender is not known
     /// to have much more. With large values even a full response has few slots, so the learner then switches only when
     /// it crosses a multiple of `SOURCE_SWITCH_SLOTS`.

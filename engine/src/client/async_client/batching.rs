@@ -1,13 +1,15 @@
 //! Merges concurrent submissions to a group into batches. Each request id costs the group a slot and a deduplication
 //! entry, so the calls in a batch share one id.
 //!
-//! A group has a few *senders*. Each has its own client id, and one batch in flight.
+//! A group has a few *senders*. Each has its own client id, and one batch in flight. Full batches on a long link
+//! get further senders.
 //!
 //! Invariant: a call moves to another batch only if no attempt of its previous batch can take effect.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
@@ -20,11 +22,13 @@ use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId};
 use crate::api::submit::RequestId;
 use crate::client::ErrorKind;
+use crate::client::depth::Depth;
 use crate::client::retry::{Deadline, GRACE};
 use crate::client::submissions::Answer;
 use crate::random::random_u128;
 
-const SENDERS_MAX: usize = 4;
+const SENDERS: usize = 4;
+const SENDERS_MAX: usize = u64::BITS as usize;
 /// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Backpressure: new calls wait once pending calls use this much memory.
@@ -51,7 +55,9 @@ pub(super) struct Batcher {
 struct Queue {
     /// The calls not yet in a batch, by number.
     calls: BTreeMap<u64, Call>,
-    is_sending: [bool; SENDERS_MAX],
+    /// One bit for each running sender.
+    senders: u64,
+    depth: Depth,
     /// The estimated size of a state machine result: a decaying maximum. Limits the number of entries per batch.
     answer_bytes: usize,
 }
@@ -124,16 +130,22 @@ impl Batcher {
     fn enqueue(self: &Arc<Self>, group: GroupId, call: Call) -> Queued<'_> {
         let mut queues = lock(&self.queues);
         if queues.len() >= GROUPS_MAX && !queues.contains_key(&group) {
-            queues.retain(|_, queue| queue.is_sending.contains(&true));
+            queues.retain(|_, queue| queue.senders != 0);
         }
         let queue = queues.entry(group).or_insert_with(Queue::new);
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
         queue.calls.insert(number, call);
-        if let Some(sender) = queue.is_sending.iter().position(|is_sending| !is_sending) {
-            queue.is_sending[sender] = true;
+        self.add_sender(group, queue, SENDERS);
+        Queued { batcher: self, group, number }
+    }
+
+    /// Starts one of the first `count` senders, unless they all run.
+    fn add_sender(self: &Arc<Self>, group: GroupId, queue: &mut Queue, count: usize) {
+        let sender = queue.senders.trailing_ones() as usize;
+        if sender < count {
+            queue.senders |= 1 << sender;
             tokio::spawn(Arc::clone(self).send_batches(group, sender));
         }
-        Queued { batcher: self, group, number }
     }
 
     fn with_queue<R>(&self, group: GroupId, act: impl FnOnce(&mut Queue) -> R) -> R {
@@ -141,7 +153,14 @@ impl Batcher {
     }
 
     async fn send_batches(self: Arc<Self>, group: GroupId, sender: usize) {
-        while let Some(calls) = self.with_queue(group, |queue| queue.take_batch(sender)) {
+        let take_batch = |queue: &mut Queue| {
+            let calls = queue.take_batch(sender)?;
+            if !queue.calls.is_empty() {
+                self.add_sender(group, queue, queue.senders_max());
+            }
+            Some(calls)
+        };
+        while let Some(calls) = self.with_queue(group, take_batch) {
             let mut batches = vec![calls];
             while let Some(mut calls) = batches.pop() {
                 calls.retain(Call::is_awaited);
@@ -156,15 +175,22 @@ impl Batcher {
     async fn send_batch(&self, group: GroupId, sender: usize, mut calls: Vec<Call>) -> Vec<Vec<Call>> {
         let mut entries = Entries::new();
         calls.iter().for_each(|call| entries.append(&call.entries));
-        let answer_bytes = self.with_queue(group, |queue| queue.answer_bytes);
-        let submission = Submission::new(group, self.next_id(sender), entries, answer_bytes);
+        let (answer_bytes, senders) = self.with_queue(group, |queue| (queue.answer_bytes, queue.senders.count_ones()));
+        let mut submission = Submission::new(group, self.next_id(sender), entries, answer_bytes);
+        if sender >= SENDERS {
+            submission.reserve_less();
+        }
+        let sent_at = Instant::now();
         let earliest = |calls: &[Call]| {
             calls.iter().filter(|call| call.is_awaited()).map(|call| call.deadline).min_by_key(|of| of.left())
         };
         while let Some(deadline) = earliest(&calls) {
             let error = match submission.run(&self.router, deadline).await {
                 Ok(Answered { committed, answers }) => {
-                    self.with_queue(group, |queue| queue.observe(&answers));
+                    self.with_queue(group, |queue| {
+                        queue.observe(&answers);
+                        queue.depth.on_response(senders as usize - 1, sent_at.elapsed());
+                    });
                     complete_calls(&mut calls, committed, answers);
                     break;
                 }
@@ -193,13 +219,25 @@ impl Batcher {
 
 impl Queue {
     fn new() -> Self {
-        Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: UNKNOWN_ANSWER_BYTES }
+        Self {
+            calls: BTreeMap::new(),
+            senders: 0,
+            depth: Depth::new(SENDERS..=SENDERS_MAX),
+            answer_bytes: UNKNOWN_ANSWER_BYTES,
+        }
+    }
+
+    /// Large results need the connection's whole window, so they get no further senders.
+    fn senders_max(&self) -> usize {
+        if self.answer_bytes == ANSWER_BYTES_MIN { self.depth.get() } else { SENDERS }
     }
 
     /// Takes a sender task's next batch. If no calls are queued, marks the task as stopped.
     fn take_batch(&mut self, sender: usize) -> Option<Vec<Call>> {
         let (mut calls, mut count, mut bytes) = (Vec::new(), 0, 0);
-        while let Some(next) = self.calls.first_entry() {
+        while sender < self.senders_max()
+            && let Some(next) = self.calls.first_entry()
+        {
             (count, bytes) = (count + next.get().entries.len(), bytes + next.get().entries.body_bytes());
             if !calls.is_empty() && (bytes > MERGED_BYTES_MAX || count * self.answer_bytes > EXPECTED_ANSWERS_BYTES_MAX)
             {
@@ -207,7 +245,7 @@ impl Queue {
             }
             calls.push(next.remove());
         }
-        self.is_sending[sender] = !calls.is_empty();
+        self.senders &= !(u64::from(calls.is_empty()) << sender);
         (!calls.is_empty()).then_some(calls)
     }
 

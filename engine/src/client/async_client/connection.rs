@@ -70,6 +70,8 @@ enum State {
     Closed(CallError, Instant),
 }
 
+pub(super) type PendingResponse = oneshot::Receiver<Result<Response, Lost>>;
+
 struct Outgoing {
     body: Vec<u8>,
     waiter: Waiter,
@@ -148,10 +150,21 @@ impl Connection {
 
     /// Sends a request; `wait` is its node-side timeout.
     pub(super) async fn send(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
+        self.start(reservation, body, wait)?.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
+    }
+
+    /// Sends a stream's read, unless the window is full. The node queues only one such response at a time, for which the
+    /// window leaves room.
+    pub(super) fn start_stream_read(&self, request: &Request) -> Option<PendingResponse> {
+        let permit = Arc::clone(&self.window).try_acquire_many_owned(OVERHEAD_BYTES as u32).ok()?;
+        self.start(Reservation { _permit: permit }, request.encode(), Duration::ZERO).ok()
+    }
+
+    fn start(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<PendingResponse, Lost> {
         let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + RESPONSE_TIMEOUT);
         let waiter = Waiter { respond, due, request_bytes: body.len(), _reservation: reservation };
         self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
-        response.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
+        Ok(response)
     }
 
     /// Sends a read-only request whose response has up to `response_bytes`. A `Failed` response becomes an error.

@@ -1,22 +1,25 @@
 //! Reads and subscriptions. They work with every release.
 
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 
-use super::connection::{Connection, Purpose};
+use super::connection::{Connection, PendingResponse, Purpose};
 use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
+use crate::client::depth::Depth;
 use crate::client::incarnation::{check_uid, uid_request};
 use crate::client::log_requests::LogReply;
 use crate::client::message::Response;
 use crate::client::node_client::PARTS_IN_FLIGHT;
 use crate::client::protocol::{ReplyV1, Request};
+use crate::client::read_stream::ReadPipeline;
 use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::{ClientError, ErrorKind, milliseconds};
 
@@ -58,6 +61,8 @@ pub(super) struct Cursor {
     /// Whether the last read reached the end of the log.
     is_at_end: bool,
     incarnation: Mutex<Incarnation>,
+    /// The connection of the last read, and the reads that were sent ahead there.
+    ahead: Option<(Connection, ReadPipeline<PendingResponse>)>,
 }
 
 /// The dynamic group that a subscription reads: see [`crate::client::incarnation`].
@@ -73,39 +78,82 @@ enum Incarnation {
 
 impl Cursor {
     pub(super) fn new(group: GroupId, next_index: u64) -> Self {
-        Self { group, next_index, is_at_end: false, incarnation: Mutex::default() }
+        Self { group, next_index, is_at_end: false, incarnation: Mutex::default(), ahead: None }
     }
 
     /// Returns at least one entry. Fails if no node responds for `timeout`.
-    ///
-    /// Long-polls with a ReadIndex request, whose response is small, and then reads. Long-polling reads would each
-    /// reserve window space for a full response, so only a few groups could share a connection.
     pub(super) async fn next(&mut self, router: &Router, timeout: Duration) -> Result<CommittedEntries, CallError> {
         loop {
-            let Self { group, next_index, is_at_end, .. } = *self;
-            let cursor = &*self;
             let deadline = Deadline::after(timeout);
-            let attempt = |connection| async move {
-                let wait = deadline.left().min(LONG_POLL_TIMEOUT);
-                // An error is usually the poll's timeout. The read reports other errors; the sleep avoids a busy loop.
-                if is_at_end
-                    && fetch_read_index(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err()
-                {
-                    tokio::time::sleep(PAUSE / 10).await;
-                }
-                if router.is_dynamic(group) {
-                    cursor.read_same_group(connection).await
-                } else {
-                    entries(&connection, group, next_index).await
-                }
+            // The other half of the time is for the other nodes.
+            let read = match tokio::time::timeout(timeout / 2, self.receive_ahead()).await {
+                Ok(Some(read)) => read,
+                _ => self.read_plain(router, deadline).await?,
             };
-            let read = router.call(group, Purpose::Reads, deadline, attempt).await?;
-            self.next_index = next_index.saturating_add(read.entries.len() as u64);
+            self.next_index = self.next_index.saturating_add(read.entries.len() as u64);
             self.is_at_end = read.entries.is_empty() || self.next_index >= read.next_index;
             if !read.entries.is_empty() {
+                self.send_ahead(&read);
                 return Ok(read);
             }
         }
+    }
+
+    /// Long-polls with a ReadIndex request, whose response is small, and then reads. Long-polling reads would each
+    /// reserve window space for a full response, so only a few groups could share a connection.
+    async fn read_plain(&mut self, router: &Router, deadline: Deadline) -> Result<CommittedEntries, CallError> {
+        let Self { group, next_index, is_at_end, .. } = *self;
+        let (earlier, cursor) = (self.ahead.take(), &*self);
+        let attempt = |connection: Connection| async move {
+            let wait = deadline.left().min(LONG_POLL_TIMEOUT);
+            // An error is usually the poll's timeout. The read reports other errors; the sleep avoids a busy loop.
+            if is_at_end && fetch_read_index(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err()
+            {
+                tokio::time::sleep(PAUSE / 10).await;
+            }
+            let sent_at = Instant::now();
+            let read = if router.is_dynamic(group) {
+                cursor.read_same_group(connection.clone()).await
+            } else {
+                entries(&connection, group, next_index).await
+            };
+            Ok((read?, connection, sent_at.elapsed()))
+        };
+        let (read, connection, took) = router.call(group, Purpose::Reads, deadline, attempt).await?;
+        let mut pipeline = earlier.filter(|(last, _)| last.is_same(&connection)).map(|(_, of)| of).unwrap_or_default();
+        pipeline.abandon();
+        pipeline.measure(read.entries.body_bytes(), 0, took);
+        self.ahead = Some((connection, pipeline));
+        Ok(read)
+    }
+
+    /// Reads ahead only on a long link: a client may have thousands of subscriptions.
+    fn send_ahead(&mut self, read: &CommittedEntries) {
+        while let Some((connection, pipeline)) = &mut self.ahead
+            && pipeline.is_deep()
+            && let Some(request) = pipeline.next_request(self.group, read)
+            && let Some(response) = connection.start_stream_read(&request)
+        {
+            pipeline.push(response);
+        }
+    }
+
+    /// The next entries that were requested ahead; `None` after any failure, which a plain read then reports.
+    async fn receive_ahead(&mut self) -> Option<CommittedEntries> {
+        let (connection, pipeline) = self.ahead.as_mut()?;
+        let (connection, is_bound) = (connection.clone(), pipeline.is_bound());
+        let reply = loop {
+            let (response, sent) = pipeline.pop()?;
+            let Response::V1(reply) = response.await.ok()?.ok()? else { return None };
+            if pipeline.accepts(sent, &reply, self.next_index) {
+                break reply;
+            }
+        };
+        let incarnation = lock(&self.incarnation).clone();
+        if !is_bound && let Incarnation::Bound(uid, _) = incarnation {
+            self.uid_at(&connection, Some(uid)).await.ok()?;
+        }
+        entries_in(reply, &connection, self.group, self.next_index).await.ok()
     }
 
     async fn read_same_group(&self, connection: Connection) -> Attempted<CommittedEntries> {
@@ -155,7 +203,17 @@ async fn fetch_read_index(
 
 async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> Attempted<CommittedEntries> {
     let request = Request::Read { group, from_index, bytes_max: READ_BYTES_MAX as u32, wait_ms: 0 };
-    let (entries, next_index) = match query(connection, request, RESPONSE_BYTES_MAX, Duration::ZERO).await? {
+    let reply = query(connection, request, RESPONSE_BYTES_MAX, Duration::ZERO).await?;
+    entries_in(reply, connection, group, from_index).await
+}
+
+async fn entries_in(
+    reply: ReplyV1,
+    connection: &Connection,
+    group: GroupId,
+    from_index: u64,
+) -> Attempted<CommittedEntries> {
+    let (entries, next_index) = match reply {
         ReplyV1::Entries { first_index, next_index, ends, bytes } if first_index == from_index => {
             (Entries::from_parts(ends, bytes), next_index)
         }
@@ -170,9 +228,18 @@ async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> At
 
 /// Fetches a large entry part by part; `None` if the parts add up to more than the entry size limit.
 async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
-    let fetch = |part| query(connection, Request::ReadPart { group, index, part }, PART_BYTES_MAX, Duration::ZERO);
-    let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_IN_FLIGHT), Vec::new());
-    while let Some(reply) = replies.next().await {
+    let fetch = |part, ahead| async move {
+        let (request, sent_at) = (Request::ReadPart { group, index, part }, Instant::now());
+        (query(connection, request, PART_BYTES_MAX, Duration::ZERO).await, ahead, sent_at.elapsed())
+    };
+    let (mut unsent, mut replies, mut entry) = (0..parts, FuturesOrdered::new(), Vec::new());
+    let mut depth = Depth::new(PARTS_IN_FLIGHT);
+    loop {
+        for (ahead, part) in (replies.len()..depth.get()).zip(&mut unsent) {
+            replies.push_back(fetch(part, ahead));
+        }
+        let Some((reply, ahead, took)) = replies.next().await else { break };
+        depth.on_response(ahead, took);
         match reply? {
             ReplyV1::Part { bytes, .. } if entry.len() + bytes.len() > LARGE_ENTRY_BYTES_MAX => return Ok(None),
             ReplyV1::Part { bytes, .. } => entry.extend_from_slice(&bytes),

@@ -33,8 +33,8 @@ pub(super) struct Submission {
     group: GroupId,
     id: RequestId,
     entries: Entries,
-    /// The expected size of the state machine's result for each entry.
-    answer_bytes: usize,
+    /// An attempt's share of its connection's window.
+    reserved_bytes: usize,
     /// Survives the cancellation of an attempt.
     progress: Mutex<Progress>,
 }
@@ -52,8 +52,15 @@ struct Progress {
 }
 
 impl Submission {
+    /// `answer_bytes` is the expected size of the state machine's result for each entry.
     pub(super) fn new(group: GroupId, id: RequestId, entries: Entries, answer_bytes: usize) -> Self {
-        Self { group, id, entries, answer_bytes, progress: Mutex::default() }
+        let reserved_bytes = entries.body_bytes().max(entries.len() * answer_bytes);
+        Self { group, id, entries, reserved_bytes, progress: Mutex::default() }
+    }
+
+    /// For a batch that fills a long link. Results may exceed a connection's outbox: a shard has eight times as much room.
+    pub(super) fn reserve_less(&mut self) {
+        self.reserved_bytes /= 8;
     }
 
     /// Retries until `deadline`. May be called again after an error, with a later deadline.
@@ -108,9 +115,7 @@ impl Submission {
 
     async fn attempt(&self, router: &Router, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
         let uid = self.bind(router, &connection).await?;
-        let answers_bytes = self.entries.len() * self.answer_bytes;
-        let reservation =
-            connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
+        let reservation = connection.reserve(self.reserved_bytes).await.map_err(not_connected)?;
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns, .. } = connection.terms().map_err(not_connected)?;
         let (sent_ns, earlier) = (now_ns(), lock(&self.progress).in_doubt_since_ns);

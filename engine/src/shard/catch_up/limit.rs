@@ -14,6 +14,7 @@
 
 use std::collections::VecDeque;
 
+use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Message, RecordSeq, Slot, Timer};
 use synod_wal::record::RecordHeader;
 
@@ -41,8 +42,9 @@ const VALUE_OVERHEAD_BYTES: u64 = 1 << 10;
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// The limit on response bytes in flight, estimated from each group's previous response.
 const IN_FLIGHT_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
-/// The widest window of a long link. The peer reads and encodes a response in one turn.
-pub(super) const WINDOW_BYTES_MAX: usize = 24 << 20;
+/// The widest window of a long link: wider than that of replication, which it must outpace. The peer reads and encodes
+/// a response in one turn.
+pub(super) const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
 /// cost a busy cluster more than a tenth of its throughput.
 const GAIN: (i64, i64) = (5, 4);
@@ -114,6 +116,10 @@ pub(crate) struct LearnState {
     /// Consecutive timeouts of catch-up requests.
     pub(super) timeouts: u8,
     pub(super) redirects: Redirects,
+    /// The first slot of a request that was sent before the replica asked for it.
+    ahead: Option<Slot>,
+    /// The group's last record when the replica made its current request.
+    requested_at: RecordSeq,
 }
 
 impl LearnState {
@@ -230,8 +236,8 @@ impl CatchUpLimit {
         self.in_flight.iter().map(|request| request.bytes).sum()
     }
 
-    /// The measured window that the requests share. A group has one request at a time, so the link idles for a round
-    /// trip between responses: a double window limits that to a quarter of the time.
+    /// The measured window that the requests share. It is doubled because the peer reads a whole response before
+    /// sending any of it.
     fn window(&self, now_ns: u64) -> usize {
         self.received.window(2 * self.round_trip_ns, now_ns).min(WINDOW_BYTES_MAX)
     }
@@ -281,9 +287,10 @@ impl CatchUpLimit {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CatchUpProgress {
     None,
-    /// A chosen value: whether it ends its response, and the sender's commit index.
+    /// A chosen value: its slot, the last slot of its response, and the sender's commit index.
     Learned {
-        last: bool,
+        slot: Slot,
+        through: Slot,
         chosen: Slot,
     },
     /// A peer reports its progress.
@@ -296,7 +303,7 @@ impl CatchUpProgress {
     pub(crate) fn from_message(message: &Message<Payload>, header: &RecordHeader) -> Self {
         match message {
             Message::Learned { slot, through, .. } => {
-                Self::Learned { last: slot >= through, chosen: value_chosen(header) }
+                Self::Learned { slot: *slot, through: *through, chosen: value_chosen(header) }
             }
             Message::Behind { .. } => Self::Behind,
             Message::Commit { stalled, .. } => Self::Stalled(*stalled),
@@ -331,6 +338,10 @@ impl CatchUp {
         let is_rate_limited = self.limit.is_throttled(cx.now_ns);
         let group = &mut groups[idx];
         group.catch_up.resize(is_rate_limited);
+        group.catch_up.requested_at = group.records.appended();
+        if group.catch_up.ahead.take() == Some(group.replica.log().chosen().next()) && group.catch_up.timeouts == 0 {
+            return;
+        }
         self.limit.end(idx, group.records.appended());
         if is_throttled && (self.limit.has_queued() || !self.may_send_learn(idx, cx, groups)) {
             mark(Mark::LearnWaits);
@@ -342,6 +353,30 @@ impl CatchUp {
             return;
         }
         self.send_learn_request(idx, to, cx, groups, peers);
+    }
+
+    /// On a long link, requests the next response while one is arriving: the link would otherwise idle for a round
+    /// trip. The new request takes over the place of the current one among those in flight.
+    pub(super) fn request_ahead(
+        &mut self,
+        group: &mut Group,
+        from: MemberId,
+        progress: CatchUpProgress,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let CatchUpProgress::Learned { slot, through, chosen } = progress else { return };
+        let bytes = self.limit.window(cx.now_ns) / self.limit.in_flight.len().max(1) / LEARN_BYTES * LEARN_BYTES;
+        let has_room = bytes >= LEARN_BYTES_MAX
+            && !self.limit.has_queued()
+            && !self.limit.is_throttled(cx.now_ns)
+            && group.catch_up.requested_at <= group.records.durable();
+        let has_more = group.replica.log().chosen() == slot && slot < through && through < chosen;
+        if has_room && has_more && group.catch_up.ahead.is_none() && !is(Bug::CatchUpStopsAndWaits) {
+            group.catch_up.ahead = Some(through.next());
+            group.replica.extend_learning(through.next());
+            peers.send_message(group, from, &Message::LearnRequest { from: through.next(), bytes: bytes as u32 });
+        }
     }
 
     /// Removes completed requests, then returns whether the group's request may be sent.
@@ -392,7 +427,7 @@ impl CatchUp {
 
     /// Accounts for a message of `bytes`, before the replica handles it.
     pub(crate) fn account_learned(&mut self, group: &mut Group, progress: CatchUpProgress, bytes: usize, cx: &Context) {
-        let CatchUpProgress::Learned { last, chosen } = progress else { return };
+        let CatchUpProgress::Learned { slot, through, chosen } = progress else { return };
         group.replica.set_sender_chosen(chosen);
         let is_throttled = group.is_learn_throttled();
         let state = &mut group.catch_up;
@@ -410,7 +445,7 @@ impl CatchUp {
             }
         }
         state.response_bytes += bytes;
-        if last {
+        if slot >= through {
             state.last_bytes = std::mem::take(&mut state.response_bytes);
             self.limit.received.add(state.last_bytes);
             self.limit.received.sample(self.limit.round_trip_ns, cx.now_ns);

@@ -185,7 +185,9 @@ impl Shard {
             CatchUpProgress::Behind => self.on_peer_progress(idx, from),
             // The replica has caught up.
             CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => group.catch_up.reset(),
-            CatchUpProgress::Learned { .. } => {}
+            CatchUpProgress::Learned { .. } => {
+                self.catch_up.request_ahead(group, from, progress, &self.cx, &mut self.peers)
+            }
             CatchUpProgress::Stalled(stalled) => {
                 let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member == from);
                 match *pacing {
@@ -382,9 +384,9 @@ impl Shard {
         if from <= self.groups[idx].replica.log().chosen() {
             self.storage.enable_full_cache(&self.cx);
         }
-        // Half of a long link's outbox is left for replication.
+        // The rest of a long link's outbox holds a window of replication.
         let outbox = &self.peers[peer as usize].outbox;
-        let room = (outbox.extra_bytes() / 2).saturating_sub(outbox.queued_bytes());
+        let room = (outbox.extra_bytes() / 3 * 2).saturating_sub(outbox.queued_bytes());
         let bytes_max = bytes.clamp(LEARN_BYTES, room.clamp(LEARN_BYTES_MAX, WINDOW_BYTES_MAX));
         let is_for_repair = bytes == wire::REPAIR_REQUEST_BYTES as usize;
         if !is_for_repair {

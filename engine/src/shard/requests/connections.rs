@@ -6,11 +6,13 @@ use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{GroupId, Rejection};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
+use crate::client::read_stream::StreamRead;
 use crate::client::submissions::{KNOWS_UIDS, SubmitRequest, SubmitResponse, Terms};
 use crate::client::texts::MALFORMED;
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::shard::Shard;
 use crate::shard::clients::UploadKey;
+use crate::shard::clients::streams::StreamPosition;
 use crate::shard::group::ProposalReply;
 use crate::shard::request::{Notice, ShardRequest};
 use crate::state::large::LargePermit;
@@ -39,16 +41,35 @@ impl Shard {
                 });
                 self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
             }
-            Some(decoded) => {
-                let target = self.target_of(&decoded);
-                if self.cx.placement.shard_for(target) != self.cx.shard || needs_callback(&decoded) {
-                    return self.cx.notices.push(Notice::Forward(connection, request, decoded));
+            Some(decoded) => self.route_request(connection, request, decoded),
+        }
+    }
+
+    /// Serves the next read of each connection's streams.
+    pub(crate) fn serve_streams(&mut self) {
+        for (connection, request, position) in self.clients.take_stream_reads() {
+            match position {
+                Some(StreamPosition { group, next_index: from_index, binding }) => {
+                    self.route_request(connection, request, ClientRequest::BoundRead { group, from_index, binding });
                 }
-                match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
-                    Ok(decoded) => self.on_request(target.number(), decoded),
-                    Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
-                }
+                None => self.clients.reply(connection, request, &ReplyV1::Unknown, &mut self.cx),
             }
+        }
+    }
+
+    fn route_request(&mut self, connection: u64, request: u64, decoded: ClientRequest) {
+        if let ClientRequest::V1(plain) = &decoded
+            && let Some(read) = StreamRead::of(plain)
+        {
+            return self.clients.queue_stream_read(connection, request, read, &mut self.cx);
+        }
+        let target = self.target_of(&decoded);
+        if self.cx.placement.shard_for(target) != self.cx.shard || needs_callback(&decoded) {
+            return self.cx.notices.push(Notice::Forward(connection, request, decoded));
+        }
+        match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
+            Ok(decoded) => self.on_request(target.number(), decoded),
+            Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::api::binding::Binding;
 use crate::api::groups::GroupChange;
+use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::Rejection;
 use crate::api::reads::{ReadError, ReadPoint};
 use crate::api::shard_map::Target;
@@ -93,6 +94,7 @@ impl Shard {
                 _ => named(request.group()),
             },
             ClientRequest::Submit(request) => Target::Group(request.group()),
+            ClientRequest::BoundRead { group, .. } => Target::Group(*group),
         }
     }
 
@@ -110,6 +112,15 @@ impl Shard {
     ) -> Result<ShardRequest, Rejection> {
         match request {
             ClientRequest::V1(request) => translate_v1(request, caller, &self.cx, &self.clients, &self.writes),
+            ClientRequest::BoundRead { from_index, binding, .. } => Ok(ShardRequest::Read {
+                binding,
+                from_index,
+                bytes_max: READ_BYTES_MAX,
+                wait_ns: 0,
+                whole: false,
+                client: self.clients.liveness(caller.connection),
+                reply: caller.reply(),
+            }),
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
             ClientRequest::Submit(SubmitRequest::Submit { uid, id, deadline_ns, entries, .. }) => {
                 let reply = SubmitReply::Batch(caller.callback_with(submit_response));

@@ -6,6 +6,7 @@ use synod_core::Slot;
 use synod_wal::ops::{DiskError, DiskOp, RecordPlace};
 
 use super::Storage;
+use super::background::BackgroundReads;
 use super::read_ahead::ReadAhead;
 use super::repair::is_damage;
 use crate::shard::context::Context;
@@ -23,11 +24,13 @@ pub(super) struct DiskReads {
     /// The id of the last disk read.
     pub(super) last_request_id: u64,
     pub(super) ahead: Vec<ReadAhead>,
+    background: BackgroundReads,
 }
 
 impl Storage {
     /// The purpose of a read that has completed, unless its group was removed meanwhile.
     pub(crate) fn finish_read(&mut self, request: u64) -> Option<ReadPurpose> {
+        self.disk_reads.background.on_completed(request);
         self.disk_reads.in_flight.remove(&request)
     }
 
@@ -59,9 +62,32 @@ impl Storage {
     pub(crate) fn read_disk(&mut self, locations: Vec<RecordPlace>, purpose: ReadPurpose) {
         self.disk_reads.last_request_id += 1;
         let request = self.disk_reads.last_request_id;
+        // Commits wait for the other reads, except those for catch-up, which the lagging replica throttles.
+        let is_background = matches!(
+            purpose,
+            ReadPurpose::Entries { .. } | ReadPurpose::Ahead { .. } | ReadPurpose::Part { .. } | ReadPurpose::Scrub
+        );
         self.disk_reads.in_flight.insert(request, purpose);
         self.disk_reads.locations.insert(request, locations.clone());
-        self.disk_ops.push(DiskOp::Read { request, places: locations });
+        if is_background {
+            self.disk_reads.background.push(request, locations);
+        } else {
+            self.disk_ops.push(DiskOp::Read { request, places: locations });
+        }
+    }
+
+    /// Passes the new operations to the disk, and then the background reads that are due.
+    pub(crate) fn drain_disk_ops(&mut self, now_ns: u64, mut submit: impl FnMut(DiskOp)) {
+        for op in self.disk_ops.drain(..) {
+            self.disk_reads.background.release_before(&op, &mut submit);
+            submit(op);
+        }
+        self.disk_reads.background.release(!self.frames.in_flight.is_empty(), now_ns, &mut submit);
+    }
+
+    /// When a background read is due.
+    pub(crate) fn next_read_ns(&self) -> u64 {
+        self.disk_reads.background.due_ns()
     }
 
     /// The evicted slots from position `start` in the group's `indexes`, up to about `bytes_max`, and their WAL

@@ -110,7 +110,9 @@ mod tests {
     /// The ids of the reads that were submitted since the last call.
     fn submitted(shard: &mut Shard) -> Vec<u64> {
         let id = |op| if let DiskOp::Read { request, .. } = op { Some(request) } else { None };
-        shard.storage.disk_ops().drain(..).filter_map(id).collect()
+        let mut requests = Vec::new();
+        shard.storage.drain_disk_ops(0, |op| requests.extend(id(op)));
+        requests
     }
 
     fn record() -> Result<Vec<u8>, DiskError> {

@@ -1,0 +1,72 @@
+//! Sizes a client's pipeline of full-sized requests to the link: `docs/internals/flow_control.md`.
+//!
+//! The *base* is a request's latency without queueing. The depth doubles per round trip until responses take twice as
+//! long, which is at twice the bandwidth-delay product. So a slow link or disk does not deepen the pipeline.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// With a shorter base, the least depth fills the link.
+const LONG_BASE: Duration = Duration::from_millis(5);
+/// A longer queue would risk the response timeouts.
+const LATENCY_MAX: Duration = Duration::from_secs(1);
+
+/// How many requests may be in flight.
+#[derive(Clone, Debug)]
+pub(super) struct Depth {
+    requests: usize,
+    limits: RangeInclusive<usize>,
+    base: Duration,
+}
+
+impl Depth {
+    pub(super) fn new(limits: RangeInclusive<usize>) -> Self {
+        Self { requests: *limits.start(), limits, base: Duration::MAX }
+    }
+
+    pub(super) fn get(&self) -> usize {
+        self.requests
+    }
+
+    /// A request that was sent behind `ahead` others got its response after `took`.
+    pub(super) fn on_response(&mut self, ahead: usize, took: Duration) {
+        // A lone request may also show that the link has become longer.
+        self.base = if ahead == 0 { took } else { self.base.min(took) };
+        if self.base < LONG_BASE || took >= (2 * self.base).min(LATENCY_MAX) {
+            self.requests = (self.requests - 1).max(*self.limits.start());
+        } else if 2 * (ahead + 1) >= self.requests {
+            self.requests = (self.requests + 1).min(*self.limits.end());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The depth on a link that takes `transfer_ms` per request, for a caller with `offered` requests.
+    fn settle(depth: &mut Depth, round_trip_ms: u64, transfer_ms: u64, offered: usize) -> usize {
+        for number in 1..500 {
+            let in_flight = depth.get().min(offered).min(number);
+            let took_ms = (round_trip_ms + transfer_ms).max(in_flight as u64 * transfer_ms);
+            depth.on_response(in_flight - 1, Duration::from_millis(took_ms));
+        }
+        depth.get()
+    }
+
+    #[test]
+    fn the_depth_follows_the_bandwidth_delay_product() {
+        let mut depth = Depth::new(1..=32);
+        for (round_trip_ms, transfer_ms, expected) in
+            [(1, 1, 1..=1), (200, 1, 32..=32), (80, 10, 17..=18), (1, 100, 2..=3), (1, 2000, 1..=1), (1, 1, 1..=1)]
+        {
+            let found = settle(&mut depth, round_trip_ms, transfer_ms, usize::MAX);
+            assert!(expected.contains(&found), "{found} at {round_trip_ms} and {transfer_ms} ms");
+        }
+    }
+
+    #[test]
+    fn an_unused_depth_does_not_grow() {
+        assert_eq!(settle(&mut Depth::new(8..=48), 200, 1, 3), 8);
+    }
+}
