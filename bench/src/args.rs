@@ -244,7 +244,7 @@ impl LocalArgs {
             ..plan.conditions
         };
         if ENTRY_BYTES_MAX < conditions.payload as usize
-            && matches!(conditions.client, Client::Process | Client::Submit)
+            && matches!(conditions.client, Client::Process | Client::Submit | Client::SubmitAtLeader)
         {
             return Err(UsageError::PayloadFromOutside { given: conditions.payload });
         }
@@ -272,7 +272,9 @@ impl LocalArgs {
             return Err(UsageError::KillOutsideTheRun { after, seconds });
         }
         match self.client {
-            Some(Client::Inside | Client::Tasks | Client::Submit | Client::Bare) => Err(UsageError::KillTheLoad),
+            Some(Client::Inside | Client::Tasks | Client::SubmitAtLeader | Client::Submit | Client::Bare) => {
+                Err(UsageError::KillTheLoad)
+            }
             Some(Client::Process) | None => Ok(Client::Process),
         }
     }

@@ -1,5 +1,5 @@
 //! A minimal cross-thread commit path: one channel to a [`Producer`], and one back. It has no limits, sessions or
-//! timeouts, and so bounds how much faster `Handle::propose` could get.
+//! timeouts, and is the baseline for `Handle::propose`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -273,7 +273,9 @@ keyword_enum! {
         Tasks => "tasks",
         /// In a follower's process: tokio tasks that await `submit`.
         Submit => "submit",
-        /// Like `tasks`, but through a bare channel instead of `propose`: an upper bound for such tasks.
+        /// In the leader's process: tokio tasks that await `submit`.
+        SubmitAtLeader => "submit-at-leader",
+        /// Like `tasks`, but through a bare channel instead of `propose`, with a message each way for each entry.
         Bare => "bare",
     }
 }

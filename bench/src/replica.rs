@@ -144,6 +144,7 @@ impl Replica {
             |call| TaskLoad::start(&self.handle, plan, call).map(Load::Tasks).map_err(|error| error.to_string());
         match plan.client {
             Client::Tasks => tasks(Call::Propose),
+            Client::SubmitAtLeader => tasks(Call::SubmitAtLeader),
             Client::Bare => tasks(Call::Bare),
             Client::Submit => tasks(Call::Submit { nodes: self.nodes }),
             Client::Inside | Client::Process => {

@@ -26,6 +26,8 @@ pub enum Call {
     Propose,
     /// Like `Propose`, but through a bare channel to a `Producer` on the shard.
     Bare,
+    /// `submit`, for the groups that this node leads.
+    SubmitAtLeader,
     /// `submit`, for the groups led by the preceding node (by id, wrapping around).
     Submit {
         /// The number of nodes in the cluster.
@@ -62,7 +64,7 @@ impl TaskLoad {
     /// When a thread cannot be started.
     pub fn start(handle: &Handle, plan: &LoadPlan, call: Call) -> std::io::Result<Self> {
         let is_ours = |group: &GroupId| match (handle.leader(*group), call) {
-            (Some(leader), Call::Propose | Call::Bare) => leader == handle.node(),
+            (Some(leader), Call::Propose | Call::Bare | Call::SubmitAtLeader) => leader == handle.node(),
             (Some(leader), Call::Submit { nodes }) => leader % nodes + 1 == handle.node(),
             (None, _) => false,
         };
@@ -139,7 +141,7 @@ impl ShardTasks {
                 },
                 proposed,
             ),
-            Call::Submit { .. } => {
+            Call::SubmitAtLeader | Call::Submit { .. } => {
                 self.spawn(runtime, |tasks, group, entry| tasks.handle.submit(group, entry, SUBMIT_TIMEOUT), submitted)
             }
         }

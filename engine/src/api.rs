@@ -15,6 +15,7 @@ pub(crate) mod oneshot;
 pub(crate) mod outcome;
 pub mod placement;
 pub(crate) mod reads;
+pub(crate) mod responses;
 pub(crate) mod router;
 pub(crate) mod shard_map;
 pub(crate) mod submit;

@@ -1,4 +1,10 @@
-//! CRC32C with a fast path for short inputs, where the `crc32c` crate makes one function call per eight bytes.
+//! CRC32C, by the fastest of three methods for the input's length. For short inputs, the `crc32c` crate makes one
+//! function call per eight bytes.
+
+use crc_fast::{CrcAlgorithm, Digest};
+
+/// From this length on, vector instructions make up for their setup.
+const VECTORS_BYTES_MIN: usize = 8 << 10;
 
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     crc32c_append(0, bytes)
@@ -13,7 +19,14 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
         // SAFETY: the CPU supports SSE4.2.
         return unsafe { append_short(crc, bytes) };
     }
-    crc32c::crc32c_append(crc, bytes)
+    if bytes.len() < VECTORS_BYTES_MIN { crc32c::crc32c_append(crc, bytes) } else { append_long(crc, bytes) }
+}
+
+#[inline(never)]
+fn append_long(crc: u32, bytes: &[u8]) -> u32 {
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
+    digest.update(bytes);
+    digest.finalize() as u32
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -30,7 +43,7 @@ fn append_short(crc: u32, bytes: &[u8]) -> u32 {
 mod tests {
     #[test]
     fn it_agrees_with_the_library_at_any_length_and_alignment() {
-        let bytes: Vec<u8> = (0..1000_u32).map(|at| (at * at / 7) as u8).collect();
+        let bytes: Vec<u8> = (0..9000_u32).map(|at| (at * at / 7) as u8).collect();
         for (from, to) in (0..8).flat_map(|from| (from..bytes.len()).map(move |to| (from, to))) {
             let (crc, bytes) = (crc32c::crc32c(&bytes[..from]), &bytes[from..to]);
             assert_eq!(super::crc32c_append(crc, bytes), crc32c::crc32c_append(crc, bytes));

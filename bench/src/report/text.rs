@@ -52,6 +52,7 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
         Client::Process => "load from a separate process",
         Client::Tasks => "tasks propose inside the leader",
         Client::Bare => "tasks use a bare channel inside the leader",
+        Client::SubmitAtLeader => "tasks submit inside the leader",
         Client::Submit => "tasks submit inside a follower",
     };
     let machine = if run.state_machine == Machine::Threads { ", apply threads" } else { "" };

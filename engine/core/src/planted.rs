@@ -287,6 +287,10 @@ RepairsStayOnTheirShard,
     BulkFillsTheQueues,
     /// Readers of old entries get the disk whenever they ask.
     ReadersTakeTheDisk,
+    /// An entry that `before_propose` rejects fails the proposals that came through the mailbox with it.
+    ProposalsFailTogether,
+    /// Likewise for submissions.
+    SubmissionsFailTogether,
     /// Bulk groups get equal numbers of slots, whatever their size.
     GroupsShareBySlots,
     /// A few groups may take all of a shard's queue memory.

@@ -38,9 +38,11 @@ fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
 }
 
 impl Answers {
-    /// Registers a waiter for the entry at `index`. Must be called in ascending index order.
-    pub(crate) fn expect(&self, index: u64) {
-        self.lock().awaited.push_back(Awaited { index, answer: None });
+    /// Registers a waiter for these entries. Must be called in ascending index order.
+    pub(crate) fn expect(&self, first_index: u64, count: u32) {
+        self.lock()
+            .awaited
+            .extend((first_index..first_index + u64::from(count)).map(|index| Awaited { index, answer: None }));
     }
 
     /// Computes and stores an entry's result if a proposer awaits it, or if it should be cached for retries.
@@ -68,6 +70,10 @@ impl Answers {
     pub(crate) fn take_all(&self, committed: Committed) -> Vec<Option<Vec<u8>>> {
         let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
         let all = &mut self.lock().awaited;
+        let last = all.get((committed.count as usize).wrapping_sub(1));
+        if all.front().zip(last).is_some_and(|(first, last)| (first.index..last.index + 1) == indexes) {
+            return all.drain(..committed.count as usize).map(|awaited| awaited.answer).collect();
+        }
         indexes.map(|index| find(all, index).and_then(|at| all.remove(at)?.answer)).collect()
     }
 

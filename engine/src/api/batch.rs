@@ -97,6 +97,14 @@ impl Entries {
         self.ends.extend((skip..batch.len()).map(|at| (base + batch.end(at) - start) as u32));
     }
 
+    /// A copy of some entries; at least one.
+    pub(crate) fn slice(&self, positions: std::ops::Range<usize>) -> Self {
+        let (start, end) =
+            (positions.start.checked_sub(1).map_or(0, |last| self.ends[last]), self.ends[positions.end - 1]);
+        let ends = self.ends[positions].iter().map(|end| end - start).collect();
+        Self { ends, bytes: self.bytes[start as usize..end as usize].to_vec() }
+    }
+
     pub(crate) fn clear(&mut self) {
         self.ends.clear();
         self.bytes.clear();

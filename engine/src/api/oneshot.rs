@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
-pub(crate) struct Shared<T> {
+struct Shared<T> {
     /// Until `is_final`, holds the fallback for a dropped sender.
     value: Option<T>,
     is_final: bool,
@@ -28,17 +28,6 @@ fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
 impl<T> Completer<T> {
     pub(crate) fn complete(mut self, value: T) {
         self.finish(Some(value)).into_iter().for_each(Waker::wake);
-    }
-
-    /// Like [`Completer::complete`], but the caller wakes the receiver.
-    #[must_use]
-    pub(crate) fn complete_unwoken(mut self, value: T) -> Option<Waker> {
-        self.finish(Some(value))
-    }
-
-    /// The memory that completion writes to, for prefetching.
-    pub(crate) fn memory(&self) -> Option<&Mutex<Shared<T>>> {
-        self.0.as_deref()
     }
 
     /// Drops the `Arc` before the wake-up, so that the receiver's thread, which allocated the memory, also frees it.

@@ -89,6 +89,13 @@ pub enum Overload {
     Large,
 }
 
+impl Committed {
+    /// The position of one of the entries.
+    pub(crate) fn entry(self, position: u32) -> Self {
+        Self { first_index: self.first_index.saturating_add(position.into()), count: 1, ..self }
+    }
+}
+
 impl Overload {
     /// All variants. The wire format encodes a variant as its position in this list.
     pub(crate) const ALL: [Self; 10] = [

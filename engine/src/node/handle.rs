@@ -1,6 +1,6 @@
 //! [`Handle`], the API for using a node from any thread. Its methods are grouped by topic in the submodules.
 
-mod alarms;
+pub(super) mod alarms;
 mod calls;
 mod groups;
 mod leaders;
@@ -31,7 +31,7 @@ use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
 use crate::node::descriptors::DescriptorReserve;
-use crate::node::mailbox::{Mail, MailSender};
+use crate::node::mailbox::{CallKind, Mail, MailSender};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::requests::producers::LocalShard;
@@ -122,6 +122,18 @@ impl Handle {
         request: impl FnOnce(Callback<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
         self.request_direct(target, lost, |completer| request(callback(completer)))
+    }
+
+    /// Proposes or submits a short entry together with other callers' entries.
+    fn call_batched<T, E: From<Rejection>>(&self, group: GroupId, entry: &[u8], time_ns: u64) -> Pending<Result<T, E>>
+    where
+        Result<T, E>: CallKind,
+    {
+        let sender = self.sender(group);
+        match sender.call(group, entry, time_ns) {
+            Ok(response) => Pending::shared(response).served_by(sender.shard()),
+            Err(rejection) => answered(Err(rejection.into())),
+        }
     }
 
     /// Like [`Self::request`], without the allocation for a callback.

@@ -1,12 +1,14 @@
 //! A shard's mailbox: a bounded lock-free channel from other threads, and a signal that wakes the sleeping shard.
 //!
-//! Other threads never touch a shard's data; they post messages. A full mailbox rejects them, so nothing blocks or
-//! spins.
+//! Other threads never touch a shard's data; they post messages. A full mailbox rejects them, so no sender waits
+//! for the shard. Calls with one short entry share a message: see [`call_batches`].
 //!
 //! Invariant: a sender raises the signal if the shard is asleep or about to be; no other send costs a system call. The
 //! executor's wakers are used only for a shard that seems stuck: see [`MailSender::rescue`].
 
-use std::cell::Cell;
+mod call_batches;
+
+use std::cell::{Cell, RefCell};
 use std::net::TcpStream;
 
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,10 +21,9 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use synod_transport::Socket;
 use synod_wal::disk::Signal;
 
-use crate::api::batch::Entries;
 use crate::api::limits::{MAIL_BYTES_UNCOUNTED, MAILBOX_BYTES_MAX, MAILBOX_MAX};
-use crate::api::oneshot::Completer;
-use crate::api::outcome::{GroupId, Outcome, Overload, Rejection};
+use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::responses::Response as CallResponse;
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
 use crate::client::message::Response;
@@ -32,7 +33,9 @@ use crate::node::shard_stream::Serve;
 use crate::shard::apply::job::ApplyDone;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::driver::ProposalsWake;
-use crate::shard::group::ProposalReply;
+pub(crate) use call_batches::CallKind;
+use call_batches::{CallBatch, CallBatches};
+
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::request::ShardRequest;
 use crate::shard::requests::producers::LocalShard;
@@ -86,52 +89,12 @@ pub(crate) enum Mail {
 /// The element type of the mailbox's channel.
 enum Posted {
     Mail(Mail),
-    /// Converted to `Mail` on the shard's thread, so that no buffer is allocated on one core and freed on another.
-    Inline(InlineProposal),
+    /// The token of the oldest batch of calls.
+    Calls,
 }
 
 // Each proposal moves this many bytes between cores, so larger messages are boxed.
 const _: () = assert!(size_of::<Posted>() <= 192);
-
-/// The largest entry that is stored inline in the mailbox's channel.
-const INLINE_BYTES_MAX: usize = 152;
-
-/// The proposal of one short entry, outside any session.
-pub(crate) struct InlineProposal {
-    group: GroupId,
-    submitted_ns: u64,
-    reply: Completer<Outcome>,
-    len: u8,
-    bytes: [u8; INLINE_BYTES_MAX],
-}
-
-impl InlineProposal {
-    pub(crate) fn fits(entry: &[u8]) -> bool {
-        entry.len() <= INLINE_BYTES_MAX
-    }
-
-    /// # Panics
-    /// Unless the entry [fits](Self::fits).
-    pub(crate) fn new(group: GroupId, entry: &[u8], submitted_ns: u64, reply: Completer<Outcome>) -> Self {
-        let mut bytes = [0; INLINE_BYTES_MAX];
-        bytes[..entry.len()].copy_from_slice(entry);
-        Self { group, submitted_ns, reply, len: entry.len() as u8, bytes }
-    }
-}
-
-impl Posted {
-    fn into_mail(self) -> Mail {
-        match self {
-            Self::Mail(mail) => mail,
-            Self::Inline(InlineProposal { group, submitted_ns, reply, len, bytes }) => {
-                let entries = Entries::one(&bytes[..usize::from(len)]).expect("the entry is short");
-                let (session, handle, permit, reply) = (None, None, None, ProposalReply::Awaited(reply));
-                let request = ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply };
-                Mail::Request(Target::Group(group), request)
-            }
-        }
-    }
-}
 
 impl Mail {
     /// The bytes that this message counts against the mailbox's limit.
@@ -154,6 +117,7 @@ impl Mail {
 struct Shared {
     /// Drained by the shard or, after it has stopped, by any sender.
     mail: Receiver<Posted>,
+    calls: CallBatches,
     signal: Signal,
     /// The shard's sleep state, which decides which messages wake it.
     sleep: AtomicU8,
@@ -178,27 +142,28 @@ const ASLEEP_BATCHING: u8 = 2;
 const ASLEEP: u8 = 3;
 
 impl Shared {
-    fn take(&self) -> Option<Mail> {
-        let mail = self.mail.try_recv().ok()?.into_mail();
+    /// Passes on the next message, or the requests of the next batch of calls. Returns how many were posted.
+    fn take(&self, spare: &mut Option<CallBatch>, mut take: impl FnMut(Mail)) -> Option<usize> {
+        let Posted::Mail(mail) = self.mail.try_recv().ok()? else { return Some(self.calls.take(spare, take)) };
         match mail.weight() {
             0 => {}
             weight => drop(self.bytes.fetch_sub(weight, Ordering::Relaxed)),
         }
-        Some(mail)
+        take(mail);
+        Some(1)
     }
 
     /// Drains a stopped shard's mailbox. Proposals are rejected; other messages are dropped, which their senders
     /// notice.
     fn refuse_all(&self) {
-        while let Some(mail) = self.take() {
-            match mail {
-                Mail::Request(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
-                    reply.reject(Rejection::Stopping);
-                }
-                Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
-                _ => {}
+        let refuse = |mail| match mail {
+            Mail::Request(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
+                reply.reject(Rejection::Stopping);
             }
-        }
+            Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
+            _ => {}
+        };
+        while self.take(&mut None, refuse).is_some() {}
     }
 
     /// Wakes the shard if its sleep state is `from` or higher, or if this is the last proposal that it awaits.
@@ -254,30 +219,49 @@ impl MailSender {
         let (weight, wakes_from) = (mail.weight(), mail.wakes_from());
         let has_room =
             weight == 0 || self.shared.bytes.fetch_add(weight, Ordering::Relaxed) + weight <= MAILBOX_BYTES_MAX;
-        let sent = if has_room { self.push(Posted::Mail(mail), wakes_from) } else { Err(Box::new(mail)) };
+        let sent = if has_room { self.push(mail, wakes_from) } else { Err(Box::new(mail)) };
         if sent.is_err() {
             self.shared.bytes.fetch_sub(weight, Ordering::Relaxed);
         }
         sent
     }
 
-    /// Like [`MailSender::deliver`], for a short entry.
-    pub(crate) fn propose(&self, proposal: InlineProposal) -> Result<(), Rejection> {
-        const { assert!(INLINE_BYTES_MAX <= MAIL_BYTES_UNCOUNTED, "its mail must have no weight") };
-        self.push(Posted::Inline(proposal), ASLEEP).map_err(|_| self.refusal())
+    /// Proposes or submits an entry of at most [`MAIL_BYTES_UNCOUNTED`]. `time_ns` is a proposal's time, or a
+    /// submission's deadline.
+    ///
+    /// # Errors
+    /// Those of [`MailSender::refusal`].
+    pub(crate) fn call<T: CallKind>(
+        &self,
+        group: GroupId,
+        entry: &[u8],
+        time_ns: u64,
+    ) -> Result<CallResponse<T>, Rejection> {
+        debug_assert!(entry.len() <= MAIL_BYTES_UNCOUNTED);
+        let response = self.shared.calls.add(group, entry, time_ns, || self.mail.try_send(Posted::Calls).is_ok());
+        self.notify(if T::IS_SUBMIT { ASLEEP_BATCHING } else { ASLEEP });
+        response.ok_or_else(|| self.refusal())
     }
 
-    fn push(&self, posted: Posted, wakes_from: u8) -> Result<(), Box<Mail>> {
+    fn push(&self, mail: Mail, wakes_from: u8) -> Result<(), Box<Mail>> {
         if self.is_closed() {
-            return Err(Box::new(posted.into_mail()));
+            return Err(Box::new(mail));
         }
-        let sent = self.mail.try_send(posted).map_err(|refused| Box::new(refused.into_inner().into_mail()));
+        let sent = self.mail.try_send(Posted::Mail(mail)).map_err(|refused| match refused.into_inner() {
+            Posted::Mail(mail) => Box::new(mail),
+            Posted::Calls => unreachable!("the channel returns the message that it refuses"),
+        });
+        self.shared.calls.close();
+        self.notify(wakes_from);
+        sent
+    }
+
+    fn notify(&self, wakes_from: u8) {
         self.shared.wake(wakes_from);
         if self.is_closed() {
             // The shard may have drained the mailbox for the last time before this message arrived.
             self.shared.refuse_all();
         }
-        sent
     }
 
     /// Like [`MailSender::send`], for callers that do not need the message back.
@@ -341,11 +325,18 @@ impl MailSender {
 /// The receiving end, on the shard's thread.
 pub(crate) struct Mailbox {
     shared: Arc<Shared>,
+    spare: RefCell<Option<CallBatch>>,
 }
 
 impl Mailbox {
-    pub(crate) fn take(&self) -> Option<Mail> {
-        self.shared.take()
+    /// Passes on messages until the mailbox is empty, or about `limit` posts are handled.
+    pub(crate) fn drain(&self, limit: usize, mut take: impl FnMut(Mail)) {
+        let mut posts = 0;
+        while posts < limit
+            && let Some(count) = self.shared.take(&mut self.spare.borrow_mut(), &mut take)
+        {
+            posts += count;
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -418,6 +409,7 @@ pub(crate) fn mailbox() -> std::io::Result<(MailSender, Mailbox)> {
     let (sender, receiver) = bounded(MAILBOX_MAX);
     let shared = Arc::new(Shared {
         mail: receiver,
+        calls: CallBatches::default(),
         signal: Signal::new()?,
         sleep: AtomicU8::new(AWAKE),
         awaited: AtomicU32::default(),
@@ -426,20 +418,63 @@ pub(crate) fn mailbox() -> std::io::Result<(MailSender, Mailbox)> {
         bytes: AtomicUsize::default(),
         lent: AtomicU64::default(),
     });
-    Ok((MailSender { mail: sender, shared: Arc::clone(&shared) }, Mailbox { shared }))
+    Ok((MailSender { mail: sender, shared: Arc::clone(&shared) }, Mailbox { shared, spare: RefCell::default() }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Handle;
+    use crate::api::batch::Entries;
     use crate::api::limits::BATCH_BYTES_MAX;
     use crate::api::membership::MembershipChange;
-    use crate::api::outcome::{Committed, ProposeError};
+    use crate::api::outcome::{Committed, Outcome, ProposeError};
     use crate::api::reads::ReadError;
     use crate::api::shard_map::{Placement, ShardMap};
     use crate::data_dir::pins::Pins;
+    use crate::shard::group::ProposalReply;
     use crate::state::large::LargeBudget;
+
+    impl Mailbox {
+        pub(crate) fn take(&self) -> Option<Mail> {
+            let mut last = None;
+            self.drain(1, |mail| last = Some(mail));
+            last
+        }
+    }
+
+    #[test]
+    fn calls_share_requests_but_keep_their_order_and_their_own_outcomes() {
+        let (sender, mailbox) = mailbox().unwrap();
+        let call = |group, entry: &[u8], time_ns| sender.call::<Outcome>(group, entry, time_ns).unwrap();
+        let mut calls = vec![call(1, b"a", 5), call(1, b"", 5), call(1, b"bc", 6), call(2, b"d", 6)];
+        sender.deliver(Mail::Wake).unwrap();
+        calls.extend([call(2, b"e", 7), call(2, b"late", 1 << 30)]);
+        let mut requests = Vec::new();
+        mailbox.drain(99, |mail| {
+            let Mail::Request(_, ShardRequest::Propose { entries, reply: ProposalReply::Each(callers), .. }) = mail
+            else {
+                return requests.push("other".to_owned());
+            };
+            requests.push(Vec::from_iter(entries.iter().map(String::from_utf8_lossy)).join(","));
+            callers.respond(|position| {
+                Ok(Committed { slot: 1, first_index: 10 * requests.len() as u64, count: 1 }.entry(position))
+            });
+        });
+        assert_eq!(requests, ["a,,bc", "d", "other", "e", "late"]);
+        let indexes = calls.iter_mut().map(|call| call.poll(Waker::noop()).map(|outcome| outcome.unwrap().first_index));
+        assert!(indexes.eq([10, 11, 12, 20, 40, 50].map(std::task::Poll::Ready)));
+    }
+
+    #[test]
+    fn waiting_calls_are_bounded_and_rejected_when_the_shard_stops() {
+        let (sender, mailbox) = mailbox().unwrap();
+        let handle = handle(sender);
+        let waiting = Vec::from_iter((0..MAILBOX_MAX).map(|_| handle.submit(1, b"entry", Duration::MAX)));
+        assert_eq!(handle.propose(1, b"entry").wait(), Err(Overload::Shard.rejection().into()));
+        drop(mailbox);
+        assert!(waiting.into_iter().all(|pending| pending.wait().err() == Some(Rejection::Stopping.into())));
+    }
 
     fn handle(sender: MailSender) -> Handle {
         let placement = Placement::new(ShardMap { groups: 1, first_shards: 1, shards: 1 }, []);
@@ -453,7 +488,8 @@ mod tests {
     fn mailbox_overflow_drops_completion() {
         let (sender, mailbox) = mailbox().unwrap();
         let handle = handle(sender);
-        let mut waiting: Vec<_> = (0..MAILBOX_MAX).map(|_| handle.propose(1, b"entry")).collect();
+        let mut waiting: Vec<_> =
+            (0..MAILBOX_MAX).map(|_| handle.propose_batch(1, Entries::one(b"entry").unwrap())).collect();
         for _ in 0..10 {
             assert_eq!(handle.propose(1, b"entry").wait(), Err(Overload::Shard.rejection().into()));
             assert_eq!(handle.read(1, 1, Duration::ZERO).wait().err(), Some(ReadError::Overloaded));

@@ -32,6 +32,7 @@ use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
+use crate::api::responses::Responder;
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
 use crate::state::apply::ApplyState;
@@ -48,7 +49,9 @@ pub(crate) enum ProposalReply {
     FailedLocal(u32, Box<ProposeError>),
     /// A client's request: connection and request id.
     Client(u64, u64),
-    /// A caller of [`Handle::propose`](crate::Handle::propose).
+    /// One caller of [`Handle::propose`](crate::Handle::propose) for each entry.
+    Each(Responder<Outcome>),
+    /// A caller of [`Handle::propose_batch`](crate::Handle::propose_batch).
     Awaited(Completer<Outcome>),
     /// Any other caller.
     Callback(Box<dyn FnOnce(Outcome) + Send>),
@@ -63,9 +66,15 @@ pub(crate) enum ProposalReply {
 }
 
 impl ProposalReply {
+    /// How many calls wait for the outcome.
+    pub(crate) fn calls(&self) -> u32 {
+        if let Self::Each(callers) = self { callers.calls() } else { 1 }
+    }
+
     /// Reports a rejection to a proposer outside the shard.
     pub(crate) fn reject(self, rejection: Rejection) {
         match self {
+            Self::Each(callers) => callers.respond(|_| Err(rejection.into())),
             Self::Awaited(caller) => caller.complete(Err(rejection.into())),
             Self::Callback(reply) => reply(Err(rejection.into())),
             Self::Executed(reply) => reply(Err(rejection.into())),

@@ -32,8 +32,10 @@ impl Shard {
     /// # Panics
     /// On `Introduce`, which the driver handles.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
-        if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
-            self.writes.pacing().on_proposal();
+        match &request {
+            ShardRequest::Propose { reply, .. } => self.writes.pacing().on_proposals(reply.calls()),
+            ShardRequest::Submit(submission) => self.writes.pacing().on_proposals(submission.calls()),
+            _ => {}
         }
         if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
             return self.start_lookup(group, request, call);
@@ -73,6 +75,24 @@ impl Shard {
     pub(crate) fn dispatch(&mut self, group: GroupId, request: ShardRequest) {
         let deadline = |wait_ns| self.cx.now_ns.saturating_add(wait_ns);
         match request {
+            ShardRequest::Propose { entries, submitted_ns, reply: ProposalReply::Each(callers), .. }
+                if self.writes.separates(group, entries.len(), &self.groups) =>
+            {
+                for (position, caller) in callers.split().enumerate() {
+                    let (entries, reply) = (entries.slice(position..position + 1), ProposalReply::Each(caller));
+                    self.dispatch(
+                        group,
+                        ShardRequest::Propose {
+                            entries,
+                            session: None,
+                            handle: None,
+                            submitted_ns,
+                            permit: None,
+                            reply,
+                        },
+                    );
+                }
+            }
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
                 let (count, proposer) = (entries.len() as u32, handle.map(|(id, _)| id));
                 let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };

@@ -9,7 +9,6 @@
 //! - Queued bytes are bounded per group and per shard.
 
 pub(crate) mod admission;
-pub(crate) mod callers;
 pub(crate) mod deferred;
 pub(crate) mod forwarding;
 pub(crate) mod large;

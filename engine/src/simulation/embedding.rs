@@ -4,12 +4,14 @@ use super::SimShard;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::machine::StateMachine;
-use crate::api::outcome::{Executed, GroupId};
+use crate::api::outcome::{Executed, GroupId, Outcome, ProposeError};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
+use crate::api::responses::{Responder, Responses};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::apply::job::ApplyJob;
 use crate::shard::clients::ClientLiveness;
+use crate::shard::group::ProposalReply;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{ReplyTo, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
@@ -64,6 +66,15 @@ impl SimShard {
     }
 }
 
+fn calls<T: Send + 'static>(count: usize, fallback: fn() -> T) -> (Responder<T>, Vec<impl Future<Output = T> + Unpin>) {
+    let responses = Responses::new(fallback, count);
+    let future = |number| {
+        let mut response = responses.response(number);
+        std::future::poll_fn(move |context| response.poll(context.waker()))
+    };
+    (responses.responder(0..count as u32), (0..count).map(future).collect())
+}
+
 /// Binds several calls to the group that the first of them finds.
 #[derive(Clone, Debug)]
 pub struct SimBinding(Binding);
@@ -87,6 +98,35 @@ impl SimShard {
         let deadline_ns = self.shard.probe().cx.now_ns + timeout_ns;
         let submission = Submission::new(entries, deadline_ns, SubmitReply::One(Box::new(reply)));
         self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id).with_binding(binding.0.clone())));
+    }
+
+    /// One call of `propose` for each entry, which the mailbox has merged into one request.
+    pub fn propose_each(
+        &mut self,
+        group: GroupId,
+        entries: Entries,
+    ) -> Vec<impl Future<Output = Outcome> + Unpin + use<>> {
+        let (callers, outcomes) = calls(entries.len(), || Err(ProposeError::Unknown));
+        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Each(callers));
+        self.shard.on_request(
+            group,
+            ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
+        );
+        outcomes
+    }
+
+    /// Like [`SimShard::propose_each`], for `submit`.
+    pub fn submit_each(
+        &mut self,
+        group: GroupId,
+        entries: Entries,
+        timeout_ns: u64,
+    ) -> Vec<impl Future<Output = Result<Executed, SubmitError>> + Unpin + use<>> {
+        let (callers, outcomes) = calls(entries.len(), || Err(SubmitError::Unknown));
+        let deadline_ns = self.shard.probe().cx.now_ns + timeout_ns;
+        self.shard
+            .on_request(group, ShardRequest::Submit(Submission::new(entries, deadline_ns, SubmitReply::Each(callers))));
+        outcomes
     }
 
     /// One read of a [`Subscription`](crate::Subscription).

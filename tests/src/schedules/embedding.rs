@@ -1,6 +1,7 @@
 //! Blocking state machines, forwarded submissions, and requests that wait at a follower.
 
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use synod::{
     CommittedBatch, Consistency, Entries, Executed, GroupId, MachineError, Overload, ProposeError, ReadError,
@@ -206,6 +207,43 @@ fn an_entry_that_is_refused_or_grows_fails_no_other_in_its_batch() {
     }
 }
 
+fn ready<T>(future: impl Future<Output = T>) -> T {
+    match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(outcome) => outcome,
+        Poll::Pending => panic!("a call has no outcome"),
+    }
+}
+
+fn merged_calls_have_outcomes_of_their_own_also_across_a_failover() {
+    for (apply_threads, fails_over) in [(false, false), (true, false), (true, true)] {
+        let mut world = Shards::new(Setup { apply_threads, segment_bytes: 4 << 20, ..Setup::default() });
+        world.machines = Some(Arc::new(|_| Ok(Some(Box::new(Picky)))));
+        let (mut world, mut entries, mut indexes) = (world.led(), Entries::new(), Vec::new());
+        (0..20).for_each(|number| entries.push(&[number % 5, number]).unwrap());
+        let proposed = world.shard(0).propose_each(1, entries.clone());
+        world.run(100);
+        let submitted = world.shard(2).submit_each(1, entries.clone(), 9000 * MS);
+        world.run(1);
+        if fails_over {
+            world.kill(0);
+        }
+        world.run(3000);
+        for ((entry, proposed), submitted) in entries.iter().zip(proposed).zip(submitted) {
+            match (ready(proposed), ready(submitted)) {
+                (Err(ProposeError::Rejected(Rejection::Refused)), Err(SubmitError::Rejected(Rejection::Refused))) => {
+                    assert_eq!(entry[0], 0)
+                }
+                (Ok(first), Ok(second)) if second.answer.as_deref() == Some(entry) => {
+                    indexes.extend([first.last_index(), second.committed.last_index()])
+                }
+                outcomes => panic!("{entry:?}: {outcomes:?}"),
+            }
+        }
+        indexes.sort_unstable();
+        assert!(indexes.into_iter().eq(1..=32) && world.info(2).next_index == 33);
+    }
+}
+
 fn a_witness_gets_its_answer_although_the_leader_fails() {
     let setup = Setup { machines: Some(Kind::OnDisk), ..Setup::default() };
     let mut world = Shards::new(setup).configured(|config| config.witnesses = vec![3]).led();
@@ -268,6 +306,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_submission_follows_the_lead_away_from_a_frozen_node,
     a_submission_without_a_leader_is_rejected_and_one_in_flight_unknown,
     an_entry_that_is_refused_or_grows_fails_no_other_in_its_batch,
+    merged_calls_have_outcomes_of_their_own_also_across_a_failover shows ProposalsFailTogether SubmissionsFailTogether,
     a_witness_gets_its_answer_although_the_leader_fails,
     a_displaced_session_is_replaced_unnoticed,
     a_follower_at_which_somebody_waits_hears_at_once,

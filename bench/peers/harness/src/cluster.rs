@@ -21,11 +21,12 @@ struct Replicas(Vec<Child>);
 
 impl Replicas {
     /// Each line of a replica goes to `lines` with the replica's index, and `None` follows when the replica exits.
-    fn start(dir: &Path, lines: &Sender<(usize, Option<String>)>) -> Result<Self> {
+    fn start(dir: &Path, memory: &Path, lines: &Sender<(usize, Option<String>)>) -> Result<Self> {
         let mut replicas = Self(Vec::new());
         for (index, id) in NODES.into_iter().enumerate() {
             let mut command = Command::new(std::env::current_exe()?);
             command.args(std::env::args_os().skip(1)).arg(format!("--replica={id}")).current_dir(dir);
+            command.env("PEER_MEMORY", memory);
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
             let (output, lines) = (child.stdout.take().expect("it is piped"), lines.clone());
             replicas.0.push(child);
@@ -79,7 +80,9 @@ pub(crate) fn run(flags: &Flags) -> Result<Value> {
     let dir = tempfile::Builder::new().prefix("peer-data-").tempdir_in(&flags.dir);
     let dir = dir.with_context(|| format!("cannot create a directory in {}", flags.dir.display()))?;
     let (sender, lines) = mpsc::channel();
-    let mut replicas = Replicas::start(dir.path(), &sender)?;
+    // For shared memory, which a killed replica cannot remove.
+    let memory = tempfile::Builder::new().prefix("peer-memory-").tempdir_in("/dev/shm")?;
+    let mut replicas = Replicas::start(dir.path(), memory.path(), &sender)?;
     supervise(flags, &mut replicas, &lines).inspect_err(|_| replicas.print_errors())
 }
 
@@ -87,7 +90,7 @@ fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Op
     let (mut ports, mut logs) = (NODES.map(|_| None), NODES.map(|_| None));
     let (mut cpu_seconds, mut measurement) = (0.0, None);
     let mut proxies = Vec::new();
-    while logs.contains(&None) {
+    while logs.contains(&None) || measurement.is_none() {
         let timeout = flags.warmup + flags.seconds + TIMEOUT;
         let Ok((index, line)) = lines.recv_timeout(timeout) else {
             bail!("the replicas made no progress for {} seconds", timeout.as_secs());
@@ -113,7 +116,7 @@ fn supervise(flags: &Flags, replicas: &mut Replicas, lines: &Receiver<(usize, Op
         }
     }
     ensure!(logs.iter().all(|log| *log == logs[0]), "the replicas applied different entries: {logs:?}");
-    let measured = measurement.context("the leader finished without a measurement")?;
+    let measured = measurement.expect("the loop has waited for it");
     ensure!(0 < measured.commits, "no entry was committed during the measurement");
     Ok(json!({
         "commits": measured.commits,

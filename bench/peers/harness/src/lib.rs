@@ -9,6 +9,7 @@ mod load;
 mod machine;
 pub mod net;
 mod replica;
+mod tasks;
 mod wal;
 
 use std::convert::Infallible;
@@ -51,6 +52,9 @@ struct Flags {
     /// Open loop instead: entries per second in all groups together, with latency from the due time
     #[arg(long, value_name = "N", conflicts_with = "window", value_parser = value_parser!(u64).range(1..=100_000_000))]
     rate: Option<u64>,
+    /// Run the closed loop in tokio tasks on another thread, one for each entry in flight
+    #[arg(long, conflicts_with = "rate")]
+    tasks: bool,
     /// How long to measure, after the warm-up
     #[arg(long, default_value = "3", value_parser = seconds)]
     seconds: Duration,

@@ -129,14 +129,20 @@ impl Load {
         }
     }
 
-    pub(crate) fn take_due(&mut self, now_ns: u64) -> Vec<(usize, Vec<Bytes>)> {
-        let groups = self.sequences.len();
-        let Some(end_ns) = self.stage_end_ns() else { return Vec::new() };
+    /// Ends a stage whose time is up. Once the load is over, returns the last entries that are still to be proposed.
+    pub(crate) fn advance(&mut self, now_ns: u64) -> Option<Vec<(usize, Vec<Bytes>)>> {
+        let Some(end_ns) = self.stage_end_ns() else { return Some(Vec::new()) };
         if end_ns <= now_ns {
             self.next_stage(now_ns);
         }
-        if self.stage == Stage::Over {
-            return (0..groups).map(|group| self.batch(group, 1, |_, _| Stamp::LAST)).collect();
+        (self.stage == Stage::Over)
+            .then(|| (0..self.sequences.len()).map(|group| self.batch(group, 1, |_, _| Stamp::LAST)).collect())
+    }
+
+    pub(crate) fn take_due(&mut self, now_ns: u64) -> Vec<(usize, Vec<Bytes>)> {
+        let groups = self.sequences.len();
+        if let Some(last_entries) = self.advance(now_ns) {
+            return last_entries;
         }
         if let Some(rate) = self.flags.rate {
             let due = (u128::from(now_ns - self.start_ns) * u128::from(rate) / NS_PER_SECOND) as u64 + 1;
@@ -171,6 +177,12 @@ impl Load {
 
     /// The group's next entries, which share one allocation.
     fn batch(&mut self, group: usize, entries: u64, due_ns: impl Fn(&Self, u64) -> u64) -> (usize, Vec<Bytes>) {
+        let mut bytes = self.entries(group, entries, due_ns);
+        (group, (0..entries).map(|_| bytes.split_to(self.flags.payload as usize)).collect())
+    }
+
+    /// The group's next entries, concatenated.
+    pub(crate) fn entries(&mut self, group: usize, entries: u64, due_ns: impl Fn(&Self, u64) -> u64) -> Bytes {
         let (first, payload) = (self.sequences[group], self.flags.payload as usize);
         self.sequences[group] += entries;
         let mut bytes = Vec::with_capacity(entries as usize * payload);
@@ -180,8 +192,7 @@ impl Load {
             bytes.extend_from_slice(&self.content[start..self.next]);
             Stamp { group, sequence, due_ns: due_ns(self, sequence) }.write(&mut bytes[offset..]);
         }
-        let mut bytes = Bytes::from(bytes);
-        (group, (0..entries).map(|_| bytes.split_to(payload)).collect())
+        bytes.into()
     }
 
     pub(crate) fn idle_ns(&self, now_ns: u64) -> Option<u64> {
@@ -195,9 +206,13 @@ impl Load {
         })
     }
 
-    pub(crate) fn complete(&mut self, stamp: Stamp, now_ns: u64) {
+    pub(crate) fn record(&mut self, stamp: Stamp, now_ns: u64) {
         self.completed += 1;
         self.latencies.saturating_record(now_ns.saturating_sub(stamp.due_ns));
+    }
+
+    pub(crate) fn complete(&mut self, stamp: Stamp, now_ns: u64) {
+        self.record(stamp, now_ns);
         if self.flags.rate.is_none() {
             self.add_room(stamp.group, 1);
         }

@@ -1,5 +1,6 @@
 //! The state machine, which verifies the entries on every replica, and completes the load's entries on the leader.
 
+use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::Flags;
 use crate::load::{Load, Stamp};
 use crate::replica::Event;
+use crate::tasks::Tasks;
 
 /// A summary of the applied entries, which must end up the same on all replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -27,12 +29,21 @@ pub struct Machine {
     finished_groups: usize,
     applied: Applied,
     load: Option<Load>,
+    tasks: Option<Tasks>,
 }
 
 impl Machine {
     pub(crate) fn new(flags: Flags) -> Self {
         let expected = vec![0; flags.groups as usize];
-        Self { flags, epoch: Instant::now(), expected, finished_groups: 0, applied: Applied::default(), load: None }
+        Self {
+            flags,
+            epoch: Instant::now(),
+            expected,
+            finished_groups: 0,
+            applied: Applied::default(),
+            load: None,
+            tasks: None,
+        }
     }
 
     fn now_ns(&self) -> u64 {
@@ -41,12 +52,21 @@ impl Machine {
 
     /// Starts the load. Call this on the leader once it leads all groups.
     pub fn start_load(&mut self) {
-        self.load = Some(Load::new(&self.flags, self.now_ns()));
+        if self.flags.tasks {
+            self.tasks = Some(Tasks::start(&self.flags, self.epoch));
+        } else {
+            self.load = Some(Load::new(&self.flags, self.now_ns()));
+        }
+    }
+
+    /// Readable when tasks have entries for `take_due`.
+    pub fn wakeup(&self) -> Option<BorrowedFd<'static>> {
+        self.tasks.as_ref().map(|_| Tasks::wakeup())
     }
 
     /// Whether the load has been started.
     pub fn is_loaded(&self) -> bool {
-        self.load.is_some()
+        self.load.is_some() || self.tasks.is_some()
     }
 
     /// Whether the last entry of every group is applied here. The replica must keep serving the others.
@@ -56,6 +76,9 @@ impl Machine {
 
     /// The entries that must be proposed now, as one batch for each group that has any.
     pub fn take_due(&mut self) -> Vec<(usize, Vec<Bytes>)> {
+        if let Some(tasks) = &mut self.tasks {
+            return tasks.take_due();
+        }
         let now_ns = self.now_ns();
         self.load.as_mut().map(|load| load.take_due(now_ns)).unwrap_or_default()
     }
@@ -88,6 +111,8 @@ impl Machine {
             self.applied.digest = self.applied.digest.wrapping_add(stamp.due_ns);
             if let Some(load) = &mut self.load {
                 load.complete(stamp, now_ns);
+            } else if let Some(tasks) = &mut self.tasks {
+                tasks.complete(group);
             }
         }
         Ok(())

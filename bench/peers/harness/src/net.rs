@@ -99,18 +99,18 @@ impl Links {
         Ok(())
     }
 
-    /// Sleeps until frames arrive, a full socket has room, `wakeup` is readable or `timeout` is over. Then passes the
+    /// Sleeps until frames arrive, a full socket has room, a wake-up is readable or `timeout` is over. Then passes the
     /// group and the body of each frame to `receive`.
-    pub fn poll(
+    pub fn poll<'a>(
         &mut self,
-        wakeup: Option<BorrowedFd>,
+        wakeups: impl IntoIterator<Item = BorrowedFd<'a>>,
         timeout: Option<Duration>,
         mut receive: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
         let interest =
             |link: &Link| if link.output.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
         let mut fds: Vec<_> = self.0.iter().map(|link| PollFd::new(&link.stream, interest(link))).collect();
-        fds.extend(wakeup.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
+        fds.extend(wakeups.into_iter().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         let timeout = timeout.map(Timespec::try_from).transpose()?;
         rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()))?;
         let readable: Vec<_> = fds.iter().map(|fd| !(fd.revents() - PollFlags::OUT).is_empty()).collect();

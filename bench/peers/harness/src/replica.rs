@@ -1,12 +1,15 @@
 //! A replica process: its connections, and its events for the parent process.
 
+use std::convert::Infallible;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::num::NonZeroU64;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::load::Measurement;
@@ -66,6 +69,21 @@ impl Replica {
     /// The state machine of all groups.
     pub fn machine(&self) -> Machine {
         Machine::new(self.flags.clone())
+    }
+
+    /// Replaces this process with a replica in another language, which has its own load and state machine, and prints
+    /// the same events. Its last arguments are the id, groups, payload, window, and milliseconds of warm-up and measurement.
+    pub fn become_program(self, program: &mut Command) -> Result<Infallible> {
+        let Flags {
+            groups, payload, window, warmup, seconds, rate: None, samples: None, rtt: None, tasks: false, ..
+        } = self.flags
+        else {
+            bail!("this harness has no --rate, --samples, --rtt or --tasks");
+        };
+        let numbers =
+            [self.id.into(), groups.into(), payload.into(), window.into(), warmup.as_millis(), seconds.as_millis()];
+        let error = program.args(numbers.map(|number| number.to_string())).current_dir(self.dir()).exec();
+        bail!("cannot start {}: {error}", program.get_program().display())
     }
 
     /// Waits for the other replicas, and returns their ids with a non-blocking connection to each. Call this once the

@@ -16,7 +16,7 @@ use omnipaxos::messages::Message;
 use omnipaxos::messages::sequence_paxos::{PaxosMessage, PaxosMsg};
 use omnipaxos::storage::NoSnapshot;
 use omnipaxos::util::LogEntry;
-use omnipaxos::{ClusterConfig, OmniPaxos, ServerConfig};
+use omnipaxos::{ClusterConfig, CompactionErr, OmniPaxos, ServerConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{Records, Store};
@@ -53,8 +53,11 @@ impl Group {
         let decided = |entry| if let LogEntry::Decided(Entry(bytes)) = entry { Some(bytes) } else { None };
         machine.apply(group, entries.into_iter().filter_map(decided))?;
         if machine.is_loaded() && previous / TRIM_ENTRIES < self.applied / TRIM_ENTRIES {
-            // Refused while a follower is further behind; a later trim catches up.
-            let _ = self.paxos.trim(Some(self.applied - TRIM_ENTRIES));
+            // The slower follower lacks the batch that was just decided. With batches above `TRIM_ENTRIES`, the first
+            // trim is therefore always refused, and the log would grow without end.
+            if let Err(CompactionErr::NotAllDecided(everywhere)) = self.paxos.trim(Some(self.applied - TRIM_ENTRIES)) {
+                let _ = self.paxos.trim(Some(everywhere));
+            }
         }
         Ok(())
     }
@@ -98,7 +101,7 @@ fn run(replica: Replica, _: Settings) -> Result<Infallible> {
         }
         records.sync(&mut wal)?;
         links.flush()?;
-        links.poll(None, machine.idle_time(), |group, body| {
+        links.poll(machine.wakeup(), machine.idle_time(), |group, body| {
             groups[group].paxos.handle_incoming(net::decode(body)?);
             touched.push(group);
             // After each message, since the next one may trim the log.

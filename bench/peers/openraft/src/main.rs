@@ -95,10 +95,17 @@ async fn generate(groups: &[Raft], shared: &Shared) -> Result<()> {
     // SAFETY: an `OwnedFd` keeps its one descriptor open until it is dropped.
     let timer = unsafe { AsyncFd::register(timer) }.map_err(std::io::Error::from)?;
     shared.machine().start_load();
+    let tasks = shared.machine().wakeup();
+    // SAFETY: the descriptor stays open until the process ends.
+    let tasks = tasks.map(|wakeup| unsafe { AsyncFd::register(wakeup) }).transpose().map_err(std::io::Error::from)?;
     loop {
         let due = shared.machine().take_due();
         for (group, entries) in due {
             drop(groups[group].client_write_many(entries.into_iter().map(Data)).await?);
+        }
+        if let Some(tasks) = &tasks {
+            tasks.readable().await?.clear_ready();
+            continue;
         }
         let Some(idle) = shared.machine().idle_time() else { return Ok(()) };
         // A time of zero would disarm the timer.

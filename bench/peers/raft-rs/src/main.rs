@@ -158,11 +158,15 @@ fn run(replica: Replica, settings: Settings) -> Result<Infallible> {
         let until_tick =
             if node.touched.is_empty() { tick.saturating_sub(last_tick.elapsed()) } else { Duration::ZERO };
         let timeout = node.machine.idle_time().map_or(until_tick, |idle| idle.min(until_tick));
-        node.links.poll(disk.wakeup(), Some(timeout), |group, body| {
-            node.touched.push(group);
-            // The entries share the one copy.
-            Ok(node.groups[group].step(Message::parse_from_carllerche_bytes(&Bytes::copy_from_slice(body))?)?)
-        })?;
+        node.links.poll(
+            [disk.wakeup(), node.machine.wakeup()].into_iter().flatten(),
+            Some(timeout),
+            |group, body| {
+                node.touched.push(group);
+                // The entries share the one copy.
+                Ok(node.groups[group].step(Message::parse_from_carllerche_bytes(&Bytes::copy_from_slice(body))?)?)
+            },
+        )?;
         for write in disk.take_durable()? {
             node.persisted(&write);
         }

@@ -109,9 +109,12 @@ impl Args {
 
 /// Builds `synod-bench` and the bare loop, and returns the path of the first.
 fn build_synod(root: &Path) -> Result<PathBuf> {
-    let arguments = "build --release --locked --target-dir target -p synod-bench --bin synod-bench --example floor";
-    let status = Command::new("cargo").args(arguments.split(' ')).current_dir(root).status();
-    ensure!(status.context("cannot start cargo")?.success(), "cannot build synod-bench");
+    // Separately, or the example's dependencies would compile the simulator's counters into the benchmark.
+    for target in ["--example=floor", "--bin=synod-bench"] {
+        let arguments = "build --release --locked --target-dir target -p synod-bench".split(' ').chain([target]);
+        let status = Command::new("cargo").args(arguments).current_dir(root).status();
+        ensure!(status.context("cannot start cargo")?.success(), "cannot build synod-bench");
+    }
     Ok(root.join("target/release/synod-bench"))
 }
 

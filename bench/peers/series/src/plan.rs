@@ -1,6 +1,6 @@
 //! Everything that is measured. To add a figure, add a row or a column here; equal runs are measured only once.
 
-use crate::run::Program::{Floor, OmniPaxos, Openraft, RaftRs, Synod};
+use crate::run::Program::{Aeron, Dragonboat, Floor, OmniPaxos, Openraft, RaftRs, Synod};
 use crate::run::{Load, Program, Run};
 use crate::table::Show::{Cpu, LatencyAndCpu, RateAndLatency, Throughput, WrittenPerNode};
 use crate::table::{Cell, Show, Table, thousands};
@@ -32,11 +32,21 @@ fn best(program: Program, load: Load) -> Run {
     Run { load, program, flags: flags.to_owned() }
 }
 
-/// A system's figures. openraft is left out of loads with very many groups: see README.md.
+/// A system's figures. Some are left out of loads with many groups: see README.md.
 fn system(program: Program, load: Load, show: Show) -> (&'static str, Cell) {
     let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = load;
-    let measured = program != Openraft || groups <= 64;
+    let groups_max = match program {
+        Aeron => 1,
+        Openraft => 64,
+        _ => u32::MAX,
+    };
+    let measured = program.is_built() && groups <= groups_max;
     (program.name(), if measured { Cell::Figure(best(program, load), show) } else { Cell::Empty })
+}
+
+fn best_with(program: Program, load: Load, flags: &str) -> Run {
+    let run = best(program, load);
+    Run { flags: format!("{} {flags}", run.flags).trim().to_owned(), ..run }
 }
 
 fn synod(load: Load, flags: &str) -> Run {
@@ -89,24 +99,30 @@ pub fn tables() -> Vec<Table> {
         }),
         Table::new("tasks", [closed(1, 128, 1024), closed(64, 128, 64)], |load| {
             let rate = |flags| Cell::Figure(synod(load, flags), Throughput);
+            let peer =
+                |program: Program| (program.name(), Cell::Figure(best_with(program, load, "--tasks"), Throughput));
             vec![
                 (shape, label(load)),
+                ("producer", rate("")),
                 ("`propose`", rate("--client tasks")),
                 ("with apply threads", rate("--client tasks --machine threads")),
+                ("`submit`", rate("--client submit-at-leader")),
                 ("`submit` at a follower", rate("--client submit")),
-                ("bare channel", rate("--client bare")),
-                ("producer", rate("")),
+                peer(RaftRs),
+                peer(OmniPaxos),
+                peer(Openraft),
             ]
+        }),
+        Table::new("languages", [LONE, closed(1, 128, 1024), closed(64, 128, 64)], |load| {
+            let systems = [Synod, Dragonboat, Aeron].map(|program| system(program, load, RateAndLatency));
+            [(shape, label(load))].into_iter().chain(systems).collect()
         }),
         Table::new("steady", [SLOW, open(1, 60_000), SPREAD], |load| {
             let systems = SYSTEMS.map(|program| system(program, load, LatencyAndCpu));
             [("entries of 128 bytes", label(load))].into_iter().chain(systems).collect()
         }),
         Table::new("links", links, |(ms, load)| {
-            let run = |program| {
-                let run = best(program, load);
-                Run { flags: format!("{} --rtt {ms}", run.flags).trim().to_owned(), ..run }
-            };
+            let run = |program| best_with(program, load, &format!("--rtt {ms}"));
             let systems = SYSTEMS.map(|program| (program.name(), Cell::Figure(run(program), RateAndLatency)));
             [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))].into_iter().chain(systems).collect()
         }),

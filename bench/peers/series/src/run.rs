@@ -18,10 +18,13 @@ pub enum Program {
     RaftRs,
     OmniPaxos,
     Openraft,
+    Dragonboat,
+    Aeron,
 }
 
 impl Program {
-    pub const ALL: [Self; 5] = [Self::Synod, Self::Floor, Self::RaftRs, Self::OmniPaxos, Self::Openraft];
+    pub const ALL: [Self; 7] =
+        [Self::Synod, Self::Floor, Self::RaftRs, Self::OmniPaxos, Self::Openraft, Self::Dragonboat, Self::Aeron];
 
     pub fn file_name(self) -> &'static str {
         match self {
@@ -30,7 +33,19 @@ impl Program {
             Self::RaftRs => "peer-raft-rs",
             Self::OmniPaxos => "peer-omnipaxos",
             Self::Openraft => "peer-openraft",
+            Self::Dragonboat => "peer-dragonboat",
+            Self::Aeron => "peer-aeron",
         }
+    }
+
+    /// Whether the script could build the program: some need Go or Java.
+    pub fn is_built(self) -> bool {
+        let replica = match self {
+            Self::Dragonboat => "dragonboat-replica",
+            Self::Aeron => "aeron-replica/Replica.class",
+            _ => return true,
+        };
+        std::env::current_exe().is_ok_and(|series| series.with_file_name(replica).exists())
     }
 
     pub fn name(self) -> &'static str {
@@ -40,6 +55,8 @@ impl Program {
             Self::RaftRs => "raft-rs",
             Self::OmniPaxos => "OmniPaxos",
             Self::Openraft => "openraft",
+            Self::Dragonboat => "dragonboat",
+            Self::Aeron => "Aeron Cluster",
         }
     }
 }
@@ -171,10 +188,12 @@ impl Runner {
     fn execute(&self, run: &Run, data: &Path) -> Result<Figures> {
         let mut command = Command::new(self.path(run.program));
         command.args(run.arguments().split_whitespace()).arg("--dir").arg(data);
+        // Windows take some dozen round trips to open.
+        let warmup = if run.flags.contains("--rtt") { self.warmup.max(2.0) } else { self.warmup };
         match run.program {
             // It takes whole seconds, and has nothing to warm up.
             Program::Floor => command.arg(format!("--seconds={}", self.seconds.ceil())),
-            _ => command.arg(format!("--seconds={}", self.seconds)).arg(format!("--warmup={}", self.warmup)),
+            _ => command.arg(format!("--seconds={}", self.seconds)).arg(format!("--warmup={warmup}")),
         };
         let output = command.stdin(Stdio::null()).output().context("cannot start the program")?;
         let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

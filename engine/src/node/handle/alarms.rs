@@ -42,13 +42,13 @@ fn lock(stripe: usize) -> MutexGuard<'static, Alarms> {
 }
 
 /// A wake-up soon after a deadline. Dropping the alarm cancels it.
-pub(super) struct Alarm {
+pub(in crate::node) struct Alarm {
     stripe: usize,
     key: u64,
 }
 
 impl Alarm {
-    pub(super) fn set(deadline_ns: u64, waker: Waker) -> Self {
+    pub(in crate::node) fn set(deadline_ns: u64, waker: Waker) -> Self {
         let stripe = STRIPE.with(|stripe| *stripe);
         let mut alarms = lock(stripe);
         alarms.last_key += 1;

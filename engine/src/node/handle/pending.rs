@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 use super::alarms::Alarm;
 use super::nanoseconds;
 use crate::api::oneshot::{Completer, Receiver, oneshot};
+use crate::api::responses::Response;
 use crate::clock::now_ns;
 use crate::node::mailbox::ShardId;
 
 /// How long after a timeout the shard may still report the precise outcome.
-pub(super) const GRACE: Duration = Duration::from_millis(500);
+pub(in crate::node) const GRACE: Duration = Duration::from_millis(500);
 
 /// When the caller of a request with this timeout stops waiting.
 pub(super) fn expiry_ns(timeout: Duration) -> u64 {
@@ -29,9 +30,14 @@ struct Expiry<T> {
     alarm: Option<Alarm>,
 }
 
+enum Source<T> {
+    Own(Receiver<T>),
+    Shared(Response<T>),
+}
+
 /// The pending response to a request. Await it, or block on it with [`Pending::wait`].
 pub struct Pending<T> {
-    answer: Receiver<T>,
+    source: Source<T>,
     /// The shard that responds, if any.
     shard: Option<ShardId>,
     expiry: Option<Expiry<T>>,
@@ -40,7 +46,7 @@ pub struct Pending<T> {
 /// If the completer is dropped without a response, the future resolves to the fallback value `lost`.
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
     let (completer, answer) = oneshot(lost);
-    (completer, Pending { answer, shard: None, expiry: None })
+    (completer, Pending { source: Source::Own(answer), shard: None, expiry: None })
 }
 
 fn unparks_this_thread() -> Waker {
@@ -50,7 +56,13 @@ fn unparks_this_thread() -> Waker {
             self.0.unpark();
         }
     }
-    Waker::from(Arc::new(Unpark(std::thread::current())))
+    fn create() -> Waker {
+        Waker::from(Arc::new(Unpark(std::thread::current())))
+    }
+    thread_local! {
+        static WAKER: Waker = create();
+    }
+    WAKER.try_with(Waker::clone).unwrap_or_else(|_| create())
 }
 
 impl<T> Future for Pending<T> {
@@ -67,6 +79,10 @@ impl<T> Future for Pending<T> {
 }
 
 impl<T> Pending<T> {
+    pub(super) fn shared(response: Response<T>) -> Self {
+        Self { source: Source::Shared(response), shard: None, expiry: None }
+    }
+
     pub(super) fn served_by(self, shard: ShardId) -> Self {
         Self { shard: Some(shard), ..self }
     }
@@ -76,8 +92,12 @@ impl<T> Pending<T> {
         Self { expiry: Some(Expiry { at_ns: expiry_ns(timeout), response, alarm: None }), ..self }
     }
 
-    fn check(&self, waker: &Waker) -> Poll<T> {
-        match (self.answer.poll(waker), &self.expiry) {
+    fn check(&mut self, waker: &Waker) -> Poll<T> {
+        let polled = match &mut self.source {
+            Source::Own(receiver) => receiver.poll(waker),
+            Source::Shared(response) => response.poll(waker),
+        };
+        match (polled, &self.expiry) {
             (Poll::Pending, Some(expiry)) if expiry.at_ns <= now_ns() => Poll::Ready((expiry.response)()),
             (polled, _) => polled,
         }
@@ -92,7 +112,7 @@ impl<T> Pending<T> {
     /// # Panics
     /// On the thread of the shard that must respond, where it would deadlock. So do all blocking calls of a
     /// [`Handle`](super::Handle).
-    pub fn wait(self) -> T {
+    pub fn wait(mut self) -> T {
         let waker = unparks_this_thread();
         loop {
             match self.check(&waker) {
@@ -109,7 +129,7 @@ impl<T> Pending<T> {
     ///
     /// # Errors
     /// On timeout, returns the future, so that you can wait again.
-    pub fn wait_timeout(self, timeout: Duration) -> Result<T, Self> {
+    pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, Self> {
         let waker = unparks_this_thread();
         let begin = Instant::now();
         loop {

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Handle, Pending, answered, callback, pending, refused, session};
+use super::{Handle, Pending, answered, callback, refused, session};
 use crate::api::batch::Entries;
+use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
-use crate::node::mailbox::InlineProposal;
 use crate::shard::group::{PREFIX_SHIFT, ProposalReply};
 use crate::shard::request::ShardRequest;
 
@@ -17,16 +17,13 @@ static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
 impl Handle {
     /// Proposes one entry of at most 64 MiB. `Ok` means that the entry is committed, and applied on this node.
     pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {
-        if !InlineProposal::fits(entry) {
-            return match Entries::one(entry) {
-                Ok(entries) => self.propose_batch(group, entries),
-                Err(_) => refused(Rejection::TooLarge),
-            };
+        if entry.len() <= MAIL_BYTES_UNCOUNTED {
+            return self.call_batched(group, entry, now_ns());
         }
-        let (completer, pending) = pending(Err(ProposeError::Unknown));
-        let sender = &self.senders[self.placement.shard(group)];
-        let posted = sender.propose(InlineProposal::new(group, entry, now_ns(), completer));
-        posted.map_or_else(refused, |()| pending.served_by(sender.shard()))
+        match Entries::one(entry) {
+            Ok(entries) => self.propose_batch(group, entries),
+            Err(_) => refused(Rejection::TooLarge),
+        }
     }
 
     /// Proposes entries that take effect atomically, in order, at consecutive indexes.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Handle, Pending, answered, nanoseconds};
 use crate::api::batch::Entries;
-use crate::api::limits::ENTRY_BYTES_MAX;
+use crate::api::limits::{ENTRY_BYTES_MAX, MAIL_BYTES_UNCOUNTED};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
@@ -25,6 +25,9 @@ impl Handle {
     /// Dropping the future does not cancel the write. To order entries, put them in one [batch](Handle::submit_batch),
     /// or await each outcome before submitting the next.
     pub fn submit(&self, group: GroupId, entry: &[u8], timeout: Duration) -> Pending<Result<Executed, SubmitError>> {
+        if entry.len() <= MAIL_BYTES_UNCOUNTED {
+            return self.call_batched(group, entry, now_ns().saturating_add(nanoseconds(timeout)));
+        }
         self.submit_with(group, None, Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
     }
 

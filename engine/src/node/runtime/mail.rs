@@ -14,10 +14,7 @@ const MAIL_PER_TURN: usize = 4096;
 
 impl Driver {
     pub(super) fn drain_mailbox(self: &Rc<Self>, mailbox: &Mailbox) {
-        for _ in 0..MAIL_PER_TURN {
-            let Some(mail) = mailbox.take() else { break };
-            self.on_mail(mail);
-        }
+        mailbox.drain(MAIL_PER_TURN, |mail| self.on_mail(mail));
     }
 
     fn on_mail(self: &Rc<Self>, mail: Mail) {

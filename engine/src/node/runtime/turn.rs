@@ -6,6 +6,7 @@ use synod_wal::ops::DiskOp;
 
 use super::Driver;
 use super::disk::on_disk;
+use crate::api::responses::relays;
 use crate::clock::now_ns;
 use crate::data_dir::pins::CursorUpdate;
 use crate::node::dialers::DialerEvent;
@@ -56,7 +57,7 @@ impl Driver {
         let mut shard = self.shard.borrow_mut();
         shard.set_now(now_ns());
         // The full event loop turn will report any failure.
-        shard.complete().is_ok() && shard.has_completed()
+        relays::collect(|| shard.complete()).is_ok() && shard.has_completed()
     }
 
     /// Returns whether the turn ended at [`WRITES_PER_TURN_MAX`], with work left.
@@ -68,7 +69,7 @@ impl Driver {
         let mut writes = 0;
         while writes < WRITES_PER_TURN_MAX {
             shard.set_now(now_ns());
-            if let Err(reason) = shard.complete() {
+            if let Err(reason) = relays::collect(|| shard.complete()) {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }

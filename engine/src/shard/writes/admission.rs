@@ -9,7 +9,7 @@ use synod_core::planted::{Bug, is};
 use super::Writes;
 use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
-use crate::api::outcome::{Overload, ProposeError, Rejection};
+use crate::api::outcome::{GroupId, Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupKind, OpenBatch};
@@ -85,6 +85,13 @@ impl Writes {
         } else {
             self.overload(group, bytes, cx, peers, storage).map_or(Ok(()), |what| Err(self.overloaded(what)))
         }
+    }
+
+    /// Whether independent calls must be proposed one by one: `before_propose` may reject only some of them, or they
+    /// exceed a batch.
+    pub(crate) fn separates(&self, group: GroupId, calls: usize, groups: &Groups) -> bool {
+        let rewrites = || groups.find(group).is_some_and(|idx| groups[idx].proposals.rewrites_proposals);
+        calls > 1 && (calls > self.admission.batch_entries_max || rewrites() && !is(Bug::ProposalsFailTogether))
     }
 
     /// Like [`Self::admit`], for a [command that may free space](frees_space). A full disk admits only catalog

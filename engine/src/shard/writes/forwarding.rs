@@ -56,7 +56,7 @@ type SubmitterKey = (GroupId, u64);
 /// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
 pub(crate) struct Forwarding {
-    submitters: BTreeMap<SubmitterKey, Submitter>,
+    submitters: BTreeMap<SubmitterKey, Box<Submitter>>,
     /// The submitters (per-group forwarding queues) that have entries, and those to run in this event loop turn.
     active: BTreeSet<SubmitterKey>,
     due: BTreeSet<SubmitterKey>,
@@ -97,7 +97,7 @@ impl Forwarding {
 
     /// Schedules all active submitters, to check for timeouts and leader changes.
     pub(crate) fn tick(&mut self) {
-        debug_assert_eq!(self.bytes, self.submitters.values().map(Submitter::bytes).sum::<usize>());
+        debug_assert_eq!(self.bytes, self.submitters.values().map(|submitter| submitter.bytes()).sum::<usize>());
         self.due.extend(&self.active);
     }
 
@@ -174,7 +174,7 @@ impl Forwarding {
         submitter.on_migrated();
         self.bytes += submitter.bytes();
         assert!(!self.submitters.contains_key(&(group, self.number)));
-        self.submitters.insert((group, self.number), submitter);
+        self.submitters.insert((group, self.number), Box::new(submitter));
         self.active.insert((group, self.number));
     }
 
@@ -202,10 +202,10 @@ impl Writes {
             submission.deadline_ns = submission.deadline_ns.min(last_ns);
         }
         let Forwarding { submitters, active, due, bytes, .. } = &mut self.forwarding;
-        let submitter = submitters.entry((group, 0)).or_insert_with(|| Submitter::new(uid));
+        let submitter = submitters.entry((group, 0)).or_insert_with(|| Box::new(Submitter::new(uid)));
         if submitter.uid != uid && !is(Bug::SubmissionsFollowTheId) {
             *bytes -= submitter.bytes();
-            std::mem::replace(submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
+            std::mem::replace(&mut **submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
         }
         if submitter.is_idle() {
             active.insert((group, 0));

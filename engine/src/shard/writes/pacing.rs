@@ -60,8 +60,8 @@ impl Pacing {
 
 /// Events.
 impl Pacing {
-    pub(crate) fn on_proposal(&mut self) {
-        self.refill.on_proposal();
+    pub(crate) fn on_proposals(&mut self, calls: u32) {
+        self.refill.on_proposals(calls);
     }
 
     /// In this turn `callers` got responses, the last with a latency of `took_ns`.

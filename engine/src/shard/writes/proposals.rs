@@ -161,7 +161,7 @@ impl Group {
         let mut index = first;
         for run in &batch.runs {
             if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
-                (0..u64::from(run.count)).for_each(|next| self.delivery.responses().expect(index + next));
+                self.delivery.responses().expect(index, run.count);
             }
             index += u64::from(run.count);
         }

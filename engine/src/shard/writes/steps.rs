@@ -6,7 +6,7 @@ use std::rc::Rc;
 use synod_core::planted::{Bug, is};
 
 use super::admission::frees_space;
-use super::callers::PendingWakers;
+
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
 
@@ -35,9 +35,7 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            let (mut completions, mut wakers) = (completions.into_iter(), PendingWakers::default());
-            while let Some((run, idx, outcome)) = completions.next() {
-                PendingWakers::prefetch(completions.as_slice());
+            for (run, idx, outcome) in completions {
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
@@ -52,13 +50,14 @@ impl Shard {
                 }
                 let is_caller = matches!(
                     run.reply,
-                    ProposalReply::Awaited(_)
+                    ProposalReply::Each(_)
+                        | ProposalReply::Awaited(_)
                         | ProposalReply::Callback(_)
                         | ProposalReply::Executed(_)
                         | ProposalReply::Client(..)
                 );
                 if is_caller && outcome.is_ok() {
-                    (callers, took_ns) = (callers + 1, latency_ns);
+                    (callers, took_ns) = (callers + run.reply.calls(), latency_ns);
                 }
                 match run.reply {
                     ProposalReply::Local(producer) | ProposalReply::FailedLocal(producer, _) => {
@@ -67,7 +66,8 @@ impl Shard {
                     ProposalReply::Client(connection, request) => {
                         self.clients.reply_append(connection, request, outcome, &mut self.cx)
                     }
-                    ProposalReply::Awaited(caller) => wakers.complete(caller, outcome),
+                    ProposalReply::Each(callers) => callers.respond(|position| outcome.map(|all| all.entry(position))),
+                    ProposalReply::Awaited(caller) => caller.complete(outcome),
                     ProposalReply::Callback(reply) => reply(outcome),
                     ProposalReply::Executed(reply) => reply(outcome.map(|committed| {
                         let answer = self.groups[idx].delivery.responses().take(committed.first_index);

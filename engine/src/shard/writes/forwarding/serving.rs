@@ -155,8 +155,7 @@ impl Writes {
         let origin =
             self.forwarding.find_watcher((group.ids.id, group.ids.uid), session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
-        (0..u64::from(committed.count))
-            .for_each(|next| group.delivery.responses().expect(committed.first_index + next));
+        group.delivery.responses().expect(committed.first_index, committed.count);
         let reply = ProposalReply::Watched(Box::new(WatchedBatch { origin, session, sequence }));
         Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
     }

@@ -37,7 +37,7 @@ impl Shard {
             if home != self.cx.shard && self.groups.find(group).is_none() {
                 self.writes.forwarding.active.remove(&key);
                 if !submitter.is_idle() {
-                    forward_calls(group, home, MigrationBody::Submitter(Box::new(submitter)), &mut self.cx);
+                    forward_calls(group, home, MigrationBody::Submitter(submitter), &mut self.cx);
                 }
                 continue;
             }

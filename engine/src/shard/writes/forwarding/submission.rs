@@ -3,6 +3,7 @@
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
+use crate::api::responses::Responder;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::request::Callback;
 use crate::state::requests::RequestKey;
@@ -12,6 +13,8 @@ const OVERHEAD_BYTES: usize = 192;
 
 /// The callback for a submission's outcome.
 pub(crate) enum SubmitReply {
+    /// One caller for each entry.
+    Each(Responder<Result<Executed, SubmitError>>),
     One(Callback<Result<Executed, SubmitError>>),
     Batch(Callback<Result<ExecutedBatch, SubmitError>>),
 }
@@ -19,6 +22,10 @@ pub(crate) enum SubmitReply {
 impl SubmitReply {
     pub(crate) fn fail(self, error: SubmitError) {
         match self {
+            Self::Each(callers) => callers.respond(|position| match error {
+                SubmitError::AnswerLost(all) => Err(SubmitError::AnswerLost(all.map(|all| all.entry(position)))),
+                error => Err(error),
+            }),
             Self::One(reply) => reply(Err(error)),
             Self::Batch(reply) => reply(Err(error)),
         }
@@ -26,16 +33,20 @@ impl SubmitReply {
 
     pub(super) fn succeed(self, committed: Committed, mut responses: impl Iterator<Item = Option<Vec<u8>>>) {
         match self {
+            Self::Each(callers) => callers.respond(|position| {
+                Ok(Executed { committed: committed.entry(position), answer: responses.next().flatten() })
+            }),
             Self::One(reply) => reply(Ok(Executed { committed, answer: responses.next().flatten() })),
             Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: responses.collect() })),
         }
     }
 }
 
-/// The entries of one submit call, which commit atomically.
+/// The entries of one submit call, which commit atomically; or of several calls with one entry each.
 pub(crate) struct Submission {
     pub(super) entries: Entries,
     pub(super) id: Option<RequestKey>,
+    calls: u32,
     binding: Binding,
     pub(super) deadline_ns: u64,
     /// `None` once the caller has its outcome, such as a timeout.
@@ -46,7 +57,16 @@ pub(crate) struct Submission {
 
 impl Submission {
     pub(crate) fn new(entries: Entries, deadline_ns: u64, reply: SubmitReply) -> Self {
-        Self { entries, id: None, binding: Binding::default(), deadline_ns, reply: Some(reply), is_unmergeable: false }
+        let calls = if let SubmitReply::Each(callers) = &reply { callers.calls() } else { 1 };
+        Self {
+            entries,
+            id: None,
+            calls,
+            binding: Binding::default(),
+            deadline_ns,
+            reply: Some(reply),
+            is_unmergeable: false,
+        }
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
@@ -65,9 +85,24 @@ impl Submission {
         self.deadline_ns
     }
 
+    pub(crate) fn calls(&self) -> u32 {
+        self.calls
+    }
+
+    /// One submission for each call, with the same [`bytes`](Self::bytes) in total.
+    pub(super) fn separate(mut self) -> Vec<Self> {
+        let Some(SubmitReply::Each(callers)) = self.reply.take_if(|reply| matches!(reply, SubmitReply::Each(_))) else {
+            return vec![self];
+        };
+        let single = |(position, caller)| {
+            Self::new(self.entries.slice(position..position + 1), self.deadline_ns, SubmitReply::Each(caller))
+        };
+        callers.split().enumerate().map(single).collect()
+    }
+
     /// Approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
-        self.entries.body_bytes() + OVERHEAD_BYTES
+        self.entries.body_bytes() - 4 + self.calls as usize * (4 + OVERHEAD_BYTES)
     }
 
     pub(crate) fn fail(&mut self, error: SubmitError) {

@@ -327,6 +327,9 @@ impl Submitter {
         debug_assert!(self.in_flight.iter().position(|batch| batch.state == BatchState::Open) == Some(i));
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.in_flight[i].submissions;
+        if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) && !is(Bug::SubmissionsFailTogether) {
+            *submissions = submissions.drain(..).flat_map(Submission::separate).collect();
+        }
         match (obstacle, &mut submissions[..]) {
             (Obstacle::Refused(positions), all) => {
                 let mut end = 0;
@@ -401,7 +404,7 @@ impl Submitter {
     }
 
     /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
-    /// in this session, completes it and returns its number of submissions and its creation time.
+    /// in this session, completes it and returns its number of calls and its creation time.
     pub(super) fn on_responses(
         &mut self,
         (session, sequence): (u64, u64),
@@ -427,7 +430,7 @@ impl Submitter {
             }
         }
         debug_assert!(batch.submissions.iter().all(|submission| submission.reply.is_none()));
-        Some((batch.submissions.len() as u32, batch.created_ns))
+        Some((batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns))
     }
 
     fn remove(&mut self, i: usize) -> SequencedBatch {

@@ -34,11 +34,11 @@ impl Refill {
         }
     }
 
-    pub(super) fn on_proposal(&mut self) {
-        if self.missing == 1 {
+    pub(super) fn on_proposals(&mut self, calls: u32) {
+        if (1..=calls).contains(&self.missing) {
             self.backoff /= 2;
         }
-        self.missing = self.missing.saturating_sub(1);
+        self.missing = self.missing.saturating_sub(calls);
     }
 
     /// Ends a batching delay that has timed out. Called after the event loop turn's proposals.
@@ -71,7 +71,7 @@ mod tests {
             refill.on_responses(8, 400, *now_ns);
             let wait = refill.wait(*now_ns);
             assert!(wait.is_none_or(|wait| wait == (now_ns + 200, 8)));
-            (0..returning).for_each(|_| refill.on_proposal());
+            (0..returning).for_each(|_| refill.on_proposals(1));
             assert_eq!(refill.wait(now_ns + 199).is_some(), wait.is_some() && returning < 8);
             refill.expire(now_ns + 200);
             wait.is_some()

@@ -1,0 +1,203 @@
+//! Counts the work of a commit, which unlike its time hardly depends on the host.
+//!
+//! ```sh
+//! cargo run --release -p synod-bench --example counts             # all counts; needs strace and valgrind
+//! cargo run --release -p synod-bench --example counts -- --check  # only allocations, against their limits
+//! ```
+//!
+//! Three nodes run in this process, and the counts cover all of them and the caller. A round's calls are made on the
+//! leader's thread, so they are always batched alike. Under valgrind, the nodes use the portable driver.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::error::Error;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use mimalloc::MiMalloc;
+use synod::{Config, Handle, IoDriver, Member, Node, Options, Pending};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Printed before and after the measured rounds, for the trace of system calls.
+const MARK: &str = "measured rounds";
+
+/// Count allocations, system calls, instructions and simulated cache misses for each round, slot and entry.
+#[derive(Parser)]
+struct Args {
+    /// Count only allocations, and fail if they exceed their limits.
+    #[arg(long)]
+    check: bool,
+    #[arg(long, hide = true)]
+    case: Option<usize>,
+    #[arg(long, hide = true)]
+    valgrind: bool,
+}
+
+/// A load whose cost for each call is dominated by one unit of work.
+struct Case {
+    unit: &'static str,
+    groups: u64,
+    calls: u64,
+    rounds: u64,
+    submits: bool,
+    allocations_max: f64,
+}
+
+const CASES: [Case; 4] = [
+    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: 44.0 },
+    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: 4.9 },
+    Case { unit: "entry by `propose`", groups: 1, calls: 1024, rounds: 40, submits: false, allocations_max: 0.12 },
+    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: 0.16 },
+];
+
+static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: every call is passed to mimalloc unchanged.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+        // SAFETY: the caller upholds the same contract.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+        // SAFETY: the memory came from `alloc`, and so from mimalloc.
+        unsafe { MiMalloc.dealloc(memory, layout) }
+    }
+}
+
+fn start_nodes(case: &Case, dir: &Path, io: IoDriver) -> Result<Vec<Node>> {
+    let listeners = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+    let member = |(node, listener): (u64, TcpListener)| Ok(Member { node, address: listener.local_addr()? });
+    let (members, cluster) = ((1..).zip(listeners).map(member).collect::<Result<Vec<_>>>()?, synod::new_cluster_id());
+    let start = |node: u64| {
+        let mut config = Config::new(cluster, node, dir.join(node.to_string()), members.clone());
+        (config.groups, config.shards, config.io, config.preferred_leader) = (case.groups, 1, io, Some(1));
+        (config.segment_mib, config.scrub_mib_per_second) = (16, 0);
+        (config.leader_timeout_ms, config.queue_ms_max) = (10_000, 60_000);
+        Node::init(&config)?;
+        Ok(Node::start(config, Options::default())?)
+    };
+    (1..=3).map(start).collect()
+}
+
+fn round_of<T, E>(
+    case: &'static Case,
+    leader: &Handle,
+    call: fn(&Handle, u64) -> Pending<std::result::Result<T, E>>,
+) -> Result<()>
+where
+    T: Send + 'static,
+    E: Error + Send + 'static,
+{
+    let handle = leader.clone();
+    let calls = move || Vec::from_iter((0..case.calls).map(|number| call(&handle, 1 + number % case.groups)));
+    Ok(leader.on_shard(1, move |_| calls())?.into_iter().rev().try_for_each(|call| call.wait().map(drop))?)
+}
+
+/// Returns the round's allocations.
+fn round(case: &'static Case, leader: &Handle) -> Result<u64> {
+    let before = ALLOCATIONS.load(Ordering::Relaxed);
+    if case.submits {
+        round_of(case, leader, |handle, group| handle.submit(group, &[7; 128], TIMEOUT))?;
+    } else {
+        round_of(case, leader, |handle, group| handle.propose(group, &[7; 128]))?;
+    }
+    Ok(ALLOCATIONS.load(Ordering::Relaxed) - before)
+}
+
+/// Tells the tools that the measured rounds begin (`on`) or end (`off`).
+fn mark(state: &str, is_in_valgrind: bool) -> Result<()> {
+    println!("{MARK}");
+    let arguments = [&format!("--pid={}", std::process::id()), "--max-invoke-ms=0", "instrumentation", state];
+    if is_in_valgrind && !Command::new("vgdb").args(arguments).status()?.success() {
+        return Err("vgdb has failed".into());
+    }
+    Ok(())
+}
+
+/// Returns the allocations for each call in the lower quartile of the rounds, which leaves out ticks and heartbeats.
+fn run(case: &'static Case, io: IoDriver, mark: impl Fn(&str) -> Result<()>) -> Result<f64> {
+    let dir = tempfile::tempdir()?;
+    let nodes = start_nodes(case, dir.path(), io)?;
+    let (leader, begin) = (nodes[0].handle(), Instant::now());
+    while !leader.on_shard(1, |shard| shard.groups().all(|group| shard.epoch(group).is_some()))? {
+        if begin.elapsed() > TIMEOUT {
+            return Err("node 1 does not become the leader".into());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    (0..case.rounds).try_for_each(|_| round(case, &leader).map(drop))?;
+    mark("on")?;
+    let mut allocations = (0..case.rounds).map(|_| round(case, &leader)).collect::<Result<Vec<_>>>()?;
+    mark("off")?;
+    allocations.sort_unstable();
+    Ok(allocations[allocations.len() / 4] as f64 / case.calls as f64)
+}
+
+/// Runs a case under a tool, and returns the file that the tool writes.
+fn trace(tool: &str, flags: &str, case: &str, file: &str) -> Result<String> {
+    let (dir, mut command) = (tempfile::tempdir()?, Command::new(tool));
+    command.args(flags.split(' ')).arg(std::env::current_exe()?).args(case.split(' ')).current_dir(&dir);
+    let output = command.output().map_err(|error| format!("cannot start {tool}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{tool}: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(std::fs::read_to_string(dir.path().join(file))?)
+}
+
+/// The system calls, instructions and data cache misses of a case's measured rounds.
+fn traced_counts(number: usize) -> Result<[u64; 3]> {
+    let calls = trace("strace", "-f -o calls", &format!("--case {number}"), "calls")?;
+    let calls =
+        calls.split(MARK).nth(1).ok_or("the trace has no mark")?.lines().filter(|line| !line.contains("resumed>"));
+    let flags = "--tool=callgrind --fair-sched=yes --cache-sim=yes --LL=1048576,16,64 --callgrind-out-file=events \
+                 --instr-atstart=no --vgdb-poll=100";
+    let profile = trace("valgrind", flags, &format!("--case {number} --valgrind"), "events")?;
+    let words = |key| profile.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().split_whitespace();
+    let total = |event| -> Result<u64> {
+        Ok(words("events:")
+            .zip(words("totals:"))
+            .find(|(name, _)| *name == event)
+            .ok_or("callgrind's totals are missing")?
+            .1
+            .parse()?)
+    };
+    Ok([calls.count() as u64, total("Ir")?, total("DLmr")? + total("DLmw")?])
+}
+
+fn count(args: &Args) -> Result<()> {
+    if let Some(number) = args.case {
+        let io = if args.valgrind { IoDriver::Portable } else { IoDriver::Auto };
+        return run(CASES.get(number).ok_or("there is no such case")?, io, |state| mark(state, args.valgrind))
+            .map(drop);
+    }
+    for (number, case @ Case { unit, allocations_max, .. }) in CASES.iter().enumerate() {
+        let allocations = run(case, IoDriver::Auto, |_| Ok(()))?;
+        println!("per {unit}: {allocations:.2} allocations");
+        if !args.check {
+            let [calls, instructions, misses] =
+                traced_counts(number)?.map(|total| total as f64 / (case.calls * case.rounds) as f64);
+            println!("  {calls:.2} system calls, {instructions:.0} instructions, {misses:.1} misses of a 1 MiB cache");
+        } else if allocations > *allocations_max {
+            return Err(format!("the limit is {allocations_max} allocations per {unit}").into());
+        }
+    }
+    Ok(())
+}
+
+fn main() -> ExitCode {
+    count(&Args::parse())
+        .inspect_err(|error| eprintln!("error: {error}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}

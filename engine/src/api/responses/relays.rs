@@ -1,0 +1,135 @@
+//! Wakes many tasks of another thread with few transfers between cores.
+//!
+//! Waking a task from another thread costs several times more than from its own. So a shard wakes only the first task
+//! of a *chain*, which relays the wake-up to the others when it polls or drops its future. A chain has the order of the
+//! commits, so callers of one group stay together, and their next calls can be merged.
+//!
+//! Invariant: while its shard runs, no task depends on another for longer than [`RELAY_NS`].
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+/// The tasks of a shorter chain are woken directly, which keeps their latency independent of each other.
+const CHAIN_MIN: usize = 16;
+/// Half of the local queue of a tokio worker.
+const CHAIN_MAX: usize = 128;
+/// Tasks of further threads are woken directly.
+const THREADS_MAX: usize = 16;
+pub(super) const RELAY_NS: u64 = 2_000_000;
+
+/// The memory that a chain's first task shares with the shard.
+pub(super) trait Relay {
+    /// Has the caller with this number wake other tasks.
+    fn entrust(&self, number: usize, wakers: Vec<Waker>);
+    /// Wakes the tasks that no caller has woken.
+    fn finish(&self);
+}
+
+/// A call: its shared memory, and its number there.
+type Call = (Arc<dyn Relay>, usize);
+
+struct Chain {
+    thread: usize,
+    first: (Waker, Call),
+    others: Vec<Waker>,
+}
+
+#[derive(Default)]
+struct Chains {
+    is_collecting: bool,
+    open: Vec<Chain>,
+    /// The relays that have begun since the last [`Relays::step`].
+    begun: Vec<Weak<dyn Relay>>,
+}
+
+thread_local! {
+    static CHAINS: RefCell<Chains> = RefCell::default();
+    static THREAD: u8 = const { 0 };
+}
+
+/// Identifies the current thread among the running ones, at less cost than its `ThreadId`.
+#[inline]
+pub(super) fn this_thread() -> usize {
+    THREAD.with(|mark| std::ptr::from_ref(mark).addr())
+}
+
+impl Chain {
+    fn wake(self) {
+        let Self { first: (waker, (relay, number)), others, .. } = self;
+        if others.len() < CHAIN_MIN {
+            drop(relay);
+            return [waker].into_iter().chain(others).for_each(Waker::wake);
+        }
+        relay.entrust(number, others);
+        CHAINS.with_borrow_mut(|chains| chains.begun.push(Arc::downgrade(&relay)));
+        waker.wake();
+    }
+}
+
+impl Chains {
+    /// Takes the waker if it can join a chain, and returns the chain once that is full.
+    fn add(&mut self, waker: &mut Option<Waker>, thread: usize, call: impl FnOnce() -> Call) -> Option<Chain> {
+        let Some(position) = self.open.iter().position(|chain| chain.thread == thread) else {
+            let waker =
+                waker.take_if(|_| self.is_collecting && thread != this_thread() && self.open.len() < THREADS_MAX)?;
+            self.open.push(Chain { thread, first: (waker, call()), others: Vec::new() });
+            return None;
+        };
+        let others = &mut self.open[position].others;
+        others.reserve_exact(CHAIN_MAX - others.len());
+        others.push(waker.take()?);
+        (others.len() + 1 == CHAIN_MAX).then(|| self.open.swap_remove(position))
+    }
+}
+
+/// Wakes a task that waits on `thread`: at once, or before the current [`collect`] returns.
+pub(super) fn wake(waker: Waker, thread: usize, call: impl FnOnce() -> Call) {
+    let mut waker = Some(waker);
+    if let Ok(Some(full)) = CHAINS.try_with(|chains| chains.borrow_mut().add(&mut waker, thread, call)) {
+        full.wake();
+    }
+    waker.into_iter().for_each(Waker::wake);
+}
+
+/// Chains the wake-ups of the responses that `respond` gives. The thread must have [`Relays`].
+pub(crate) fn collect<R>(respond: impl FnOnce() -> R) -> R {
+    CHAINS.with_borrow_mut(|chains| chains.is_collecting = true);
+    let result = respond();
+    wake_open_chains();
+    result
+}
+
+fn wake_open_chains() {
+    CHAINS.with_borrow_mut(|chains| chains.is_collecting = false);
+    while let Some(chain) = CHAINS.with_borrow_mut(|chains| chains.open.pop()) {
+        chain.wake();
+    }
+}
+
+/// Finishes the relays of this thread whose first task does not poll in time.
+pub(crate) struct Relays(VecDeque<(u64, Weak<dyn Relay>)>);
+
+impl Relays {
+    pub(crate) fn on_this_thread() -> Self {
+        Self(VecDeque::new())
+    }
+
+    /// Returns when to call this again, at the latest.
+    pub(crate) fn step(&mut self, now_ns: u64) -> u64 {
+        let due_ns = now_ns.saturating_add(RELAY_NS);
+        CHAINS.with_borrow_mut(|chains| self.0.extend(chains.begun.drain(..).map(|relay| (due_ns, relay))));
+        let over = self.0.iter().take_while(|(due_ns, relay)| *due_ns <= now_ns || relay.strong_count() == 0).count();
+        self.0.drain(..over).filter_map(|(_, relay)| relay.upgrade()).for_each(|relay| relay.finish());
+        self.0.front().map_or(u64::MAX, |(due_ns, _)| *due_ns)
+    }
+}
+
+impl Drop for Relays {
+    /// Also covers a panic inside [`collect`].
+    fn drop(&mut self) {
+        wake_open_chains();
+        self.step(u64::MAX);
+    }
+}
