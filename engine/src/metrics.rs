@@ -1,4 +1,4 @@
-//! Commit latency breakdown: one histogram per phase, recorded once per slot and weighted by entry count.
+//! Commit latency breakdown: one histogram per phase, weighted by entry count.
 
 use hdrhistogram::Histogram;
 
@@ -101,7 +101,7 @@ pub struct Datagrams {
 }
 
 /// A slot's timestamps at its leader, in nanoseconds of the shard's clock; 0 means "not yet".
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct SlotTimes {
     pub(crate) opened: u64,
     pub(crate) closed: u64,
@@ -129,6 +129,28 @@ impl SlotTimes {
             phases.remote_wal.record_weighted(self.remote_wal, entries);
             phases.network.record_weighted(remote.saturating_sub(self.remote_wal), entries);
         }
+    }
+}
+
+/// Merges consecutive equal samples. The slots of a WAL frame have the same times, so they are recorded together.
+#[derive(Default)]
+pub(crate) struct Repeats<T>(Option<(T, u64)>);
+
+impl<T: PartialEq> Repeats<T> {
+    /// Adds a sample. Returns the previous sample with its total weight, if the two differ.
+    #[must_use]
+    pub(crate) fn add(&mut self, sample: T, weight: u64) -> Option<(T, u64)> {
+        match &mut self.0 {
+            Some((last, total)) if *last == sample => {
+                *total += weight;
+                None
+            }
+            last => last.replace((sample, weight)),
+        }
+    }
+
+    pub(crate) fn take(&mut self) -> Option<(T, u64)> {
+        self.0.take()
     }
 }
 

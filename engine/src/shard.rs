@@ -39,7 +39,7 @@ pub(crate) mod writes;
 use std::sync::Arc;
 
 use synod_core::planted::{Bug, is};
-use synod_core::{Action, Body, Message, Record, Replica, Vote};
+use synod_core::{Action, Body, MemberId, Message, Record, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
@@ -84,7 +84,7 @@ use requests::producers::Producers;
 use requests::sleepers::Sleepers;
 use storage::Storage;
 use storage::cache::MemoryLimits;
-use storage::frames::InFlightFrame;
+use storage::frames::{InFlightFrame, LastRecord};
 use storage::retention::Retention;
 use writes::Writes;
 use writes::admission::Admission;
@@ -204,6 +204,7 @@ impl Shard {
         // Apply the chosen slots, and collect their proposals' outcomes.
         self.resume_deferred();
         self.apply_chosen();
+        self.writes.record_slot_times(&mut self.cx);
         self.step_reassemblies();
         self.writes.release_deferred_outcomes(&mut self.groups, &self.applier);
         self.writes.abort_stale_large(&mut self.groups);
@@ -507,7 +508,9 @@ impl Shard {
                 Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Vote(vote, _)
                     if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
-                Incoming::Message(message) => self.on_message(idx, peer, message, (&header, range.len()), body),
+                Incoming::Message(message) => {
+                    self.on_message(idx, (peer, member), message, (&header, range.len()), body)
+                }
                 Incoming::Vote(vote, log_end) => {
                     self.peers.record_peer_log_end(peer, log_end);
                     self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
@@ -534,13 +537,12 @@ impl Shard {
     fn on_message(
         &mut self,
         idx: GroupIdx,
-        peer: usize,
+        (peer, member): (usize, MemberId),
         message: Message<Payload>,
         (header, bytes): (&RecordHeader, usize),
         received: &[u8],
     ) {
         let Self { cx, groups, peers, storage, catch_up, leadership, .. } = self;
-        let member = peers.member_id_of(&groups[idx], peer);
         if let Message::PreVote { .. } = message {
             peers.relay_commit_index(&groups[idx], peer, cx);
         }
@@ -622,20 +624,19 @@ impl Shard {
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
-            let idx_at = |step: usize| waiters.last_records.get(step).map(|(idx, _)| *idx);
-            for (step, (idx, seq)) in waiters.last_records.iter().copied().enumerate() {
+            let idx_at = |step: usize| waiters.last_records.get(step).map(|record| record.group);
+            let awaited_at = |step: usize| idx_at(step).filter(|_| waiters.last_records[step].is_awaited);
+            for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
                 self.groups.prefetch(PrefetchFor::Durable, step, idx_at);
-                let group = &mut self.groups[idx];
-                group.records.set_durable(seq);
-                group.proposals.record_durable_time(submitted_ns, self.cx.now_ns);
-                if group.replica.awaits_durable() {
+                self.groups.prefetch(PrefetchFor::Event, step, awaited_at);
+                self.groups[idx].records.set_durable(seq);
+                if is_awaited {
+                    self.groups[idx].proposals.record_durable_time(submitted_ns, self.cx.now_ns);
                     self.step_replica(idx, &[], |r, out| r.durable(seq, out));
                 }
                 self.catch_up.restore_state_machine(idx, &mut self.groups);
             }
-            for (peer, idx, vote) in &waiters.votes {
-                self.storage.send_vote(&self.groups[*idx], *peer, vote, wal_us, &mut self.peers);
-            }
+            self.storage.release_votes(waiters, wal_us, &self.groups, &mut self.peers);
         }
     }
 

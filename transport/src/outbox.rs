@@ -20,7 +20,9 @@ const CONTROL_MERGE_BYTES_MAX: usize = 64 << 10;
 /// A piece of a wire frame in the bulk (low-priority) send queue.
 #[derive(Clone, Debug)]
 pub enum Chunk<S> {
-    /// Bytes that only this frame needs, for example its header.
+    /// The frame's header.
+    Header([u8; FRAME_HEADER_BYTES]),
+    /// Bytes that only this frame needs.
     Owned(Vec<u8>),
     /// A range of a shared buffer: sent without a copy, then released.
     Shared {
@@ -36,6 +38,7 @@ pub enum Chunk<S> {
 impl<S: AsRef<[u8]>> Chunk<S> {
     fn as_slice(&self) -> &[u8] {
         match self {
+            Self::Header(bytes) => bytes,
             Self::Owned(bytes) => bytes,
             Self::Shared { bytes, start, end } => &bytes.as_ref()[*start as usize..*end as usize],
         }

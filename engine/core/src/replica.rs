@@ -142,8 +142,6 @@ pub struct Replica<P> {
 pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
-    /// For prefetching: the number of leading bytes that hold the replica's role.
-    pub const ROLE_BYTES: usize = size_of::<Role<P>>();
     /// For prefetching: the number of leading bytes of this struct that replicating a slot normally touches.
     pub const HOT_BYTES: usize = core::mem::offset_of!(Self, configured_at);
 

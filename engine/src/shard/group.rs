@@ -204,9 +204,17 @@ pub(crate) struct GroupIds {
 /// Fields are ordered by use, so that a loop over many groups [prefetches](super::groups::prefetch) only part of each.
 #[repr(C, align(64))]
 pub(crate) struct Group {
+    // Used when applying.
+    pub(crate) apply: ApplyState,
+    pub(crate) delivery: GroupDelivery,
+    /// Maps slots to indexes, for entries that took effect and are still in the WAL.
+    pub(crate) indexes: Indexes,
+    pub(crate) divergence: DivergenceCheck,
+    pub(crate) reads: GroupReads,
+
     // Used by proposals.
     /// The leadership transfer in progress.
-    pub(crate) transfer: Option<LeaderTransfer>,
+    pub(crate) transfer: Option<Box<LeaderTransfer>>,
     pub(crate) proposals: GroupProposals,
 
     // Used by every event.
@@ -221,16 +229,8 @@ pub(crate) struct Group {
     pub(crate) announcer: CommitAnnouncer,
     pub(crate) replica: Replica<Payload>,
 
-    // Used when applying.
-    pub(crate) apply: ApplyState,
-    pub(crate) delivery: GroupDelivery,
-    /// Maps slots to indexes, for entries that took effect and are still in the WAL.
-    pub(crate) indexes: Indexes,
-    pub(crate) divergence: DivergenceCheck,
-    pub(crate) reads: GroupReads,
+    // Rarely used, like the last fields of the replica.
     pub(crate) checkpoints: GroupCheckpoints,
-
-    // Rarely used.
     /// Entries that peers have trimmed and this replica lacks.
     pub(crate) missing: MissingEntries,
     /// The state of the replica's catch-up requests.
@@ -263,7 +263,7 @@ pub(crate) struct PendingWork {
 
 /// The first offset in [`Group`] that every event reads, for prefetching.
 pub(crate) const EVENT_START: usize = offset_of!(Group, proposals) + GroupProposals::EVENT_START;
-/// The offset of the only field after [`Group::replica`] that an event touches when it chooses a slot.
+/// The offset of the only earlier field that an event touches when it chooses a slot.
 pub(crate) const CHOSEN_FLAG: usize = offset_of!(Group, delivery) + GroupDelivery::CHOSEN_FLAG;
 
 impl Group {
@@ -384,26 +384,6 @@ impl Group {
     /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.
     pub(crate) fn restored_index(&self) -> u64 {
         self.durable_index().max(self.checkpoints.index())
-    }
-
-    /// The last slot whose entries the state machine no longer needs.
-    pub(crate) fn consumed(&self) -> Slot {
-        if !self.has_machine() {
-            return self.apply.slot;
-        }
-        let mut next = self.restored_index() + 1;
-        if self.delivery.machine_next() >= self.first_index() {
-            // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
-            next = next.min(self.delivery.machine_next());
-        }
-        let after = self.indexes.partition_point(|(_, first)| *first < next);
-        // The slot before the first one that the state machine still needs.
-        match self.indexes.get(after) {
-            Some((slot, first)) if *first == next => Slot(slot.0 - 1),
-            _ if next >= self.apply.next_index => self.apply.slot,
-            _ if after == 0 => Slot::ZERO,
-            _ => Slot(self.indexes[after - 1].0.0 - 1),
-        }
     }
 
     /// The node that leads the group, if known.

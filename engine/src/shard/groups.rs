@@ -44,8 +44,8 @@ pub(crate) struct Groups {
     others: FxHashMap<GroupId, GroupIdx>,
     /// The catalogs of this shard, by their number.
     catalogs: BTreeMap<u64, GroupIdx>,
-    /// With fewer groups than this, all fit into the CPU cache, and none is prefetched.
-    pub(crate) prefetch_min: usize,
+    /// See [`Self::are_many`].
+    pub(crate) many: usize,
     shard_map: ShardMap,
     shard: usize,
 }
@@ -62,7 +62,7 @@ impl Groups {
             by_number: Vec::new(),
             others: FxHashMap::default(),
             catalogs: BTreeMap::new(),
-            prefetch_min: GROUPS_MIN,
+            many: GROUPS_MIN,
             shard_map,
             shard,
         };
@@ -72,6 +72,11 @@ impl Groups {
 
     pub(crate) fn len(&self) -> usize {
         self.all.len()
+    }
+
+    /// Whether the groups do not all fit into the CPU cache.
+    pub(crate) fn are_many(&self) -> bool {
+        self.len() >= self.many
     }
 
     /// All group indexes, including those of removed groups. The iterator does not borrow the table.
@@ -288,7 +293,9 @@ impl Groups {
     /// The position in `by_number`, for a static group that belongs to this shard by default.
     fn dense_position(&self, id: GroupId) -> Option<usize> {
         let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard;
-        is_dense.then(|| (id / self.shard_map.shards) as usize)
+        // A division is slow, and each proposal comes here.
+        let shards = self.shard_map.shards;
+        is_dense.then(|| if shards.is_power_of_two() { id >> shards.ilog2() } else { id / shards } as usize)
     }
 }
 

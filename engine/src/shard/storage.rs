@@ -34,7 +34,6 @@ pub(crate) mod wal_end;
 
 use std::collections::VecDeque;
 
-use synod_core::Slot;
 use synod_wal::buf::BufPool;
 use synod_wal::index::Index;
 use synod_wal::ops::{DiskDone, DiskOp};
@@ -43,7 +42,7 @@ use synod_wal::writer::{WalError, WalEvent, Writer};
 use super::context::Context;
 use super::groups::Groups;
 use crate::state::group_idx::GroupIdx;
-use cache::MemoryLimits;
+use cache::{CachedFrame, MemoryLimits};
 use compaction::Compaction;
 use disk_reads::DiskReads;
 use formats::FormatGuard;
@@ -62,8 +61,8 @@ pub(crate) struct Storage {
     index: Index,
     frames: WalFrames,
     disk_ops: Vec<DiskOp>,
-    /// The Paxos values of each submitted WAL frame that may still be in memory, oldest first: (group, last slot).
-    cached: VecDeque<Vec<(GroupIdx, Slot)>>,
+    /// The submitted WAL frames whose Paxos values may still be in memory, oldest first.
+    cached: VecDeque<CachedFrame>,
     memory: MemoryLimits,
     retention: Retention,
     space: SpaceUsage,
@@ -116,7 +115,7 @@ impl Storage {
     pub(crate) fn forget_records(&mut self, idx: GroupIdx, uid: u128) {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
-        self.cached.iter_mut().for_each(|values| values.retain(|(other, _)| *other != idx));
+        self.cached.iter_mut().for_each(|frame| frame.values.retain(|(other, _)| *other != idx));
         self.frames.remove_group(idx);
         self.index.remove(uid);
     }

@@ -73,9 +73,40 @@ struct Inner {
 #[derive(Clone, Debug)]
 pub(crate) struct Payload(Rc<Inner>);
 
+/// Enough for the slots of a few WAL frames.
+const SPARES_MAX: usize = 4096;
+
+thread_local! {
+    /// The allocations of dropped batches, so that a slot needs no new one.
+    static SPARES: RefCell<Vec<Rc<Inner>>> = const { RefCell::new(Vec::new()) };
+}
+
+impl Drop for Payload {
+    #[inline]
+    fn drop(&mut self) {
+        if Rc::strong_count(&self.0) == 1 {
+            self.recycle();
+        }
+    }
+}
+
 impl Payload {
     pub(crate) fn new(header: BatchHeader, place: PayloadLocation) -> Self {
-        Self(Rc::new(Inner { header, place: RefCell::new(place) }))
+        let inner = Inner { header, place: RefCell::new(place) };
+        let Some(mut spare) = SPARES.with_borrow_mut(Vec::pop) else { return Self(Rc::new(inner)) };
+        *Rc::get_mut(&mut spare).expect("a spare has no handle") = inner;
+        Self(spare)
+    }
+
+    fn recycle(&self) {
+        self.0.place.replace(PayloadLocation::Stub);
+        // The list is gone if the thread is ending.
+        let _ = SPARES.try_with(|spares| {
+            let mut spares = spares.borrow_mut();
+            if spares.len() < SPARES_MAX {
+                spares.push(Rc::clone(&self.0));
+            }
+        });
     }
 
     pub(crate) fn header(&self) -> BatchHeader {

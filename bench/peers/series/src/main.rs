@@ -61,7 +61,7 @@ struct Args {
     /// The commit from which --synod-bench was built [default: the repository's]
     #[arg(long, requires = "synod_bench")]
     commit: Option<String>,
-    /// The page whose blocks are rewritten [default: docs/performance.md]
+    /// The page whose blocks are rewritten [default: docs/performance.md, and the README's table]
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
     /// Where to write the plot [default: docs/latency.svg]
@@ -88,7 +88,8 @@ fn names() -> PossibleValuesParser {
 
 impl Args {
     fn selects(&self, name: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|only| only == name)
+        self.only.is_empty() && (name != plan::HEADLINE || self.page.is_none())
+            || self.only.iter().any(|only| only == name)
     }
 
     fn path(&self, given: &Option<PathBuf>, default: &str) -> PathBuf {
@@ -133,13 +134,14 @@ fn measure(args: &Args, tables: &[Table], results_path: &Path) -> Result<(Result
     };
 
     let in_tables: BTreeSet<Run> = tables.iter().flat_map(Table::runs).cloned().collect();
-    let curves = plan::SYSTEMS.into_iter().filter(|_| args.selects(PLOT)).flat_map(plan::curve);
+    let curves = plan::CURVES.into_iter().filter(|_| args.selects(PLOT)).flat_map(plan::curve);
     let mut runs = Vec::from_iter(&in_tables | &curves.collect());
     let mut failures = 0;
     for round in 1..=args.rounds {
         for (index, run) in runs.iter().enumerate() {
             let saturated = |lower: Run| results.get(round, &lower).is_some_and(|got| plot::is_saturated(&lower, &got));
-            let beyond_curve = plan::curve(run.program).take_while(|lower| lower != run).any(saturated);
+            let line = plan::CURVES.into_iter().find(|line| plan::curve(*line).any(|point| point == *run));
+            let beyond_curve = line.into_iter().flat_map(plan::curve).take_while(|lower| lower != run).any(saturated);
             if results.get(round, run).is_some() || (beyond_curve && !in_tables.contains(run)) {
                 continue;
             }
@@ -181,7 +183,10 @@ fn series(args: &Args) -> Result<()> {
     let page = args.path(&args.page, "docs/performance.md");
     let results_path = args.path(&args.results, "bench/peers/target/results.jsonl");
     // A missing marker must show before the measurements, not after them.
-    rewritten(&page, tables.iter().map(|table| table.name).chain([CONDITIONS]).map(|name| (name, String::new())))?;
+    let readme = args.root.join("README.md");
+    for name in tables.iter().map(|table| table.name).chain([CONDITIONS]) {
+        rewritten(if name == plan::HEADLINE { &readme } else { &page }, [(name, String::new())])?;
+    }
 
     let (results, failures) = if args.redraw {
         (Results::read(&results_path)?.with_context(|| format!("{} does not exist", results_path.display()))?, 0)
@@ -192,6 +197,7 @@ fn series(args: &Args) -> Result<()> {
     let (mut blocks, mut incomplete, mut counts) = (Vec::new(), Vec::new(), BTreeSet::new());
     for table in &tables {
         match table.markdown(&results) {
+            Some(text) if table.name == plan::HEADLINE => write(&readme, &rewritten(&readme, [(table.name, text)])?)?,
             Some(text) => {
                 blocks.push((table.name, text));
                 counts.extend(table.runs().map(|run| results.count(run)));

@@ -1,15 +1,29 @@
 //! Everything that is measured. To add a figure, add a row or a column here; equal runs are measured only once.
 
 use crate::run::Program::{Aeron, Dragonboat, Floor, OmniPaxos, Openraft, RaftRs, Synod};
-use crate::run::{Load, Program, Run};
-use crate::table::Show::{Cpu, LatencyAndCpu, RateAndLatency, Throughput, WrittenPerNode};
+use crate::run::{IN_MEMORY, Load, Program, Run};
+use crate::table::Show::{ClassThroughput, Cpu, LatencyAndCpu, Median, RateAndLatency, Throughput, WrittenPerNode};
 use crate::table::{Cell, Show, Table, thousands};
 
-/// The systems of the plot.
-pub const SYSTEMS: [Program; 4] = [Synod, RaftRs, OmniPaxos, Openraft];
+/// The flags for the call that the README teaches.
+pub const SUBMIT: &str = "--client submit-at-leader";
+/// The table that goes into the README.
+pub const HEADLINE: &str = "headline";
+/// A line of the plot: its name, program and flags.
+pub type Curve = (&'static str, Program, &'static str);
+pub const CURVES: [Curve; 5] = [
+    ("Synod, submit", Synod, SUBMIT),
+    ("Synod, producer", Synod, ""),
+    ("raft-rs", RaftRs, ""),
+    ("OmniPaxos", OmniPaxos, ""),
+    ("openraft", Openraft, ""),
+];
+const SYSTEMS: [Program; 4] = [Synod, RaftRs, OmniPaxos, Openraft];
+const PEERS: [Program; 3] = [RaftRs, OmniPaxos, Openraft];
 /// The plot's offered rates. A system's curve ends at the first one that saturates it.
 const CURVE_RATES: [u32; 9] = [5_000, 60_000, 200_000, 400_000, 600_000, 850_000, 1_200_000, 1_700_000, 2_400_000];
 
+const CLOUD: &str = "--disk-model cloud";
 const LONE: Load = closed(1, 128, 1);
 const SLOW: Load = open(1, 5_000);
 const SPREAD: Load = open(1_000, 20_000);
@@ -32,16 +46,28 @@ fn best(program: Program, load: Load) -> Run {
     Run { load, program, flags: flags.to_owned() }
 }
 
-/// A system's figures. Some are left out of loads with many groups: see README.md.
-fn system(program: Program, load: Load, show: Show) -> (&'static str, Cell) {
+/// Some systems are left out of loads with many groups: see README.md.
+fn is_measured(program: Program, load: Load) -> bool {
     let (Load::Closed { groups, .. } | Load::Open { groups, .. }) = load;
     let groups_max = match program {
         Aeron => 1,
         Openraft => 64,
         _ => u32::MAX,
     };
-    let measured = program.is_built() && groups <= groups_max;
-    (program.name(), if measured { Cell::Figure(best(program, load), show) } else { Cell::Empty })
+    program.is_built() && groups <= groups_max
+}
+
+fn system(program: Program, load: Load, flags: &str, show: Show) -> (&'static str, Cell) {
+    (
+        program.name(),
+        if is_measured(program, load) { Cell::Figure(best_with(program, load, flags), show) } else { Cell::Empty },
+    )
+}
+
+/// Synod's throughput, as a multiple of the best Rust peer's.
+fn lead(load: Load, flags: &str, peer_flags: &str) -> Cell {
+    let peers = PEERS.into_iter().filter(|peer| is_measured(*peer, load));
+    Cell::Lead(synod(load, flags), peers.map(|peer| best_with(peer, load, peer_flags)).collect())
 }
 
 fn best_with(program: Program, load: Load, flags: &str) -> Run {
@@ -62,8 +88,8 @@ fn label(load: Load) -> Cell {
 }
 
 /// A system's runs in the plot, by rising rate.
-pub fn curve(program: Program) -> impl Iterator<Item = Run> {
-    CURVE_RATES.into_iter().map(move |rate| best(program, open(1, rate)))
+pub fn curve((_, program, flags): Curve) -> impl Iterator<Item = Run> {
+    CURVE_RATES.into_iter().map(move |rate| best_with(program, open(1, rate), flags))
 }
 
 pub fn tables() -> Vec<Table> {
@@ -72,60 +98,111 @@ pub fn tables() -> Vec<Table> {
         LONE,
         closed(1, 128, 64),
         closed(1, 128, 1024),
-        closed(1, 16, 1024),
         closed(8, 128, 64),
         closed(64, 128, 64),
         closed(8, 1024, 1024),
         closed(4096, 128, 1),
     ];
+    let batched = [closed(1, 128, 1024), closed(64, 128, 64), closed(4096, 128, 1)];
+    let bulk = closed(8, 1024, 1024);
     let wide = closed(1, 1024, 16_384);
     let links = [(1, wide), (30, wide), (80, wide), (80, open(1, 60_000))];
     vec![
         Table::new("main", main, |load| {
             let client = match load {
-                Load::Closed { groups: ..=8, payload: 128, .. } => {
+                Load::Closed { groups: 1, payload: 128, .. } => {
                     Cell::Figure(synod(load, "--client process"), RateAndLatency)
                 }
                 _ => Cell::Empty,
             };
             vec![
                 (shape, label(load)),
-                system(Synod, load, RateAndLatency),
+                system(Synod, load, "", RateAndLatency),
                 ("Synod, client over TCP", client),
-                system(RaftRs, load, RateAndLatency),
-                system(OmniPaxos, load, RateAndLatency),
-                system(Openraft, load, RateAndLatency),
+                system(RaftRs, load, "", RateAndLatency),
+                system(OmniPaxos, load, "", RateAndLatency),
+                system(Openraft, load, "", RateAndLatency),
+                ("Synod / best peer", lead(load, "", "")),
             ]
         }),
-        Table::new("tasks", [closed(1, 128, 1024), closed(64, 128, 64)], |load| {
+        Table::new(HEADLINE, batched, |load| {
+            vec![
+                ("groups x bytes x entries in flight", label(load)),
+                ("`submit` from tokio tasks", Cell::Figure(synod(load, SUBMIT), Throughput)),
+                ("to the best peer", lead(load, SUBMIT, "--tasks")),
+                ("`Producer` on the shard", Cell::Figure(synod(load, ""), Throughput)),
+                ("to the best peer", lead(load, "", "")),
+            ]
+        }),
+        Table::new("tasks", batched, |load| {
             let rate = |flags| Cell::Figure(synod(load, flags), Throughput);
-            let peer =
-                |program: Program| (program.name(), Cell::Figure(best_with(program, load, "--tasks"), Throughput));
+            let own = [(shape, label(load)), ("`submit`", rate(SUBMIT)), ("`propose`", rate("--client tasks"))];
+            let peers = PEERS.map(|program| system(program, load, "--tasks", Throughput));
+            own.into_iter().chain(peers).chain([("`submit` / best peer", lead(load, SUBMIT, "--tasks"))]).collect()
+        }),
+        Table::new("crossings", [closed(64, 128, 64)], |load| {
+            let share = |flags| Cell::Ratio(synod(load, flags), synod(load, SUBMIT), Throughput);
             vec![
                 (shape, label(load)),
-                ("producer", rate("")),
-                ("`propose`", rate("--client tasks")),
-                ("with apply threads", rate("--client tasks --machine threads")),
-                ("`submit`", rate("--client submit-at-leader")),
-                ("`submit` at a follower", rate("--client submit")),
-                peer(RaftRs),
-                peer(OmniPaxos),
-                peer(Openraft),
+                ("share at a follower", share("--client submit")),
+                ("share with apply threads", share("--client submit-at-leader --machine threads")),
             ]
         }),
+        Table::new("memory", [LONE, closed(1, 128, 64), closed(64, 128, 64), bulk], |load| {
+            let [ours, theirs] = [Synod, OmniPaxos].map(|program| system(program, load, IN_MEMORY, Throughput));
+            let ratio = Cell::Ratio(synod(load, IN_MEMORY), best_with(OmniPaxos, load, IN_MEMORY), Throughput);
+            vec![(shape, label(load)), ours, theirs, ("ratio", ratio)]
+        }),
         Table::new("languages", [LONE, closed(1, 128, 1024), closed(64, 128, 64)], |load| {
-            let systems = [Synod, Dragonboat, Aeron].map(|program| system(program, load, RateAndLatency));
+            let systems = [Synod, Dragonboat, Aeron].map(|program| system(program, load, "", RateAndLatency));
             [(shape, label(load))].into_iter().chain(systems).collect()
         }),
         Table::new("steady", [SLOW, open(1, 60_000), SPREAD], |load| {
-            let systems = SYSTEMS.map(|program| system(program, load, LatencyAndCpu));
+            let systems = SYSTEMS.map(|program| system(program, load, "", LatencyAndCpu));
             [("entries of 128 bytes", label(load))].into_iter().chain(systems).collect()
         }),
         Table::new("links", links, |(ms, load)| {
-            let run = |program| best_with(program, load, &format!("--rtt {ms}"));
-            let systems = SYSTEMS.map(|program| (program.name(), Cell::Figure(run(program), RateAndLatency)));
-            [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))].into_iter().chain(systems).collect()
+            let flags = &format!("--rtt {ms}");
+            let systems = SYSTEMS.map(|program| system(program, load, flags, RateAndLatency));
+            let labels = [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))];
+            labels.into_iter().chain(systems).chain([("Synod / best peer", lead(load, flags, flags))]).collect()
         }),
+        Table::new("forwarding", [30, 80], |ms| {
+            let [submit, producer] = [" --client submit", ""].map(|client| synod(wide, &format!("--rtt {ms}{client}")));
+            vec![
+                ("round trip", Cell::Text(format!("{ms} ms"))),
+                ("`submit` at a follower", Cell::Figure(submit.clone(), RateAndLatency)),
+                ("share of the producer", Cell::Ratio(submit, producer, Throughput)),
+            ]
+        }),
+        Table::new(
+            "volumes",
+            [(LONE, 1, 1), (open(8, 5_000), 1, 1), (open(8, 5_000), 4, 1), (bulk, 1, 1), (bulk, 4, 1), (bulk, 2, 2)],
+            |(load, shards, volumes)| {
+                let run = synod(load, &format!("{CLOUD} {IN_MEMORY} --shards {shards} --volumes {volumes}"));
+                vec![
+                    ("load", label(load)),
+                    ("shards", Cell::Text(shards.to_string())),
+                    ("volumes", Cell::Text(volumes.to_string())),
+                    ("Synod", Cell::Figure(run, RateAndLatency)),
+                ]
+            },
+        ),
+        Table::new(
+            "neighbours",
+            [("this host's", String::new()), ("cloud volume", format!("{CLOUD} {IN_MEMORY}"))],
+            |(disk, flags)| {
+                let [alone, bulk] = [open(1, 500), closed(4, 65_536, 64)].map(|load| synod(load, &flags));
+                let both = synod(open(1, 500), &format!("{flags} --class groups=4,payload=64KiB,window=64"));
+                vec![
+                    ("disk", Cell::Text(disk.to_owned())),
+                    ("p50 alone", Cell::Figure(alone.clone(), Median)),
+                    ("p50 beside the bulk", Cell::Figure(both.clone(), Median)),
+                    ("ratio", Cell::Ratio(both.clone(), alone, Median)),
+                    ("share that the bulk keeps", Cell::Ratio(both, bulk, ClassThroughput)),
+                ]
+            },
+        ),
         Table::new("variants", [LONE, closed(64, 128, 64)], |load| {
             let share = |flags| Cell::Ratio(synod(load, flags), synod(load, ""), Throughput);
             vec![

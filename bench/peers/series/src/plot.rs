@@ -4,13 +4,14 @@
 
 use crate::plan;
 use crate::results::Results;
-use crate::run::{Figures, Load, Program, Run};
+use crate::run::{Figures, Load, Run};
 use crate::table::rounded;
 
 const TEXT: &str = "#768390";
-/// For the systems of [`plan::SYSTEMS`]: a colour, and a marker that tells them apart without colour.
-const STYLES: [(&str, &str); 4] = [
+/// For the systems of [`plan::CURVES`]: a colour, and a marker that tells them apart without colour.
+const STYLES: [(&str, &str); 5] = [
     ("#2f81f7", "m-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0"),
+    ("#1fa7b8", "m0 4.2l4-7h-8z"),
     ("#e06c1b", "m-3-3h6v6h-6z"),
     ("#22a06b", "m0-4.2l4 7h-8z"),
     ("#b362d9", "m0-4.2l4.2 4.2l-4.2 4.2l-4.2-4.2z"),
@@ -28,10 +29,10 @@ pub fn is_saturated(run: &Run, figures: &Figures) -> bool {
 }
 
 /// A system's medians up to its saturation. A rate that most rounds did not reach is left out.
-fn curve(results: &Results, program: Program) -> Vec<Figures> {
-    let rounds = plan::curve(program).next().map_or(0, |run| results.count(&run));
+fn curve(results: &Results, line: plan::Curve) -> Vec<Figures> {
+    let rounds = plan::curve(line).next().map_or(0, |run| results.count(&run));
     let mut points = Vec::new();
-    for run in plan::curve(program).take_while(|run| rounds <= 2 * results.count(run)) {
+    for run in plan::curve(line).take_while(|run| rounds <= 2 * results.count(run)) {
         let Some(figures) = results.median(&run) else { break };
         points.push(figures);
         if is_saturated(&run, &figures) {
@@ -96,7 +97,7 @@ fn line(system: usize, points: &[(f64, f64)], markers: &[(f64, f64)]) -> String 
 
 /// `None` unless every system is measured.
 pub fn svg(results: &Results) -> Option<String> {
-    let curves = plan::SYSTEMS.map(|program| curve(results, program));
+    let curves = plan::CURVES.map(|line| curve(results, line));
     if curves.iter().any(Vec::is_empty) {
         return None;
     }
@@ -114,10 +115,10 @@ pub fn svg(results: &Results) -> Option<String> {
          <text x='350' y='18' text-anchor='middle' font-size='14'>\
          One group of three replicas on one host, 128-byte entries, every vote synced to disk</text>\n"
     );
-    for (system, program) in plan::SYSTEMS.iter().enumerate() {
-        let (x, colour) = ([112.0, 226.0, 340.0, 486.0][system], STYLES[system].0);
+    for (system, (name, ..)) in plan::CURVES.iter().enumerate() {
+        let (x, colour) = ([18.0, 174.0, 346.0, 448.0, 584.0][system], STYLES[system].0);
         svg += &line(system, &[(x, 43.0), (x + 26.0, 43.0)], &[(x + 13.0, 43.0)]);
-        let name = program.name();
+
         svg +=
             &format!("<text x='{}' y='48' fill='{colour}' font-size='14' font-weight='600'>{name}</text>\n", x + 33.0);
     }
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn a_curve_ends_at_saturation_or_where_most_rounds_did() {
         let rates = |records: &[_]| -> Vec<_> {
-            curve(&results(records), Program::Synod).iter().map(|point| point.entries_per_second).collect()
+            curve(&results(records), plan::CURVES[0]).iter().map(|point| point.entries_per_second).collect()
         };
         assert_eq!(rates(&[(1, 5_000, 5e3), (1, 60_000, 4e4), (1, 150_000, 5e4)]), [5e3, 4e4]);
         assert_eq!(rates(&[(1, 5_000, 5e3), (2, 5_000, 5e3), (3, 5_000, 5e3), (3, 60_000, 6e4)]), [5e3]);

@@ -82,6 +82,7 @@ impl Results {
             p99_us: of(|figures| Some(figures.p99_us))?,
             cpu_us_per_entry: of(|figures| Some(figures.cpu_us_per_entry))?,
             written_mb_per_second: of(|figures| figures.written_mb_per_second),
+            class_entries_per_second: of(|figures| figures.class_entries_per_second),
         })
     }
 }
@@ -98,7 +99,7 @@ pub mod tests {
     use crate::run::{Load, Program};
 
     pub fn run(rate: u32) -> Run {
-        Run { load: Load::Open { groups: 1, rate }, program: Program::Synod, flags: String::new() }
+        Run { load: Load::Open { groups: 1, rate }, program: Program::Synod, flags: crate::plan::SUBMIT.to_owned() }
     }
 
     fn figures(entries_per_second: f64) -> Figures {

@@ -75,6 +75,9 @@ pub enum Load {
     },
 }
 
+/// Among a run's flags: its files are in memory.
+pub const IN_MEMORY: &str = "(tmpfs)";
+
 /// The order of runs keeps those of one load together, so that the machine changes little between compared figures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
@@ -114,6 +117,8 @@ pub struct Figures {
     pub cpu_us_per_entry: f64,
     /// Of all replicas together. Only Synod reports it.
     pub written_mb_per_second: Option<f64>,
+    /// Of the groups of `--class`.
+    pub class_entries_per_second: Option<f64>,
 }
 
 impl Figures {
@@ -130,6 +135,7 @@ impl Figures {
             p99_us: number("/latency_us/p99")?,
             cpu_us_per_entry: number("/cpu_seconds")? * 1e6 / commits,
             written_mb_per_second: number("/written_bytes").ok().map(|bytes| bytes / 1e6 / seconds),
+            class_entries_per_second: number("/class_results/0/commits_per_second").ok(),
         })
     }
 
@@ -145,6 +151,7 @@ impl Figures {
             p99_us: number(after("p99"))?,
             cpu_us_per_entry: number(after("time:"))?,
             written_mb_per_second: None,
+            class_entries_per_second: None,
         })
     }
 }
@@ -169,7 +176,8 @@ impl Runner {
 
     /// Runs with the data in a directory inside `dir`. Fails unless the program verified its run.
     pub fn measure(&self, run: &Run, dir: &Path) -> Result<Figures> {
-        let data = dir.join("series-data");
+        let dir = if run.flags.contains(IN_MEMORY) { Path::new("/dev/shm") } else { dir };
+        let data = dir.join("synod-series-data");
         // An interrupted series leaves the directory behind.
         let _ = std::fs::remove_dir_all(&data);
         std::fs::create_dir(&data).with_context(|| format!("cannot create {}", data.display()))?;
@@ -177,7 +185,7 @@ impl Runner {
         rustix::fs::syncfs(File::open(&data)?)?;
         // Two seconds after the previous run has freed its memory, a virtual machine may return the memory to its host,
         // which stalls the disk. The harnesses wait by themselves, after they have prepared their files.
-        if matches!(run.program, Program::Synod | Program::Floor) {
+        if matches!(run.program, Program::Synod | Program::Floor) && matches!(run.load, Load::Open { .. }) {
             std::thread::sleep(Duration::from_millis(2500));
         }
         let figures = self.execute(run, &data);
@@ -187,9 +195,13 @@ impl Runner {
 
     fn execute(&self, run: &Run, data: &Path) -> Result<Figures> {
         let mut command = Command::new(self.path(run.program));
-        command.args(run.arguments().split_whitespace()).arg("--dir").arg(data);
-        // Windows take some dozen round trips to open.
-        let warmup = if run.flags.contains("--rtt") { self.warmup.max(2.0) } else { self.warmup };
+        command.args(run.arguments().split_whitespace().filter(|word| *word != IN_MEMORY)).arg("--dir").arg(data);
+        // Windows take some dozen round trips to open, and new segments in memory take CPU time until they are recycled.
+        let warmup = if run.flags.contains("--rtt") || run.flags.contains(IN_MEMORY) {
+            self.warmup.max(2.0)
+        } else {
+            self.warmup
+        };
         match run.program {
             // It takes whole seconds, and has nothing to warm up.
             Program::Floor => command.arg(format!("--seconds={}", self.seconds.ceil())),
@@ -218,6 +230,7 @@ mod tests {
             p99_us: 1500.0,
             cpu_us_per_entry: 125.0,
             written_mb_per_second: None,
+            class_entries_per_second: None,
         };
         let floor =
             "5000 entries/s in 3000 rounds/s, p50 460 us, p99 1500 us\nCPU time: 125 us per entry, 208 us per round";

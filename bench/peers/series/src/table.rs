@@ -7,6 +7,9 @@ use crate::run::{Figures, Run};
 #[derive(Clone, Copy)]
 pub enum Show {
     Throughput,
+    /// The throughput of the groups of `--class`, if there are any.
+    ClassThroughput,
+    Median,
     Cpu,
     /// MB/s written by each of so many nodes.
     WrittenPerNode(u32),
@@ -19,6 +22,8 @@ impl Show {
     fn value(self, figures: &Figures) -> Option<f64> {
         match self {
             Self::Throughput | Self::RateAndLatency => Some(figures.entries_per_second),
+            Self::ClassThroughput => figures.class_entries_per_second.or(Some(figures.entries_per_second)),
+            Self::Median => Some(figures.p50_us / 1e3),
             Self::Cpu | Self::LatencyAndCpu => Some(figures.cpu_us_per_entry),
             Self::WrittenPerNode(nodes) => Some(figures.written_mb_per_second? / f64::from(nodes)),
         }
@@ -28,7 +33,8 @@ impl Show {
         let value = rounded(self.value(figures)?, 3);
         let latency = format!("{} / {} ms", rounded(figures.p50_us / 1e3, 2), rounded(figures.p99_us / 1e3, 2));
         Some(match self {
-            Self::Throughput | Self::WrittenPerNode(_) => value,
+            Self::ClassThroughput | Self::Throughput | Self::WrittenPerNode(_) => value,
+            Self::Median => format!("{value} ms"),
             Self::Cpu => format!("{value} us"),
             Self::RateAndLatency => format!("**{value}**<br>{latency}"),
             Self::LatencyAndCpu => format!("{latency}, {value} us"),
@@ -43,6 +49,8 @@ pub enum Cell {
     Figure(Run, Show),
     /// The first run's median divided by the second's.
     Ratio(Run, Run, Show),
+    /// The first run's throughput divided by the best of the others.
+    Lead(Run, Vec<Run>),
 }
 
 impl Cell {
@@ -51,6 +59,11 @@ impl Cell {
             Self::Empty => Some("-".to_owned()),
             Self::Text(text) => Some(text.clone()),
             Self::Figure(run, show) => show.text(&results.median(run)?),
+            Self::Lead(run, others) => {
+                let rate = |run| Some(results.median(run)?.entries_per_second);
+                let best = others.iter().try_fold(0.0, |best, other| Some(rate(other)?.max(best)))?;
+                Some(format!("{:.2}", rate(run)? / best))
+            }
             Self::Ratio(run, baseline, show) => {
                 let ratio = show.value(&results.median(run)?)? / show.value(&results.median(baseline)?)?;
                 ratio.is_finite().then(|| format!("{ratio:.2}"))
@@ -80,6 +93,7 @@ impl Table {
             Cell::Empty | Cell::Text(_) => vec![],
             Cell::Figure(run, _) => vec![run],
             Cell::Ratio(run, baseline, _) => vec![run, baseline],
+            Cell::Lead(run, others) => others.iter().chain([run]).collect(),
         })
     }
 
@@ -125,6 +139,13 @@ mod tests {
     fn numbers_keep_their_significant_digits() {
         let texts = [0.0, 0.04567, 9.996, 12.34, 2617.0, 999_600.0, 1_049_208.0].map(|value| rounded(value, 3));
         assert_eq!(texts, ["0", "0.0457", "10.0", "12.3", "2,620", "1,000,000", "1,050,000"]);
+    }
+
+    #[test]
+    fn a_lead_is_over_the_best_of_all_others() {
+        let lead = Cell::Lead(run(1), vec![run(2), run(3)]);
+        assert_eq!(lead.text(&results(&[(1, 1, 6.0), (1, 2, 2.0)])), None);
+        assert_eq!(lead.text(&results(&[(1, 1, 6.0), (1, 2, 2.0), (1, 3, 4.0)])).unwrap(), "1.50");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use synod_wal::ops::DiskOp;
+use synod_wal::ops::{DiskDone, DiskOp};
 
 use super::Driver;
 use super::disk::on_disk;
@@ -26,6 +26,7 @@ const WRITES_PER_TURN_MAX: usize = 4;
 #[derive(Default)]
 pub(super) struct Outputs {
     disk: Vec<DiskOp>,
+    done: Vec<DiskDone>,
     datagrams: Vec<OutgoingDatagram>,
     notices: Vec<Notice>,
 }
@@ -65,7 +66,6 @@ impl Driver {
         let mut shard = self.shard.borrow_mut();
         let mut disk = self.disk();
         let outputs = &mut *self.outputs.borrow_mut();
-        let mut done = Vec::new();
         let mut writes = 0;
         while writes < WRITES_PER_TURN_MAX {
             shard.set_now(now_ns());
@@ -92,12 +92,12 @@ impl Driver {
             }
             self.send_all(&mut shard);
             outputs.disk.drain(..).for_each(|op| disk.submit(op));
-            disk.poll(&mut done);
-            if done.is_empty() {
+            disk.poll(&mut outputs.done);
+            if outputs.done.is_empty() {
                 break;
             }
             shard.set_now(now_ns());
-            for done in done.drain(..) {
+            for done in outputs.done.drain(..) {
                 on_disk(&mut shard, done)?;
             }
             writes += 1;

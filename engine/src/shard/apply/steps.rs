@@ -51,6 +51,9 @@ impl Shard {
                 }
             }
             self.wake_readers(idx);
+            if self.groups.are_many() {
+                self.storage.evict_applied(&mut self.groups[idx], &self.cx);
+            }
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
         }
     }

@@ -47,7 +47,7 @@ impl Shard {
     /// Enables the code paths for thousands of groups.
     pub(crate) fn crowd(&mut self) {
         self.leadership.force_many_groups();
-        self.groups.prefetch_min = 0;
+        self.groups.many = 0;
     }
 
     /// Lowers the limits on elections and outboxes.

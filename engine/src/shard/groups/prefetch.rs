@@ -21,17 +21,16 @@ const LINE_BYTES: usize = 64;
 /// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
-const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
+/// The offset in `Group` at which the fields that a typical slot touches end.
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
-const _: () = assert!(EVENT_START < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
+const _: () = assert!(EVENT_START < HOT_END && HOT_END <= size_of::<Group>());
 
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
 pub(crate) enum PrefetchFor {
     /// Passes an event to the replica.
     Event,
-    /// Reports that records are durable, which touches little in a follower.
+    /// Notes that records are durable, and sends their votes.
     Durable,
     /// Closes the open batch into a slot.
     Close,
@@ -44,8 +43,9 @@ pub(crate) enum PrefetchFor {
 impl PrefetchFor {
     fn stages(self) -> usize {
         match self {
+            Self::Durable => 1,
             Self::Event => 2,
-            Self::Durable | Self::Close | Self::Evict => 3,
+            Self::Close | Self::Evict => 3,
             Self::Apply => 4,
         }
     }
@@ -55,11 +55,11 @@ impl Groups {
     /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
     #[inline]
     pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        if self.len() < self.prefetch_min {
+        if !self.are_many() {
             return;
         }
         for stage in 0..work.stages() {
-            let last = step + (work.stages() - 1 - stage) * STAGE_GROUPS + 1;
+            let last = step + (work.stages().max(2) - 1 - stage) * STAGE_GROUPS + 1;
             for idx in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
                 self[idx].prefetch(work, stage);
             }
@@ -68,7 +68,7 @@ impl Groups {
 
     /// Resolves the group uids in a wire frame to group indexes, in order. Empty if prefetching is off.
     pub(crate) fn resolve_uids(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
-        if self.len() < self.prefetch_min {
+        if !self.are_many() {
             return Vec::new();
         }
         uids.map(|uid| self.find_uid(uid)).collect()
@@ -95,20 +95,15 @@ impl Group {
                 fields(EVENT_START, HOT_END);
                 fields(CHOSEN_FLAG, CHOSEN_FLAG + 1);
             }
-            (PrefetchFor::Durable, 0) => {
-                fields(EVENT_START, ROLE_END);
+            (PrefetchFor::Durable, _) => {
+                fields(offset_of!(Self, ids), offset_of!(Self, election));
                 fetch_one(self.checkpoints.restore());
             }
-            (PrefetchFor::Durable, _) if self.proposals.in_flight().is_empty() => {}
-            (PrefetchFor::Durable, 1) => {
-                fields(ROLE_END, HOT_END);
-                fields(CHOSEN_FLAG, CHOSEN_FLAG + 1);
-            }
-            (PrefetchFor::Event | PrefetchFor::Durable, _) => {
+            (PrefetchFor::Event, _) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);
             }
-            (PrefetchFor::Close, 0) => fields(0, HOT_END),
+            (PrefetchFor::Close, 0) => fields(offset_of!(Self, transfer), HOT_END),
             (PrefetchFor::Close, 1) => {
                 self.replica.visit_heap(fetch);
                 self.proposals.open().front().into_iter().for_each(fetch_one);
@@ -120,7 +115,10 @@ impl Group {
                     fetch(batch.entries.bytes.as_ptr(), batch.entries.bytes.len().min(BATCH_BYTES_MAX));
                 }
             }
-            (PrefetchFor::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
+            (PrefetchFor::Apply, 0) => {
+                fields(0, HOT_END);
+                fetch_one(self.checkpoints.restore());
+            }
             (PrefetchFor::Apply, 1) => {
                 log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);

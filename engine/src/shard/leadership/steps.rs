@@ -490,7 +490,7 @@ impl Shard {
         let now_ns = self.cx.now_ns;
         let group = &mut self.groups[idx];
         let &LeaderTransfer { peer, ballot, deadline_ns, campaign_sent_ns, .. } =
-            group.transfer.as_ref().expect("a listed group has a transfer");
+            group.transfer.as_deref().expect("a listed group has a transfer");
         let expired = deadline_ns <= now_ns;
         if group.replica.epoch() != Some(ballot) {
             return match group.leader_node() {

@@ -180,7 +180,7 @@ impl Leadership {
                 && peers.member_id_of(group, *peer_idx).learner_peer().is_none()
         };
         let peer = peers.peer_on(group, to).filter(is_ready).ok_or(TransferError::NotReady(to))?;
-        group.transfer = Some(LeaderTransfer {
+        group.transfer = Some(Box::new(LeaderTransfer {
             peer,
             ballot,
             deadline_ns: cx.now_ns.saturating_add(timeout_ns),
@@ -188,7 +188,7 @@ impl Leadership {
             pauses_proposals: false,
             campaign_sent_ns: None,
             reply: None,
-        });
+        }));
         debug_assert!(!self.transfers.groups.contains(&idx), "only groups with a transfer are listed");
         self.transfers.groups.push(idx);
         Ok(true)
@@ -229,7 +229,7 @@ impl Leadership {
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        let Some(LeaderTransfer { peer, reply, .. }) = group.transfer.take() else { return };
+        let Some(LeaderTransfer { peer, reply, .. }) = group.transfer.take().map(|transfer| *transfer) else { return };
         if result.is_ok() {
             mark(Mark::Transferred);
             self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(cx.now_ns));

@@ -28,6 +28,9 @@ pub(crate) const CONTROL_BYTES_MAX: usize = PEER_OUTBOX_BYTES_MAX + SHARD_WINDOW
 /// Small records are merged up to this size, since a vectored write takes few chunks.
 const MERGED_BYTES_MAX: usize = 32 << 10;
 
+// Any range of a WAL frame fits into a wire frame.
+const _: () = assert!(synod_wal::frame::FRAME_BYTES_MAX <= FRAME_BODY_BYTES_MAX as usize);
+
 /// An outbox's zero-copy reference to a sealed WAL frame.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameRef(pub(crate) Rc<SharedFrame>);
@@ -48,6 +51,22 @@ pub(crate) enum RecordChunk {
 }
 
 impl RecordChunk {
+    /// Appends `next` if it follows in the same WAL frame, or if both are small copies. Returns whether it did.
+    pub(crate) fn extend(&mut self, next: &Self) -> bool {
+        match (self, next) {
+            (Self::Shared(frame, _, end), Self::Shared(other, start, next_end))
+                if Rc::ptr_eq(frame, other) && end == start =>
+            {
+                *end = *next_end
+            }
+            (Self::Owned(bytes), Self::Owned(next)) if bytes.len() + next.len() <= MERGED_BYTES_MAX => {
+                bytes.extend_from_slice(next)
+            }
+            _ => return false,
+        }
+        true
+    }
+
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Shared(_, start, end) => (end - start) as usize,
@@ -251,19 +270,8 @@ impl Peer {
             return false;
         }
         self.bulk_bytes += chunk.len();
-        match (self.bulk.last_mut(), chunk) {
-            // Merge records that are adjacent in the WAL frame.
-            (Some(RecordChunk::Shared(frame, _, end)), RecordChunk::Shared(next, start, next_end))
-                if Rc::ptr_eq(frame, &next) && *end == start =>
-            {
-                *end = next_end
-            }
-            (Some(RecordChunk::Owned(bytes)), RecordChunk::Owned(next))
-                if bytes.len() + next.len() <= MERGED_BYTES_MAX =>
-            {
-                bytes.extend(next)
-            }
-            (_, chunk) => self.bulk.push(chunk),
+        if !self.bulk.last_mut().is_some_and(|last| last.extend(&chunk)) {
+            self.bulk.push(chunk);
         }
         true
     }
@@ -303,9 +311,8 @@ impl Peer {
         if self.bulk.is_empty() {
             return true;
         }
-        let mut chunks = Vec::with_capacity(self.bulk.len() + 1);
-        chunks.push(Chunk::Owned(records_frame_header(self.bulk_bytes).to_vec()));
-        chunks.extend(self.bulk.drain(..).map(|chunk| match chunk {
+        let header = Chunk::Header(records_frame_header(self.bulk_bytes));
+        let chunks = std::iter::once(header).chain(self.bulk.drain(..).map(|chunk| match chunk {
             RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
             RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
         }));

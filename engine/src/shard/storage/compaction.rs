@@ -150,9 +150,32 @@ impl Storage {
         if self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping {
             return;
         }
-        let plans: VecDeque<CopyPlan> =
-            retaining.iter().filter_map(|idx| self.plan_copy(*idx, oldest.generation, window, cx, groups)).collect();
-        if plans.len() == retaining.len() && self.is_worth_copying(oldest, &plans, window, cx, groups) {
+        let total = self.writer.bytes_live();
+        let is_full =
+            total >= self.writer.bytes_max() / 8 * 7 || self.writer.out_of_space().is_some() || self.is_shrinking();
+        let needs_space = is_full || self.is_trim_requested(oldest.generation, groups);
+        let (mut plans, mut bytes, mut live, mut is_cheap) = (VecDeque::new(), 0, 0, true);
+        for idx in retaining {
+            let Some(plan) = self.plan_copy(*idx, oldest.generation, window, cx, groups) else { return };
+            (bytes, live) = (bytes + plan.bytes, live + groups[*idx].live_bytes(|_| false));
+            plans.push_back(plan);
+            // Live bytes are copied once per full turnover of the WAL.
+            is_cheap = 4 * bytes <= oldest.bytes_used || 4 * live <= total && 0 <= self.compaction.credit;
+            if !is_cheap && !needs_space && !self.is_purging_damage() && self.trim_requests.is_empty() {
+                return;
+            }
+        }
+        let fits = self.writer.out_of_space().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
+        // A trim request waits for any copy that advances the start of its group's log, however little that frees.
+        let is_awaited = plans
+            .iter()
+            .any(|plan| plan.base.0 > groups[plan.idx].retention.reclaimed_to && self.has_trim_request(plan.idx));
+        if fits
+            && (is_cheap
+                || is_awaited
+                || self.is_purging_damage()
+                || needs_space && self.compaction_frees(window, cx, groups))
+        {
             mark(Mark::SegmentCleaned);
             (self.compaction.generation, self.compaction.queue) = (oldest.generation, plans);
         }
@@ -190,35 +213,6 @@ impl Storage {
         };
         let bytes = group.copy_bytes((from, written_at(from)), (to, written_at(to)));
         Some(CopyPlan { idx, uid, base, next, to, begun: false, bytes })
-    }
-
-    /// Whether freeing the oldest segment is worth the planned copies.
-    fn is_worth_copying(
-        &self,
-        oldest: SegmentInfo,
-        plans: &VecDeque<CopyPlan>,
-        window: RetentionWindow,
-        cx: &Context,
-        groups: &Groups,
-    ) -> bool {
-        let bytes: u64 = plans.iter().map(|plan| plan.bytes).sum();
-        let total = self.writer.bytes_live();
-        // Live bytes are copied once per full turnover of the WAL.
-        let live: u64 = plans.iter().map(|plan| groups[plan.idx].live_bytes(|_| false)).sum();
-        let is_amortized = 4 * live <= total && 0 <= self.compaction.credit;
-        let is_full =
-            total >= self.writer.bytes_max() / 8 * 7 || self.writer.out_of_space().is_some() || self.is_shrinking();
-        let fits = self.writer.out_of_space().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
-        let is_cheap = 4 * bytes <= oldest.bytes_used || is_amortized;
-        // A trim request waits for any copy that advances the start of its group's log, however little that frees.
-        let is_awaited = plans
-            .iter()
-            .any(|plan| plan.base.0 > groups[plan.idx].retention.reclaimed_to && self.has_trim_request(plan.idx));
-        fits && (is_cheap
-            || is_awaited
-            || self.is_purging_damage()
-            || (is_full || self.is_trim_requested(oldest.generation, groups))
-                && self.compaction_frees(window, cx, groups))
     }
 
     /// Advances compaction. Called on every tick.

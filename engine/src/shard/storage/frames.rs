@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use rustc_hash::FxHashSet;
+use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, RecordSeq, Slot, Vote};
 use synod_wal::buf::BufPool;
 use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
@@ -63,11 +64,37 @@ pub(super) struct OpenFrame {
     pub(super) is_marker: bool,
 }
 
+impl OpenFrame {
+    /// Queues records for a peer. Adjacent records of a WAL frame become one range.
+    pub(super) fn send(&mut self, peer: u16, chunk: RecordChunk) {
+        let last = self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer);
+        if !last.is_some_and(|(_, last)| last.extend(&chunk)) {
+            self.sends.push((peer, chunk));
+        }
+    }
+}
+
+/// A group's last record in a WAL frame.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastRecord {
+    pub(crate) group: GroupIdx,
+    pub(crate) seq: RecordSeq,
+    /// The replica leads or campaigns, so it counts its own vote. A follower first appends a promise.
+    pub(crate) is_awaited: bool,
+}
+
+/// Empty lists of earlier WAL frames, so that the next frame allocates none.
+#[derive(Debug, Default)]
+pub(super) struct SpareLists {
+    pub(super) waiters: FrameWaiters,
+    pub(super) values: Vec<FramedValue>,
+    pub(super) sends: Vec<(u16, RecordChunk)>,
+}
+
 /// Work that waits for a WAL frame to become durable.
 #[derive(Debug, Default)]
 pub(crate) struct FrameWaiters {
-    /// The sequence number of each group's last record in the frame.
-    pub(crate) last_records: Vec<(GroupIdx, RecordSeq)>,
+    pub(crate) last_records: Vec<LastRecord>,
     /// The votes to send once the WAL frame is durable: (peer, group, vote).
     pub(crate) votes: Vec<(u16, GroupIdx, Vote<Payload>)>,
 }
@@ -121,11 +148,19 @@ pub(crate) struct WalFrames {
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
     next_id: u64,
+    pub(super) spare: SpareLists,
 }
 
 impl WalFrames {
     pub(super) fn new(pool: BufPool, frame_bytes_max: usize) -> Self {
-        Self { pool, frame_bytes_max, open: VecDeque::new(), in_flight: VecDeque::new(), next_id: 1 }
+        Self {
+            pool,
+            frame_bytes_max,
+            open: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            next_id: 1,
+            spare: SpareLists::default(),
+        }
     }
 
     /// Bytes of buffers in use, by pending frames and by cached values.
@@ -152,13 +187,14 @@ impl WalFrames {
         if self.open.is_empty() || !self.fits(body_len) {
             let bytes = (FRAME_HEADER_BYTES + needed).max(FRAME_BYTES_MIN);
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
+            let SpareLists { waiters, values, sends } = std::mem::take(&mut self.spare);
             self.open.push_back(OpenFrame {
                 id: self.next_id,
                 frame: SharedFrame::new(Frame::new(buf)),
-                waiters: FrameWaiters::default(),
-                values: Vec::new(),
+                waiters,
+                values,
                 tracked: Vec::new(),
-                sends: Vec::new(),
+                sends,
                 is_marker: false,
             });
             self.next_id += 1;
@@ -197,7 +233,7 @@ impl WalFrames {
         let waiters =
             self.open.iter_mut().map(|f| &mut f.waiters).chain(self.in_flight.iter_mut().map(|f| &mut f.waiters));
         for waiters in waiters {
-            waiters.last_records.retain(|(group, _)| *group != idx);
+            waiters.last_records.retain(|record| record.group != idx);
             waiters.votes.retain(|(_, group, _)| *group != idx);
         }
     }

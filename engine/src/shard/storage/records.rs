@@ -12,7 +12,8 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
 use super::batches::Expansion;
-use super::frames::{FramedValue, InFlightFrame, TrackedRecord};
+use super::cache::CachedFrame;
+use super::frames::{FrameWaiters, FramedValue, InFlightFrame, LastRecord, TrackedRecord};
 use crate::api::batch::Entries;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
@@ -69,6 +70,8 @@ pub(crate) struct GroupRecords {
     last_frame: u64,
     /// The highest slot with a WAL record.
     last_recorded: Slot,
+    /// The values up to this slot can be read from the WAL, unless they are `reappended`.
+    pub(super) readable_to: Slot,
     /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
     /// cannot be read back until that frame is durable.
     pub(super) reappended: Option<(Slot, u64)>,
@@ -112,6 +115,9 @@ impl GroupRecords {
         assert!(seq <= self.appended, "a record that was never appended cannot be durable");
         debug_assert!(seq >= self.durable, "records become durable in sequence order");
         self.durable = seq;
+        if self.are_durable() {
+            (self.readable_to, self.reappended) = (self.last_recorded, None);
+        }
     }
 
     /// Continues the count of WAL bytes where recovery ended.
@@ -183,9 +189,10 @@ impl Storage {
                 group.records.last_recorded = slot;
             }
         }
+        let record = LastRecord { group: idx, seq, is_awaited: group.replica.awaits_durable() };
         match open.waiters.last_records.last_mut() {
-            Some((other, last)) if *other == idx => *last = seq,
-            _ => open.waiters.last_records.push((idx, seq)),
+            Some(last) if last.group == idx => *last = record,
+            _ => open.waiters.last_records.push(record),
         }
         group.records.appended = seq;
         group.records.last_frame = open.id;
@@ -220,14 +227,14 @@ impl Storage {
         };
         // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
         if let Some(open) = self.frames.open.back_mut() {
-            open.sends.push((peer as u16, chunk));
+            open.send(peer as u16, chunk);
         } else if !peers[peer].push_bulk(chunk) {
             group.replica.disconnected(to);
         }
     }
 
     /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
-    pub(crate) fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
+    fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
         let uid = group.ids.uid;
         let log_end = self.writer.durable_through();
         let peer = &mut peers[peer as usize];
@@ -243,7 +250,7 @@ impl Storage {
     /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
     /// overlap.
     fn prefetch_locations(&self, values: &[FramedValue], groups: &Groups) {
-        if groups.len() < groups.prefetch_min {
+        if !groups.are_many() {
             return;
         }
         for value in values {
@@ -257,7 +264,7 @@ impl Storage {
     /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
     /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
-        let open = self.frames.open.pop_front().expect("a frame is open");
+        let mut open = self.frames.open.pop_front().expect("a frame is open");
         self.wal_end.idle_since = (cx.now_ns, open.is_marker);
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
@@ -265,7 +272,7 @@ impl Storage {
         let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
         let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
-        let mut cached = Vec::with_capacity(open.values.len());
+        let mut cached = CachedFrame::new(&open, cx);
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
         for value in &open.values {
@@ -282,12 +289,12 @@ impl Storage {
             }
             // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
-                cached.push((value.group, value.slot));
+                cached.values.push((value.group, value.slot));
             }
         }
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
         self.cached.push_back(cached);
-        for (peer, chunk) in open.sends {
+        for (peer, chunk) in open.sends.drain(..) {
             if !peers[peer as usize].push_bulk(chunk) {
                 // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
                 for FramedValue { group, .. } in &open.values {
@@ -298,6 +305,8 @@ impl Storage {
         }
         let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
         self.frames.in_flight.push_back(frame);
+        open.values.clear();
+        (self.frames.spare.values, self.frames.spare.sends) = (open.values, open.sends);
         used as usize
     }
 
@@ -334,6 +343,15 @@ impl Storage {
         let frame = in_flight.pop_front()?;
         assert!(in_flight.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
         Some(frame)
+    }
+
+    /// Sends the votes that waited for a durable frame, whose sync took `wal_us`.
+    pub(crate) fn release_votes(&mut self, mut waiters: FrameWaiters, wal_us: u32, groups: &Groups, peers: &mut Peers) {
+        for (peer, idx, vote) in waiters.votes.drain(..) {
+            self.send_vote(&groups[idx], peer, &vote, wal_us, peers);
+        }
+        waiters.last_records.clear();
+        self.frames.spare.waiters = waiters;
     }
 
     /// Appends a record of a group that migrates to this shard. Returns the id of its frame.

@@ -167,6 +167,15 @@ impl Group {
         bases.at(slot).into_iter().chain(anchors.at(slot)).max_by_key(|anchor| anchor.sequence)
     }
 
+    /// Whether the state machine still needs an entry before an anchor.
+    fn machine_needs(&self, anchor: &Anchor) -> bool {
+        // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
+        let next = self.delivery.machine_next();
+        let is_replayed = || next < anchor.next_index && next >= self.first_index();
+        anchor.slot > self.apply.slot
+            || self.has_machine() && (self.restored_index() + 1 < anchor.next_index || is_replayed())
+    }
+
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
     fn unpinned(&self, hold_entries: u64, served_from: Option<Slot>) -> Slot {
         if self.retention.pins.trimming_paused {
@@ -261,7 +270,9 @@ impl Storage {
     pub(super) fn take_retention_scan(&mut self, cx: &Context, groups: &Groups) -> bool {
         let LastScan { at_ns, durable: was_durable, last_summary_frame } = self.retention.last_scan;
         let durable = self.writer.durable_through();
-        let has_new_summary = was_durable < last_summary_frame && last_summary_frame <= durable;
+        // A segment needs the summaries of all groups.
+        let has_new_summary =
+            was_durable < last_summary_frame && last_summary_frame <= durable && self.summaries.is_empty();
         let factor = if has_new_summary || self.compaction.resumed_since(at_ns, cx.now_ns) {
             1
         } else if was_durable < durable {
@@ -440,7 +451,7 @@ impl Storage {
         // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
         // checkpoints are exempt: they are taken for that replica.
         let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
-        if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
+        if (uncovered || group.machine_needs(up_to)) && !is(Bug::MachinesAreForgotten) {
             return Some(TrimBlocker::StateMachine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
@@ -539,12 +550,12 @@ impl Storage {
             let why = self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
             let (slot, start) = (self.last_slot_in_segment(group, oldest.generation).0, self.log_start_after_reclaim(group, oldest.generation));
-            let (low, consumed, covered) = (group.replica.low().0, group.consumed().0, group.checkpoints.slot().0);
+            let (low, restored, covered) = (group.replica.low().0, group.restored_index(), group.checkpoints.slot().0);
             let (id, reclaimed_to, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
             let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
             Some(format!(
                 "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
-                 {low} gone {reclaimed_to} begin {start:?} consumed {consumed}",
+                 {low} gone {reclaimed_to} begin {start:?} restored {restored}",
                 group.announcer.idle_ticks()
             ))
         });

@@ -135,25 +135,28 @@ impl Shard {
             return;
         }
         self.reclaim_segments();
-        self.storage.renew_summaries(&self.cx, &self.groups);
         self.storage.measure_space(self.writes.queued_bytes(), &self.cx, &self.groups);
         self.unblock_oldest_segment();
     }
 
-    /// Unblocks the oldest segment of a WAL over budget: requests checkpoints, re-appends unchosen values, and compacts
-    /// the remaining live records.
+    /// Unblocks the oldest segment of a WAL over budget: renews summaries, requests checkpoints, re-appends unchosen
+    /// values, and compacts the remaining live records.
     fn unblock_oldest_segment(&mut self) {
         let Self { cx, groups, storage, .. } = self;
         let Some(oldest) = storage.writer.oldest().filter(|oldest| oldest.sealed) else { return };
+        if !storage.is_over_budget(groups) {
+            return;
+        }
+        let window = storage.retention_window(groups);
+        let blocker = |(idx, group)| Some((idx, storage.segment_blocker(group, oldest.generation, window, cx)?));
+        let blockers: Vec<(GroupIdx, TrimBlocker)> = groups.indexed().filter_map(blocker).collect();
+        storage.renew_summaries(oldest, &blockers, groups);
         if !storage.is_over_disk_budget()
             && !storage.is_purging_damage()
             && !storage.is_trim_requested(oldest.generation, groups)
         {
             return;
         }
-        let window = storage.retention_window(groups);
-        let blocker = |(idx, group)| Some((idx, storage.segment_blocker(group, oldest.generation, window, cx)?));
-        let blockers: Vec<(GroupIdx, TrimBlocker)> = groups.indexed().filter_map(blocker).collect();
         storage.report_log_full(&blockers, cx, groups);
         let mut retaining = Vec::new();
         for (idx, blocker) in &blockers {

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use synod_core::planted::{Bug, is};
+use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
 use super::retention::TrimBlocker;
@@ -44,6 +45,12 @@ pub(super) struct SummaryQueue {
     interim_at: (u64, u64),
 }
 
+impl SummaryQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+}
+
 impl Group {
     /// The size of the group's last summary record.
     fn summary_bytes(&self) -> u64 {
@@ -73,10 +80,15 @@ impl Storage {
 
     /// Queues the groups whose missing summaries block the oldest segment. Needed because an idle or full WAL opens no
     /// segment.
-    pub(super) fn renew_summaries(&mut self, cx: &Context, groups: &Groups) {
-        let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !self.is_over_budget(groups) || self.writer.open_generation().is_none() || !self.summaries.groups.is_empty()
-        {
+    pub(super) fn renew_summaries(
+        &mut self,
+        oldest: SegmentInfo,
+        blockers: &[(GroupIdx, TrimBlocker)],
+        groups: &Groups,
+    ) {
+        let mut blocked =
+            blockers.iter().filter(|(_, blocker)| *blocker == TrimBlocker::Summary).map(|(idx, _)| *idx).peekable();
+        if blocked.peek().is_none() || self.writer.open_generation().is_none() || !self.summaries.is_empty() {
             return;
         }
         let spacing = if self.is_short_of_space() { SPACING_MIN } else { SUMMARY_SPACING };
@@ -85,16 +97,14 @@ impl Storage {
         if used < spacing * summaries_bytes(groups) && !is_awaited {
             return;
         }
-        let (window, durable) = (self.retention_window(groups), self.writer.durable_through());
+        let durable = self.writer.durable_through();
         let is_due = |idx: &GroupIdx| {
             let group = &groups[*idx];
             let is_in_flight = group.retention.anchors.last().is_some_and(|last| last.sequence > durable);
             let helps = group.apply.entry_boundary() >= self.last_slot_in_segment(group, oldest.generation);
-            !is_in_flight
-                && helps
-                && self.segment_blocker(group, oldest.generation, window, cx) == Some(TrimBlocker::Summary)
+            !is_in_flight && helps
         };
-        self.summaries.groups = groups.live_groups().filter(is_due).collect();
+        self.summaries.groups = blocked.filter(is_due).collect();
         if !self.summaries.groups.is_empty() {
             mark(Mark::SummariesRenewed);
             self.write_summaries(groups);

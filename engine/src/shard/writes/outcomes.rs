@@ -38,7 +38,9 @@ impl Writes {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
-            batch.times.record(&mut cx.phases, now_ns, u64::from(batch.entries));
+            if let Some((times, entries)) = self.proposals.times.add(batch.times, u64::from(batch.entries)) {
+                times.record(&mut cx.phases, now_ns, entries);
+            }
             self.proposals.window.on_committed(batch.bytes);
             self.proposals.pacing.on_slot_applied(&batch.times);
             let took_ns = now_ns.saturating_sub(batch.times.closed);
@@ -65,6 +67,13 @@ impl Writes {
                 first += u64::from(count);
                 self.queue_outcome(idx, run, outcome, &mut groups[idx], applier);
             }
+        }
+    }
+
+    /// Completes the latency histograms, after the last slot of a turn.
+    pub(crate) fn record_slot_times(&mut self, cx: &mut Context) {
+        if let Some((times, entries)) = self.proposals.times.take() {
+            times.record(&mut cx.phases, cx.now_ns, entries);
         }
     }
 

@@ -20,7 +20,7 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
-use crate::metrics::SlotTimes;
+use crate::metrics::{Repeats, SlotTimes};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch, OpenBatch, PREFIX_SHIFT, ProposalReply, ProposalRun, ProposalRuns};
 use crate::shard::groups::Groups;
@@ -46,6 +46,8 @@ pub(crate) struct Proposals {
     pub(super) pacing: Pacing,
     pub(super) sharing: Sharing,
     pub(super) compressor: Compressor,
+    /// The times of applied slots that are not in the histograms yet.
+    pub(super) times: Repeats<SlotTimes>,
     /// Outcomes awaiting delivery.
     pub(super) completions: Vec<(ProposalRun, GroupIdx, Outcome)>,
     /// Entries reported as committed in this event loop turn.

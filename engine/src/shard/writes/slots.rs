@@ -14,6 +14,8 @@ struct Pass {
     slots: usize,
     /// Slots with a part of a large entry.
     parts: usize,
+    /// Entries from this shard's producers.
+    local_entries: u64,
     /// The WAL has room for more than the catalogs' commands.
     has_reserve: bool,
     compresses: bool,

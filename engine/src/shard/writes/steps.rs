@@ -15,7 +15,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
-use crate::metrics::RecordWeighted;
+use crate::metrics::{RecordWeighted, Repeats};
 use crate::shard::Shard;
 use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun};
 use crate::shard::request::ShardRequest;
@@ -29,13 +29,13 @@ type Rejected = (ProposalRun, Rejection);
 impl Shard {
     /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
     pub(crate) fn deliver_completions(&mut self) {
-        let (mut callers, mut took_ns) = (0, 0);
+        let (mut callers, mut took_ns, mut totals) = (0, 0, Repeats::default());
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            for (run, idx, outcome) in completions {
+            for (run, idx, outcome) in completions.drain(..) {
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
@@ -45,8 +45,11 @@ impl Shard {
                     self.cx.counters.count(run.count, outcome.err());
                 }
                 let latency_ns = self.cx.now_ns.saturating_sub(run.submitted_ns);
-                if is_counted && outcome.is_ok() {
-                    self.cx.phases.total.record_weighted(latency_ns, u64::from(run.count));
+                if is_counted
+                    && outcome.is_ok()
+                    && let Some((ns, entries)) = totals.add(latency_ns, u64::from(run.count))
+                {
+                    self.cx.phases.total.record_weighted(ns, entries);
                 }
                 let is_caller = matches!(
                     run.reply,
@@ -85,7 +88,10 @@ impl Shard {
                     }),
                 }
             }
+            completions.append(&mut self.writes.proposals.completions);
+            self.writes.proposals.completions = completions;
         }
+        totals.take().into_iter().for_each(|(ns, entries)| self.cx.phases.total.record_weighted(ns, entries));
         let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
         let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
         self.writes.proposals.pacing.on_responses(callers + submitters, took_ns, self.cx.now_ns);

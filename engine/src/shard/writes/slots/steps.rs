@@ -51,10 +51,16 @@ impl Shard {
 
     /// Fills a WAL frame: first from the light groups in turn, then from the bulk groups.
     fn close_batches(&mut self) {
-        let dirty = std::mem::take(&mut self.writes.proposals.dirty);
+        let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
         let compresses = self.cx.config.compression && self.peers.support_compression();
-        let pass = &mut Pass { slots: 0, parts: 0, has_reserve: self.storage.writer().has_reserve(), compresses };
+        let pass = &mut Pass {
+            slots: 0,
+            parts: 0,
+            local_entries: 0,
+            has_reserve: self.storage.writer().has_reserve(),
+            compresses,
+        };
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
@@ -70,8 +76,13 @@ impl Shard {
             queue.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
         }
         // The next pass sees all bulk groups, and then the light groups that got no slot.
-        let mut dirty = Vec::from_iter(bulk.iter().map(|Reverse((_, idx))| *idx));
+        dirty.clear();
+        dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         self.close_bulk(bulk.into(), pass);
+        if pass.local_entries > 0 {
+            // Local producers append directly to the batch, so their queueing time is 0.
+            self.cx.phases.queue.record_weighted(0, pass.local_entries);
+        }
         dirty.retain(|idx| self.groups[*idx].proposals.stays_dirty());
         dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
         self.writes.proposals.dirty = dirty;
@@ -130,7 +141,7 @@ impl Shard {
             mark(Mark::ReserveKept);
             return None;
         }
-        if group.transfer.as_ref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
+        if group.transfer.as_deref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
             || self.leadership.quorum_is_leaving(group, &self.cx, &self.peers)
             || !group.replica.can_propose()
         {
@@ -167,12 +178,12 @@ impl Shard {
             pass.parts += 1;
             self.close_part(idx, rank);
         } else {
-            self.close_batch(idx, rank, pass.compresses);
+            self.close_batch(idx, rank, pass);
         }
     }
 
     /// Proposes a group's first open batch in its next slot.
-    fn close_batch(&mut self, idx: GroupIdx, rank: Option<u64>, compresses: bool) {
+    fn close_batch(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &mut Pass) {
         let batch = self.groups[idx].proposals.open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
@@ -182,7 +193,8 @@ impl Shard {
         self.writes.proposals.dirty_bytes -= bytes - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
         let (compressor, backoff) = (&mut self.writes.proposals.compressor, &mut group.proposals.backoff);
-        let compressed = (compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
+        let compressed =
+            (pass.compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
         let (bytes, crc, location) = match compressed {
             Some((buffer, bytes)) => {
                 self.writes.recycle(entries);
@@ -192,11 +204,7 @@ impl Shard {
         };
         let header = BatchHeader { entries: count, bytes: bytes as u32, crc, client, sequence, part: None };
         let local_runs = runs.iter().filter(|run| matches!(run.reply, ProposalReply::Local(_)));
-        let local: u64 = local_runs.map(|run| u64::from(run.count)).sum();
-        if local > 0 {
-            // Local producers append directly to the batch, so their queueing time is 0.
-            self.cx.phases.queue.record_weighted(0, local);
-        }
+        pass.local_entries += local_runs.map(|run| u64::from(run.count)).sum::<u64>();
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, (count, bytes), rank, times);
         let payload = Payload::new(header, location);
