@@ -97,7 +97,7 @@ final class Replica implements ClusteredService {
         String replication = "aeron:udp?endpoint=127.0.0.1:0";
         MediaDriver.Context driver = new MediaDriver.Context()
             .threadingMode(ThreadingMode.SHARED).sharedIdleStrategy(idle.get())
-            .mtuLength(32 << 10).ipcMtuLength(32 << 10).ipcTermBufferLength(4 << 20).publicationTermBufferLength(1 << 20);
+            .mtuLength(8 << 10).ipcMtuLength(8 << 10).ipcTermBufferLength(4 << 20).publicationTermBufferLength(1 << 20);
         Archive.Context archive = new Archive.Context()
             .threadingMode(ArchiveThreadingMode.SHARED).idleStrategySupplier(idle)
             .controlChannel("aeron:udp?endpoint=127.0.0.5:" + ports[member]).replicationChannel(replication)
@@ -105,7 +105,7 @@ final class Replica implements ClusteredService {
         ConsensusModule.Context consensus = new ConsensusModule.Context()
             .clusterMemberId(member).clusterMembers(members.toString()).appointedLeaderId(0)
             .ingressChannel("aeron:udp").isIpcIngressAllowed(true).ingressFragmentLimit(1024)
-            .logChannel("aeron:udp?term-length=4m").replicationChannel(replication)
+            .logChannel("aeron:udp?term-length=4m|mtu=32k").replicationChannel(replication)
             .fileSyncLevel(1).idleStrategySupplier(idle);
         ClusteredMediaDriver.launch(driver, archive, consensus);
         ClusteredServiceContainer.launch(new ClusteredServiceContainer.Context()

@@ -123,9 +123,12 @@ impl Payload {
 
     /// Calls `visit` with the address and size of the handle's allocation, for prefetching.
     pub(crate) fn visit_heap(&self, visit: impl FnOnce(*const u8, usize)) {
-        // The reference counts precede the value.
-        const COUNTS: usize = 2 * size_of::<usize>();
-        visit(Rc::as_ptr(&self.0).cast::<u8>().wrapping_sub(COUNTS), COUNTS + size_of::<Inner>());
+        visit_allocation(&self.0, visit);
+    }
+
+    /// Likewise, for the allocation of the next new batch.
+    pub(crate) fn visit_spare(visit: impl FnOnce(*const u8, usize)) {
+        SPARES.with_borrow(|spares| spares.last().map(|spare| visit_allocation(spare, visit)));
     }
 
     /// The address of the batch's bytes, once they are in a WAL frame.
@@ -182,6 +185,12 @@ impl Payload {
             _ => None,
         }
     }
+}
+
+fn visit_allocation(inner: &Rc<Inner>, visit: impl FnOnce(*const u8, usize)) {
+    // The reference counts precede the value.
+    const COUNTS: usize = 2 * size_of::<usize>();
+    visit(Rc::as_ptr(inner).cast::<u8>().wrapping_sub(COUNTS), COUNTS + size_of::<Inner>());
 }
 
 impl synod_core::Payload for Payload {

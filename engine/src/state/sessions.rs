@@ -36,7 +36,7 @@ pub(crate) struct Position {
 struct Session {
     /// The last sequence number that took effect; 0 before the first.
     last: u64,
-    /// The slot of the session's last use: open, append or retry.
+    /// The slot of the session's last use: open, append or retry. A slot uses at most one session.
     used: u64,
     /// The log positions of the session's latest batches, oldest first; the newest ends at sequence `last`.
     positions: VecDeque<Position>,
@@ -59,9 +59,8 @@ pub(crate) enum SequenceCheck {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
     by_id: BTreeMap<u64, Session>,
-    /// Session ids by the slot of their last use, for LRU eviction. A slot uses at most one session.
-    by_use: BTreeMap<u64, u64>,
-    /// Session ids by slot, for all cached batch positions except each session's last.
+    /// Session ids by slot, for all cached batch positions except each session's last. Empty unless there are
+    /// enough sessions to exceed the limit on those positions.
     earlier: BTreeMap<u64, u64>,
 }
 
@@ -76,7 +75,7 @@ impl Sessions {
 
     /// Whether any session was last used in this slot or before.
     pub(crate) fn any_idle_since(&self, slot: Slot) -> bool {
-        self.by_use.first_key_value().is_some_and(|(used, _)| *used <= slot.0)
+        self.by_id.values().any(|session| session.used <= slot.0)
     }
 
     /// Whether a session has committed `entries` entries from `sequence` on.
@@ -91,25 +90,39 @@ impl Sessions {
             Command::Open { sessions_max } => {
                 let room = sessions_max.clamp(1, SESSIONS_MAX as u64) as usize - 1;
                 while self.len() > room
-                    && let Some((_, id)) = self.by_use.first_key_value()
+                    && let Some((id, _)) = self.by_id.iter().min_by_key(|(_, session)| session.used)
                 {
                     mark(Mark::SessionDisplaced);
                     self.end(*id);
                 }
                 let session = Session { last: 0, used: slot.0, positions: VecDeque::new() };
                 self.by_id.insert(slot.0, session);
-                self.by_use.insert(slot.0, slot.0);
             }
             Command::Close { session } => self.end(session),
             Command::Expire { unused_since } => {
-                while let Some((used, id)) = self.by_use.first_key_value()
-                    && *used <= unused_since.0
-                {
+                let unused = self.by_id.iter().filter(|(_, session)| session.used <= unused_since.0);
+                for id in Vec::from_iter(unused.map(|(id, _)| *id)) {
                     mark(Mark::SessionExpired);
-                    self.end(*id);
+                    self.end(id);
                 }
             }
             Command::Keep(_) | Command::ForgetRequests { .. } => {}
+        }
+        self.index_positions();
+    }
+
+    fn are_many(&self) -> bool {
+        self.len() * (POSITIONS_MAX - 1) > EARLIER_POSITIONS_MAX
+    }
+
+    /// Builds or drops `earlier`, after the number of sessions has changed.
+    fn index_positions(&mut self) {
+        if !self.are_many() {
+            self.earlier.clear();
+        } else if self.earlier.is_empty() {
+            for (id, session) in &self.by_id {
+                self.earlier.extend(session.positions.iter().rev().skip(1).map(|position| (position.slot, *id)));
+            }
         }
     }
 
@@ -125,11 +138,8 @@ impl Sessions {
         if is(Bug::UnknownSessionsAreNew) && !self.by_id.contains_key(&id) {
             self.by_id
                 .insert(id, Session { last: sequence.saturating_sub(1), used: slot.0, positions: VecDeque::new() });
-            self.by_use.insert(slot.0, id);
         }
         let Some(session) = self.by_id.get_mut(&id) else { return SequenceCheck::Unknown };
-        self.by_use.remove(&session.used);
-        self.by_use.insert(slot.0, id);
         session.used = slot.0;
         let end = sequence.checked_add(u64::from(entries) - 1).filter(|end| sequence > 0 && *end <= NUMBER_MAX);
         let Some(end) = end else { return SequenceCheck::Gap };
@@ -149,16 +159,17 @@ impl Sessions {
 
     /// Caches the position of a session's newest batch, and evicts old positions beyond the limits.
     fn remember(&mut self, id: u64, position: Position) {
+        let are_many = self.are_many();
         let session = self.by_id.get_mut(&id).expect("the caller has it");
-        if let Some(previous) = session.positions.back() {
+        if let Some(previous) = session.positions.back().filter(|_| are_many) {
             self.earlier.insert(previous.slot, id);
         }
-        session.positions.push_back(position);
-        if session.positions.len() > POSITIONS_MAX
+        if session.positions.len() == POSITIONS_MAX
             && let Some(oldest) = session.positions.pop_front()
         {
             self.earlier.remove(&oldest.slot);
         }
+        session.positions.push_back(position);
         if self.earlier.len() > EARLIER_POSITIONS_MAX
             && let Some((_, id)) = self.earlier.pop_first()
             && let Some(session) = self.by_id.get_mut(&id)
@@ -170,7 +181,6 @@ impl Sessions {
 
     fn end(&mut self, id: u64) {
         let Some(session) = self.by_id.remove(&id) else { return };
-        self.by_use.remove(&session.used);
         for position in session.positions {
             self.earlier.remove(&position.slot);
         }

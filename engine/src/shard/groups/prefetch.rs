@@ -9,6 +9,7 @@ use std::mem::offset_of;
 use synod_core::{Body, Replica};
 
 use super::Groups;
+use crate::api::outcome::GroupId;
 use crate::shard::group::{CHOSEN_FLAG, EVENT_START, Group};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -63,6 +64,14 @@ impl Groups {
             for idx in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
                 self[idx].prefetch(work, stage);
             }
+        }
+    }
+
+    /// Prefetches the fields that admit and queue a proposal.
+    pub(crate) fn prefetch_for_proposal(&self, group: GroupId) {
+        if let Some(idx) = self.find(group) {
+            self[idx].prefetch(PrefetchFor::Close, 0);
+            fetch_one(&self[idx].delivery);
         }
     }
 

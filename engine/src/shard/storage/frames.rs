@@ -16,6 +16,7 @@ use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
 use synod_wal::record::{RecordHeader, record_bytes};
 
 use crate::marks::{Mark, mark};
+use crate::shard::groups::prefetch::fetch;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -208,6 +209,13 @@ impl WalFrames {
             open.frame.grow(buf);
         }
         open
+    }
+
+    /// Prefetches the memory for a small record, a few records ahead.
+    pub(super) fn prefetch_end(&self) {
+        if let Some(open) = self.open.back() {
+            fetch(open.frame.with_bytes(|bytes| bytes.as_ptr_range().end).wrapping_add(512), 256);
+        }
     }
 
     /// Appends a record to the open WAL frame.

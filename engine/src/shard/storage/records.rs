@@ -138,6 +138,10 @@ impl Storage {
         cx: &mut Context,
         groups: &mut Groups,
     ) -> Option<Entries> {
+        if groups.are_many() {
+            self.frames.prefetch_end();
+            Payload::visit_spare(fetch);
+        }
         let group = &mut groups[idx];
         self.guard_record(group, record, received, cx);
         debug_assert!(seq > group.records.durable, "a new record cannot be durable already");

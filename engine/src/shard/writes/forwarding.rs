@@ -8,16 +8,16 @@
 //! Invariants:
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
 //! - A submitter is bound to one group's uid: its entries never reach the next group with the id.
-//! - `Forwarding::bytes` is the sum over all submitters.
 
 pub(crate) mod idempotent;
 pub(crate) mod serving;
 pub(crate) mod steps;
 pub(crate) mod submission;
 pub(crate) mod submitter;
+mod submitters;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use synod_core::planted::{Bug, is};
 use synod_transport::frame::append_frame_with;
@@ -35,6 +35,7 @@ use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use submission::Submission;
 use submitter::{Route, Submitter};
+use submitters::Submitters;
 
 /// Timeout for the leader's reply to a forwarded batch, and for state machine responses from other nodes.
 const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
@@ -49,19 +50,11 @@ enum SubmitterOrigin {
     Peer(u64),
 }
 
-/// A group and a submitter number. Submitter 0 takes new submissions. The others migrated from another shard, and are
-/// dropped once drained.
-type SubmitterKey = (GroupId, u64);
-
 /// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
 pub(crate) struct Forwarding {
-    submitters: BTreeMap<SubmitterKey, Box<Submitter>>,
-    /// The submitters (per-group forwarding queues) that have entries, and those to run in this event loop turn.
-    active: BTreeSet<SubmitterKey>,
-    due: BTreeSet<SubmitterKey>,
-    bytes: usize,
-    /// The last number assigned to a send attempt or a submitter.
+    submitters: Submitters,
+    /// The last number assigned to a send attempt.
     number: u64,
     /// The leaders' replies to batches that this shard forwarded.
     verdicts: Vec<(GroupId, u64, Verdict)>,
@@ -73,32 +66,31 @@ pub(crate) struct Forwarding {
 
 impl Forwarding {
     pub(crate) fn is_busy(&self) -> bool {
-        !self.active.is_empty()
+        self.submitters.bytes() > 0
     }
 
     pub(crate) fn wants_turn(&self) -> bool {
-        !self.due.is_empty() || !self.verdicts.is_empty()
+        self.submitters.due() > 0 || !self.verdicts.is_empty()
     }
 
     /// Memory used by entries submitted for forwarding.
     #[cfg(feature = "simulation")]
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.submitters.bytes()
     }
 
     /// The groups with outstanding submissions.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.active.iter().map(|(group, _)| *group)
+        self.submitters.busy_groups()
     }
 
     pub(super) fn take_completed(&mut self) -> (u32, u64) {
         std::mem::take(&mut self.completed)
     }
 
-    /// Schedules all active submitters, to check for timeouts and leader changes.
+    /// Schedules submitters, to check for timeouts and leader changes.
     pub(crate) fn tick(&mut self) {
-        debug_assert_eq!(self.bytes, self.submitters.values().map(|submitter| submitter.bytes()).sum::<usize>());
-        self.due.extend(&self.active);
+        self.submitters.poll();
     }
 
     pub(crate) fn forget_connection(&mut self, connection: u64) {
@@ -107,23 +99,20 @@ impl Forwarding {
 
     /// Frees the state of groups that are gone. A submitter with submissions fails them in its next step.
     pub(crate) fn forget_groups(&mut self, is_gone: impl Fn(GroupId) -> bool) {
-        self.submitters.retain(|key, _| !is_gone(key.0) || self.active.contains(key));
+        self.submitters.forget(&is_gone);
         self.watches.retain(|(group, _), _| !is_gone(*group));
     }
 
     /// The highest id for which there is any state.
     #[cfg(feature = "simulation")]
     pub(crate) fn last_group(&self) -> Option<GroupId> {
-        self.submitters.keys().chain(self.watches.keys()).map(|(group, _)| *group).max()
+        self.submitters.groups().chain(self.watches.keys().map(|(group, _)| *group)).max()
     }
 
     /// Passes an event to all of a group's submitters, and schedules them.
-    fn notify(&mut self, group: GroupId, mut event: impl FnMut(&mut Submitter)) {
-        for (key, submitter) in self.submitters.range_mut((group, 0)..=(group, u64::MAX)) {
-            self.bytes -= submitter.bytes();
-            event(submitter);
-            self.bytes += submitter.bytes();
-            self.due.insert(*key);
+    fn notify(&mut self, group: GroupId, event: impl FnMut(&mut Submitter)) {
+        if self.submitters.contains(group) {
+            self.submitters.update(group, |submitters| submitters.iter_mut().for_each(event));
         }
     }
 
@@ -157,8 +146,8 @@ impl Forwarding {
         let keys = (group, 0)..=(group, u64::MAX);
         if self
             .submitters
-            .range_mut(keys.clone())
-            .any(|(_, submitter)| submitter.uid == uid && submitter.on_chosen(session, sequence, position))
+            .of(group)
+            .any(|submitter| submitter.uid == uid && submitter.on_chosen(session, sequence, position))
         {
             return Some(SubmitterOrigin::Here);
         }
@@ -170,17 +159,15 @@ impl Forwarding {
 
     /// Takes over the submitter of a group that migrated from another shard.
     pub(crate) fn adopt(&mut self, group: GroupId, mut submitter: Submitter) {
-        self.number += 1;
         submitter.on_migrated();
-        self.bytes += submitter.bytes();
-        assert!(!self.submitters.contains_key(&(group, self.number)));
-        self.submitters.insert((group, self.number), Box::new(submitter));
-        self.active.insert((group, self.number));
+        self.submitters.update(group, |submitters| submitters.adopted.push(submitter));
     }
 
     /// Fails all submissions because the node is stopping.
     pub(crate) fn fail_all(&mut self) {
-        self.submitters.values_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
+        for mut submitters in self.submitters.drain() {
+            submitters.iter_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
+        }
         *self = Self { number: self.number, ..Self::default() };
     }
 }
@@ -201,24 +188,22 @@ impl Writes {
             let last_ns = cx.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
             submission.deadline_ns = submission.deadline_ns.min(last_ns);
         }
-        let Forwarding { submitters, active, due, bytes, .. } = &mut self.forwarding;
-        let submitter = submitters.entry((group, 0)).or_insert_with(|| Box::new(Submitter::new(uid)));
-        if submitter.uid != uid && !is(Bug::SubmissionsFollowTheId) {
-            *bytes -= submitter.bytes();
-            std::mem::replace(&mut **submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
-        }
-        if submitter.is_idle() {
-            active.insert((group, 0));
-        }
-        due.insert((group, 0));
-        if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX + submitter.window.measured_bytes(cx.now_ns) {
-            submission.fail(Overload::Group.rejection().into());
-        } else if !has_queue_memory(submitter.bytes() + submission.bytes(), *bytes + submission.bytes(), cx) {
-            submission.fail(Overload::Memory.rejection().into());
-        } else {
-            *bytes += submission.bytes();
-            submitter.push(submission, cx.now_ns, idle_ns);
-        }
+        let bytes = self.forwarding.submitters.bytes();
+        self.forwarding.submitters.update(group, |submitters| {
+            let submitter = submitters.own.get_or_insert_with(|| Box::new(Submitter::new(uid)));
+            if submitter.uid != uid && !is(Bug::SubmissionsFollowTheId) {
+                std::mem::replace(&mut **submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
+            }
+            if submitter.bytes() + submission.bytes()
+                > GROUP_QUEUE_BYTES_MAX + submitter.window.measured_bytes(cx.now_ns)
+            {
+                submission.fail(Overload::Group.rejection().into());
+            } else if !has_queue_memory(submitter.bytes() + submission.bytes(), bytes + submission.bytes(), cx) {
+                submission.fail(Overload::Memory.rejection().into());
+            } else {
+                submitter.push(submission, cx.now_ns, idle_ns);
+            }
+        });
     }
 }
 

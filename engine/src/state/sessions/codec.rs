@@ -54,7 +54,7 @@ impl Sessions {
             return None;
         }
         let mut sessions = Self::default();
-        let (mut slots, mut id) = (BTreeSet::new(), 0_u64);
+        let (mut slots, mut uses, mut id) = (BTreeSet::new(), BTreeSet::new(), 0_u64);
         for _ in 0..count {
             id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
             let session = Session::decode(slot, next_index, &mut bytes)?;
@@ -63,19 +63,12 @@ impl Sessions {
             if session.used < id || (!session.positions.is_empty() && oldest <= id) {
                 return None;
             }
-            for (at, position) in session.positions.iter().enumerate() {
-                if !slots.insert(position.slot) {
-                    return None;
-                }
-                if at + 1 < session.positions.len() {
-                    sessions.earlier.insert(position.slot, id);
-                }
-            }
-            if sessions.by_use.insert(session.used, id).is_some() {
+            if !session.positions.iter().all(|position| slots.insert(position.slot)) || !uses.insert(session.used) {
                 return None;
             }
             sessions.by_id.insert(id, session);
         }
+        sessions.index_positions();
         (bytes.is_empty() && sessions.earlier.len() <= EARLIER_POSITIONS_MAX).then_some(sessions)
     }
 }

@@ -141,6 +141,25 @@ fn positions_of_a_group_are_bounded_and_each_session_keeps_its_last() {
 }
 
 #[test]
+fn positions_from_a_time_of_few_sessions_count_towards_the_limit() {
+    let (mut sessions, mut ids) = (Sessions::default(), Vec::new());
+    for count in 1..=50 {
+        let id = open(&mut sessions, 10 * count, 1000);
+        for sequence in 1..=9 {
+            append(&mut sessions, id, sequence, id + sequence);
+        }
+        ids.push(id);
+        let earlier: usize = sessions.by_id.values().map(|session| session.positions.len() - 1).sum();
+        assert_eq!(earlier, EARLIER_POSITIONS_MAX.min(ids.len() * (POSITIONS_MAX - 1)));
+    }
+    assert_eq!(sessions.by_id[&ids[0]].positions.len(), 1, "the oldest positions go first");
+    for session in ids {
+        sessions.command(Slot(600), Command::Close { session });
+        assert_eq!(recoded(&sessions, 600, 600).as_ref(), Some(&sessions));
+    }
+}
+
+#[test]
 fn a_full_table_takes_few_bytes_and_never_too_many() {
     let size = |sessions: &Sessions, slot, next_index| {
         let mut bytes = Vec::new();

@@ -30,26 +30,24 @@ impl Shard {
         if self.writes.awaited_proposals(now_ns) > 0 {
             return;
         }
-        for key in std::mem::take(&mut self.writes.forwarding.due) {
-            let Some(mut submitter) = self.writes.forwarding.submitters.remove(&key) else { continue };
-            self.writes.forwarding.bytes -= submitter.bytes();
-            let (group, home) = (key.0, self.cx.placement.shard(key.0));
+        while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
+            if self.groups.are_many() {
+                self.writes.forwarding.submitters.prefetch(&self.groups);
+            }
+            let home = self.cx.placement.shard(group);
             if home != self.cx.shard && self.groups.find(group).is_none() {
-                self.writes.forwarding.active.remove(&key);
-                if !submitter.is_idle() {
+                let all = submitters.own.take().into_iter().chain(submitters.adopted.drain(..).map(Box::new));
+                for submitter in all.filter(|submitter| !submitter.is_idle()) {
                     forward_calls(group, home, MigrationBody::Submitter(submitter), &mut self.cx);
                 }
-                continue;
             }
-            self.step_submitter(group, &mut submitter);
-            debug_assert!(!submitter.is_idle() || submitter.bytes() == 0);
-            if submitter.is_idle() {
-                self.writes.forwarding.active.remove(&key);
+            for submitter in submitters.iter_mut() {
+                self.step_submitter(group, submitter);
+                debug_assert_eq!(submitter.is_idle(), submitter.bytes() == 0);
             }
-            if !submitter.is_idle() || key.1 == 0 && submitter.session().is_some() {
-                self.writes.forwarding.bytes += submitter.bytes();
-                self.writes.forwarding.submitters.insert(key, submitter);
-            }
+            submitters.own.take_if(|own| own.is_idle() && own.session().is_none());
+            submitters.adopted.retain(|adopted| !adopted.is_idle());
+            self.writes.forwarding.submitters.end_step(group, submitters);
         }
     }
 

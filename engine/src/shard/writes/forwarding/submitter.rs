@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
 
 use super::idempotent::IdempotentRequests;
@@ -22,6 +23,7 @@ use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
+use crate::shard::writes::proposals::rewind;
 use crate::state::requests::RequestKey;
 
 /// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
@@ -41,7 +43,7 @@ pub(crate) struct Route {
 struct SequencedBatch {
     sequence: u64,
     count: u32,
-    submissions: Vec<Submission>,
+    submissions: SmallVec<[Submission; 1]>,
     created_ns: u64,
     /// The number of the latest send attempt; 0 once that has failed.
     attempt: u64,
@@ -162,6 +164,7 @@ impl Submitter {
         self.used_ns = now_ns;
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
         self.queued_bytes += submission.bytes();
+        rewind(&mut self.queue);
         self.queue.push_back(submission);
     }
 
@@ -249,7 +252,7 @@ impl Submitter {
         let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
         let (mut count, mut bytes, is_unmergeable) =
             (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
-        let mut submissions = vec![first];
+        let mut submissions = SmallVec::from_buf([first]);
         while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
             && count + next.entries.len() <= BATCH_ENTRIES_MAX
             && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
@@ -265,6 +268,7 @@ impl Submitter {
         (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
         debug_assert!(self.in_flight.back().is_none_or(|last| last.sequence + u64::from(last.count) <= sequence));
+        rewind(&mut self.in_flight);
         self.in_flight.push_back(batch);
         Some(self.in_flight.len() - 1)
     }

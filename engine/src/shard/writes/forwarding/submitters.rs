@@ -1,0 +1,184 @@
+//! A shard's submitters, and the schedule of their steps.
+//!
+//! Invariants:
+//! - `bytes` is the sum over all submitters, except those in a step.
+//! - A group with submissions is in `polled`.
+
+use std::collections::VecDeque;
+
+use rustc_hash::FxHashMap;
+
+use super::submitter::Submitter;
+use crate::api::outcome::GroupId;
+use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::fetch_one;
+
+/// A tick polls this many groups, or as many as it takes to poll all within [`POLL_TICKS`].
+const POLLS_MIN: usize = 32;
+const POLL_TICKS: usize = 32;
+
+/// One group's submitters.
+#[derive(Default)]
+pub(super) struct GroupSubmitters {
+    /// Takes new submissions.
+    pub(super) own: Option<Box<Submitter>>,
+    /// Migrated from another shard, and dropped once drained.
+    pub(super) adopted: Vec<Submitter>,
+}
+
+impl GroupSubmitters {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Submitter> {
+        self.own.as_deref_mut().into_iter().chain(&mut self.adopted)
+    }
+
+    fn bytes(&self) -> usize {
+        self.own.as_deref().into_iter().chain(&self.adopted).map(Submitter::bytes).sum()
+    }
+}
+
+#[derive(Default)]
+struct Scheduled {
+    submitters: GroupSubmitters,
+    is_due: bool,
+    is_polled: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Submitters {
+    by_group: FxHashMap<GroupId, Scheduled>,
+    /// The groups to step in this turn.
+    due: VecDeque<GroupId>,
+    /// The groups to check in turn for timeouts and leader changes.
+    polled: VecDeque<GroupId>,
+    bytes: usize,
+}
+
+impl Submitters {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn due(&self) -> usize {
+        self.due.len()
+    }
+
+    /// The groups that have any state.
+    #[cfg(feature = "simulation")]
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.by_group.keys().copied()
+    }
+
+    /// The groups with outstanding submissions.
+    pub(super) fn busy_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.polled.iter().copied().filter(|group| self.by_group[group].submitters.bytes() > 0)
+    }
+
+    pub(super) fn contains(&self, group: GroupId) -> bool {
+        self.by_group.contains_key(&group)
+    }
+
+    /// For changes that leave the submissions as they are, and need no step.
+    pub(super) fn of(&mut self, group: GroupId) -> impl Iterator<Item = &mut Submitter> {
+        self.by_group.get_mut(&group).into_iter().flat_map(|entry| entry.submitters.iter_mut())
+    }
+
+    /// Changes a group's submitters, and schedules their step: in this turn if they have submissions.
+    pub(super) fn update(&mut self, group: GroupId, change: impl FnOnce(&mut GroupSubmitters)) {
+        let entry = self.by_group.entry(group).or_default();
+        self.bytes -= entry.submitters.bytes();
+        change(&mut entry.submitters);
+        let bytes = entry.submitters.bytes();
+        self.bytes += bytes;
+        if bytes > 0 && !std::mem::replace(&mut entry.is_due, true) {
+            self.due.push_back(group);
+        }
+        if !std::mem::replace(&mut entry.is_polled, true) {
+            self.polled.push_back(group);
+        }
+    }
+
+    /// Schedules the next groups for a step. A group without submissions gets a last one, which may free its state.
+    pub(super) fn poll(&mut self) {
+        debug_assert_eq!(self.bytes, self.by_group.values().map(|entry| entry.submitters.bytes()).sum::<usize>());
+        let count = self.polled.len().div_ceil(POLL_TICKS).max(POLLS_MIN).min(self.polled.len());
+        for _ in 0..count {
+            let group = self.polled.pop_front().expect("the count is within the queue");
+            let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
+            entry.is_polled = entry.submitters.bytes() > 0;
+            self.polled.extend(entry.is_polled.then_some(group));
+            if !std::mem::replace(&mut entry.is_due, true) {
+                self.due.push_back(group);
+            }
+        }
+    }
+
+    /// Prefetches the state of a step that is due soon.
+    pub(super) fn prefetch(&self, groups: &Groups) {
+        let Some(group) = self.due.get(1) else { return };
+        groups.prefetch_for_proposal(*group);
+        self.by_group[group].submitters.own.as_deref().into_iter().for_each(fetch_one);
+    }
+
+    /// Takes out the submitters that are due next, until [`Self::end_step`].
+    pub(super) fn begin_step(&mut self) -> Option<(GroupId, GroupSubmitters)> {
+        let group = self.due.pop_front()?;
+        let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
+        self.bytes -= entry.submitters.bytes();
+        Some((group, std::mem::take(&mut entry.submitters)))
+    }
+
+    pub(super) fn end_step(&mut self, group: GroupId, submitters: GroupSubmitters) {
+        let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
+        self.bytes += submitters.bytes();
+        (entry.submitters, entry.is_due) = (submitters, false);
+        if !entry.is_polled && entry.submitters.own.is_none() {
+            self.by_group.remove(&group);
+        }
+    }
+
+    /// Frees the state of groups that are gone. A scheduled group's state goes in its next step.
+    pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
+        self.by_group.retain(|group, entry| entry.is_due || entry.is_polled || !is_gone(*group));
+    }
+
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = GroupSubmitters> {
+        std::mem::take(self).by_group.into_values().map(|entry| entry.submitters)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::submission::{Submission, SubmitReply};
+    use super::*;
+    use crate::api::batch::Entries;
+
+    /// Steps the groups that are due, and returns them. With `finish`, their submitters end.
+    fn step(all: &mut Submitters, finish: bool) -> Vec<GroupId> {
+        let next = || {
+            let (group, submitters) = all.begin_step()?;
+            all.end_step(group, if finish { GroupSubmitters::default() } else { submitters });
+            Some(group)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn a_tick_polls_a_share_of_many_groups_and_finished_groups_leave_nothing() {
+        let (mut all, groups) = (Submitters::default(), Vec::from_iter(0..4096));
+        for group in groups.iter().chain(&groups) {
+            let submission = Submission::new(Entries::one(b"x").unwrap(), 1, SubmitReply::One(Box::new(drop)));
+            all.update(*group, |submitters| submitters.own.get_or_insert_default().push(submission, 0, 1));
+        }
+        assert_eq!(step(&mut all, false), groups);
+        for share in groups.chunks(groups.len() / POLL_TICKS) {
+            all.poll();
+            assert_eq!(step(&mut all, true), share);
+        }
+        assert_eq!((all.bytes(), all.busy_groups().count()), (0, 0));
+        for _ in 0..groups.len() / POLLS_MIN {
+            all.poll();
+            step(&mut all, true);
+        }
+        assert!(all.by_group.is_empty() && all.polled.is_empty());
+    }
+}
