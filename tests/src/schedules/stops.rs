@@ -84,15 +84,20 @@ fn a_leader_that_stops_hands_over_first() {
 
 /// The successor's election takes longer than an ordinary election timeout.
 fn a_leader_hands_over_where_all_disks_are_slow() {
+    // The timeouts are random, so a single election could be lucky.
+    [200, 240, 280, 320].into_iter().for_each(hand_over_with_syncs_of);
+}
+
+fn hand_over_with_syncs_of(sync_ms: u64) {
     let mut world = cluster(3, 1);
-    world.nodes.iter_mut().for_each(|node| node.sync_ms = 200);
+    world.nodes.iter_mut().for_each(|node| node.sync_ms = sync_ms);
     for _ in 0..20 {
         drop(world.propose(0));
-        world.run(200);
+        world.run(sync_ms);
     }
     let seen = stop(&mut world, &[(0, 0)]);
-    world.run(500);
-    assert!((world.leads(1) || world.leads(2)) && seen.leaderless_ms < 1000, "{} ms", seen.leaderless_ms);
+    world.run(5 * sync_ms / 2);
+    assert!((world.leads(1) || world.leads(2)) && seen.leaderless_ms < 5 * sync_ms, "{} ms", seen.leaderless_ms);
     // The round is in the upper bits.
     assert_eq!(world.promised(1) >> 16, 2, "there was more than one election");
     world.run(1000);
