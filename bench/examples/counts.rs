@@ -49,10 +49,10 @@ struct Case {
 }
 
 const CASES: [Case; 4] = [
-    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: 44.0 },
-    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: 4.9 },
-    Case { unit: "entry by `propose`", groups: 1, calls: 1024, rounds: 40, submits: false, allocations_max: 0.12 },
-    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: 0.16 },
+    Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: 16.0 },
+    Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: 1.5 },
+    Case { unit: "entry by `propose`", groups: 1, calls: 1024, rounds: 40, submits: false, allocations_max: 0.09 },
+    Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: 0.12 },
 ];
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
