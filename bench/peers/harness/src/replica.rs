@@ -95,9 +95,7 @@ impl Replica {
         // SAFETY: `mi_collect` has no preconditions, and touches only free memory.
         unsafe { libmimalloc_sys::mi_collect(true) };
         // Two seconds after memory is freed, a virtual machine may return it to its host, which stalls the disk.
-        if self.flags.rate.is_some() {
-            std::thread::sleep(Duration::from_millis(2500));
-        }
+        std::thread::sleep(Duration::from_millis(2500));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         Event::Listening { port: listener.local_addr()?.port() }.emit();
         let mut line = String::new();

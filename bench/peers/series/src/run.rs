@@ -184,8 +184,8 @@ impl Runner {
         // Otherwise the deletion of the previous run's files can stall this run's syncs.
         rustix::fs::syncfs(File::open(&data)?)?;
         // Two seconds after the previous run has freed its memory, a virtual machine may return the memory to its host,
-        // which stalls the disk. The harnesses wait by themselves, after they have prepared their files.
-        if matches!(run.program, Program::Synod | Program::Floor) && matches!(run.load, Load::Open { .. }) {
+        // which stalls the disk. The Rust harnesses wait by themselves, after they have prepared their files.
+        if matches!(run.program, Program::Synod | Program::Floor | Program::Dragonboat | Program::Aeron) {
             std::thread::sleep(Duration::from_millis(2500));
         }
         let figures = self.execute(run, &data);
