@@ -7,7 +7,6 @@
 pub(crate) mod relays;
 
 use std::any::Any;
-
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Wake, Waker};

@@ -229,7 +229,7 @@ pub(crate) struct Group {
     pub(crate) announcer: CommitAnnouncer,
     pub(crate) replica: Replica<Payload>,
 
-    // Rarely used, like the last fields of the replica.
+    // Rarely used, like the last fields of the replica; except the first cache line of `checkpoints`.
     pub(crate) checkpoints: GroupCheckpoints,
     /// Entries that peers have trimmed and this replica lacks.
     pub(crate) missing: MissingEntries,

@@ -20,9 +20,10 @@ use crate::api::binding::Binding;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::limits::*;
 use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
-use crate::api::outcome::{Epoch, GroupId, NodeId, Rejection, TransferError};
+use crate::api::outcome::{Epoch, GroupId, NodeId, Outcome, Rejection, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
+use crate::api::responses::Responder;
 use crate::client::log_requests::{AdminReply, LogReply, LogRequest};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::ReplyV1;
@@ -136,6 +137,12 @@ pub(crate) enum ShardRequest {
 }
 
 impl ShardRequest {
+    /// Independent calls of `propose`, one for each entry.
+    pub(crate) fn propose_each(entries: Entries, submitted_ns: u64, callers: Responder<Outcome>) -> Self {
+        let reply = ProposalReply::Each(callers);
+        Self::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply }
+    }
+
     /// The bytes charged against the limit of the shard's mailbox (its request queue).
     pub(crate) fn weight(&self) -> usize {
         match self {

@@ -79,18 +79,8 @@ impl Shard {
                 if self.writes.separates(group, entries.len(), &self.groups) =>
             {
                 for (position, caller) in callers.split().enumerate() {
-                    let (entries, reply) = (entries.slice(position..position + 1), ProposalReply::Each(caller));
-                    self.dispatch(
-                        group,
-                        ShardRequest::Propose {
-                            entries,
-                            session: None,
-                            handle: None,
-                            submitted_ns,
-                            permit: None,
-                            reply,
-                        },
-                    );
+                    let entry = entries.slice(position..position + 1);
+                    self.dispatch(group, ShardRequest::propose_each(entry, submitted_ns, caller));
                 }
             }
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {

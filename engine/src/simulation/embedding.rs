@@ -11,7 +11,6 @@ use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::apply::job::ApplyJob;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::group::ProposalReply;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{ReplyTo, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
@@ -107,11 +106,8 @@ impl SimShard {
         entries: Entries,
     ) -> Vec<impl Future<Output = Outcome> + Unpin + use<>> {
         let (callers, outcomes) = calls(entries.len(), || Err(ProposeError::Unknown));
-        let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Each(callers));
-        self.shard.on_request(
-            group,
-            ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
-        );
+        let submitted_ns = self.shard.probe().cx.now_ns;
+        self.shard.on_request(group, ShardRequest::propose_each(entries, submitted_ns, callers));
         outcomes
     }
 

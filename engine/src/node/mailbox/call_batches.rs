@@ -18,7 +18,6 @@ use crate::api::shard_map::Target;
 use crate::api::submit::SubmitError;
 use crate::node::handle::alarms::Alarm;
 use crate::node::handle::pending::GRACE;
-use crate::shard::group::ProposalReply;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
@@ -109,16 +108,8 @@ impl CallBatch {
                 let deadline_ns = time_ns.saturating_add(if calls > 1 { RUN_SPAN_NS } else { 0 });
                 ShardRequest::Submit(Submission::new(entries, deadline_ns, reply))
             } else {
-                let reply =
-                    ProposalReply::Each(proposed.as_ref().expect("a run has responses").responder(numbers.clone()));
-                ShardRequest::Propose {
-                    entries,
-                    session: None,
-                    handle: None,
-                    submitted_ns: time_ns,
-                    permit: None,
-                    reply,
-                }
+                let responses = proposed.as_ref().expect("a run has responses");
+                ShardRequest::propose_each(entries, time_ns, responses.responder(numbers.clone()))
             };
             take(Mail::Request(Target::Group(group), request));
         }

@@ -80,7 +80,8 @@ impl OpenFrame {
 pub(crate) struct LastRecord {
     pub(crate) group: GroupIdx,
     pub(crate) seq: RecordSeq,
-    /// The replica leads or campaigns, so it counts its own vote. A follower first appends a promise.
+    /// The replica leads or campaigns, so it counts its own vote. A follower that campaigns later appends another
+    /// record, its promise.
     pub(crate) is_awaited: bool,
 }
 

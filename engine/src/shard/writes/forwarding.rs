@@ -70,7 +70,7 @@ impl Forwarding {
     }
 
     pub(crate) fn wants_turn(&self) -> bool {
-        self.submitters.due() > 0 || !self.verdicts.is_empty()
+        self.submitters.has_due() || !self.verdicts.is_empty()
     }
 
     /// Memory used by entries submitted for forwarding.

@@ -13,7 +13,7 @@ use crate::api::outcome::GroupId;
 use crate::shard::groups::Groups;
 use crate::shard::groups::prefetch::fetch_one;
 
-/// A tick polls this many groups, or as many as it takes to poll all within [`POLL_TICKS`].
+/// A tick polls this many groups, or one in [`POLL_TICKS`] if that is more.
 const POLLS_MIN: usize = 32;
 const POLL_TICKS: usize = 32;
 
@@ -58,8 +58,8 @@ impl Submitters {
         self.bytes
     }
 
-    pub(super) fn due(&self) -> usize {
-        self.due.len()
+    pub(super) fn has_due(&self) -> bool {
+        !self.due.is_empty()
     }
 
     /// The groups that have any state.
