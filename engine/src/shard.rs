@@ -320,7 +320,7 @@ impl Shard {
         self.check_quorums();
         self.announce_commits();
         self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
-        self.storage.evict_out_of_order(&mut self.groups);
+        self.storage.reclaim_memory(&self.cx, &mut self.groups);
         self.leadership.watch_machines(&self.cx, &mut self.groups, &mut self.peers);
         self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
         self.scan_retention();

@@ -1,29 +1,27 @@
-//! Page-aligned buffers for direct I/O, and a pool with a memory limit. All unsafe allocation is here.
+//! Page-aligned buffers for direct I/O, and a pool with a memory limit.
 //!
 //! Invariants:
 //! - all bytes up to the capacity are initialised at allocation, and `len <= capacity`;
 //! - a growing buffer exposes zeros or newly copied bytes, never an earlier user's data;
-//! - a pool never lends more than its limit, and caches at most 4 MiB of free buffers per size class.
+//! - a pool never lends more than its limit.
+
+mod blocks;
 
 use std::{
-    alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error},
     cell::{Cell, RefCell},
     fmt,
     ops::{Deref, DerefMut},
-    ptr::NonNull,
     rc::Rc,
 };
 
 use crate::PAGE_BYTES;
+use blocks::{Block, FreeBlocks};
 
 /// The largest WAL frame, in bytes: 1 MiB and a page for headers.
 pub const FRAME_BYTES_MAX: usize = (1 << 20) + PAGE_BYTES;
 
 /// Capacities of pooled buffers, in bytes, ascending. The largest holds the largest frame.
 pub const BUF_CLASSES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, FRAME_BYTES_MAX];
-
-/// A pool keeps at most this many bytes of free buffers per size class.
-const FREE_BYTES_MAX: usize = 4 << 20;
 
 /// A fixed-capacity byte buffer that starts at a multiple of 4096.
 pub struct AlignedBuf {
@@ -45,7 +43,7 @@ impl AlignedBuf {
 
     /// Bytes that the buffer can hold.
     pub fn capacity(&self) -> usize {
-        self.block().layout.size()
+        self.block().bytes()
     }
 
     /// The unused capacity, in bytes.
@@ -91,14 +89,14 @@ impl Deref for AlignedBuf {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the block owns `capacity` initialised bytes (zeroed at allocation), and `len <= capacity`.
-        unsafe { std::slice::from_raw_parts(self.block().start.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts(self.block().start(), self.len) }
     }
 }
 
 impl DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `&mut self` makes the access unique.
-        unsafe { std::slice::from_raw_parts_mut(self.block().start.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts_mut(self.block().start(), self.len) }
     }
 }
 
@@ -137,8 +135,13 @@ impl BufPool {
             return None;
         }
         self.pool.in_use_bytes.set(in_use_bytes);
-        let block = self.pool.free.borrow_mut()[class].pop().unwrap_or_else(|| Block::new(BUF_CLASSES[class]));
+        let block = self.pool.free.borrow_mut()[class].take(BUF_CLASSES[class]);
         Some(AlignedBuf { block: Some(block), len: 0, pool: Some(Rc::clone(&self.pool)) })
+    }
+
+    /// Returns the large buffers' memory to the system, as far as it has been unused since the previous call.
+    pub fn release_unused(&self) {
+        self.pool.free.borrow_mut().iter_mut().for_each(FreeBlocks::release_unused);
     }
 
     /// Bytes in use, counted by capacity.
@@ -161,43 +164,16 @@ impl fmt::Debug for BufPool {
 struct Pool {
     bytes_max: usize,
     in_use_bytes: Cell<usize>,
-    free: RefCell<[Vec<Block>; BUF_CLASSES.len()]>,
+    free: RefCell<[FreeBlocks; BUF_CLASSES.len()]>,
 }
 
 impl Pool {
     fn give_back(&self, block: Block) {
-        let bytes = block.layout.size();
+        let bytes = block.bytes();
         let class =
             BUF_CLASSES.iter().position(|capacity| *capacity == bytes).expect("pooled blocks have a class's size");
         self.in_use_bytes.set(self.in_use_bytes.get().checked_sub(bytes).expect("a block returns once"));
-        let free = &mut self.free.borrow_mut()[class];
-        if (free.len() + 1) * bytes <= FREE_BYTES_MAX {
-            free.push(block);
-        }
-    }
-}
-
-/// One page-aligned allocation, freed on drop.
-struct Block {
-    start: NonNull<u8>,
-    layout: Layout,
-}
-
-impl Block {
-    fn new(bytes: usize) -> Self {
-        assert!(bytes > 0 && bytes.is_multiple_of(PAGE_BYTES));
-        let layout = Layout::from_size_align(bytes, PAGE_BYTES).expect("a buffer's size is far below isize::MAX");
-        // SAFETY: the layout's size is not zero (asserted above).
-        let start = unsafe { alloc_zeroed(layout) };
-        let start = NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout));
-        Self { start, layout }
-    }
-}
-
-impl Drop for Block {
-    fn drop(&mut self) {
-        // SAFETY: `start` came from `alloc_zeroed` with this very layout, and is freed only here.
-        unsafe { dealloc(self.start.as_ptr(), self.layout) };
+        self.free.borrow_mut()[class].give_back(block);
     }
 }
 

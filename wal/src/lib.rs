@@ -40,6 +40,7 @@ mod checksum;
 mod codec;
 pub mod disk;
 pub mod frame;
+mod huge_pages;
 pub mod index;
 pub mod marks;
 pub mod ops;

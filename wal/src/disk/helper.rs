@@ -23,7 +23,6 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
-use memmap2::MmapMut;
 
 use crate::disk::zeros::FrameSizes;
 use crate::{
@@ -33,6 +32,7 @@ use crate::{
         signal::Signal,
         smooth::PIECE_BYTES,
     },
+    huge_pages::{HUGE_PAGE_BYTES, HugePages},
     ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData},
     platform,
     segment::{End, SegmentHeader},
@@ -43,7 +43,6 @@ const JOBS_MAX: usize = 256;
 /// How many segments stay open between reads. Reads may be spread over many segments, but all shards share the
 /// process's file descriptors.
 const OPEN_SEGMENTS_MAX: usize = 8;
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// The buffer for direct reads is freed after this long without a job.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -211,7 +210,7 @@ struct Worker {
     /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
     open: Vec<(u64, File)>,
     /// The buffer for direct reads.
-    run_memory: Option<MmapMut>,
+    run_memory: Option<HugePages>,
     reclaim_failed: bool,
 }
 
@@ -339,8 +338,8 @@ impl Worker {
     fn allocate(&mut self, unfinished: &Path) -> io::Result<()> {
         let file = self.files.create(unfinished)?;
         let is_reserved = self.files.reserve(&file)?;
-        let mut memory = map_huge_page()?;
-        let zeros = &mut huge_page(&mut memory)[..PIECE_BYTES];
+        let mut memory = HugePages::map(1)?;
+        let zeros = &mut memory.bytes()[..PIECE_BYTES];
         // Touch the memory: untouched pages all map to the same zero page.
         zeros.fill(0);
         let (mut offset, mut read) = (0, 0);
@@ -386,9 +385,9 @@ impl Worker {
         }
         let file = self.files.direct_reader(run[0].generation)?;
         if self.run_memory.is_none() {
-            self.run_memory = map_huge_page().ok();
+            self.run_memory = HugePages::map(1).ok();
         }
-        let buffer = &mut huge_page(self.run_memory.as_mut()?)[..(pages.end - pages.start) as usize];
+        let buffer = &mut self.run_memory.as_mut()?.bytes()[..(pages.end - pages.start) as usize];
         file.read_exact_at(buffer, pages.start).ok()?;
         let record = |place: &RecordPlace| {
             let record = buffer[(place.offset - pages.start) as usize..][..place.bytes as usize].to_vec();
@@ -434,18 +433,6 @@ impl Worker {
     fn error(&self, operation: &'static str, generation: u64, error: &io::Error) -> DiskError {
         DiskError::from_io(operation, self.files.file(generation), error)
     }
-}
-
-/// Memory that contains a huge page. A disk transfers contiguous memory in one request, but 4 KiB pages one by one: a
-/// huge page fills a file in two thirds of the time (measured). Falls back to ordinary pages.
-fn map_huge_page() -> io::Result<MmapMut> {
-    MmapMut::map_anon(2 * HUGE_PAGE_BYTES).inspect(platform::advise_huge_pages)
-}
-
-/// The huge page in memory from [`map_huge_page`].
-fn huge_page(memory: &mut MmapMut) -> &mut [u8] {
-    let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-    &mut memory[start..start + HUGE_PAGE_BYTES]
 }
 
 fn ensure_absent(path: &Path) -> io::Result<()> {

@@ -186,8 +186,14 @@ impl Storage {
             && values.iter().all(is_replicated)
     }
 
+    /// Periodically frees the memory that a turn's eviction leaves behind.
+    pub(crate) fn reclaim_memory(&mut self, cx: &Context, groups: &mut Groups) {
+        self.evict_out_of_order(groups);
+        self.frames.release_unused_buffers(cx.now_ns);
+    }
+
     /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
-    pub(crate) fn evict_out_of_order(&mut self, groups: &mut Groups) {
+    fn evict_out_of_order(&mut self, groups: &mut Groups) {
         if !self.is_memory_low() {
             return;
         }

@@ -25,6 +25,8 @@ use crate::state::payload::Payload;
 const FRAME_BYTES_MIN: usize = 4 << 10;
 /// Superseded votes are dropped only once the votes outnumber [`FrameWaiters::last_records`] by this many.
 const VOTES_MIN: usize = 256;
+/// Large buffers that were not needed for this long are returned to the system.
+const RELEASE_EVERY_NS: u64 = 5_000_000_000;
 
 /// A Paxos value in a WAL frame, to be entered into the WAL index.
 #[derive(Debug)]
@@ -146,6 +148,7 @@ pub(crate) struct InFlightFrame {
 #[derive(Debug)]
 pub(crate) struct WalFrames {
     pool: BufPool,
+    release_due_ns: u64,
     frame_bytes_max: usize,
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
@@ -157,6 +160,7 @@ impl WalFrames {
     pub(super) fn new(pool: BufPool, frame_bytes_max: usize) -> Self {
         Self {
             pool,
+            release_due_ns: 0,
             frame_bytes_max,
             open: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -168,6 +172,13 @@ impl WalFrames {
     /// Bytes of buffers in use, by pending frames and by cached values.
     pub(crate) fn bytes_in_use(&self) -> usize {
         self.pool.in_use_bytes()
+    }
+
+    pub(super) fn release_unused_buffers(&mut self, now_ns: u64) {
+        if now_ns >= self.release_due_ns {
+            self.release_due_ns = now_ns + RELEASE_EVERY_NS;
+            self.pool.release_unused();
+        }
     }
 
     /// Bytes in WAL frames that are not yet submitted.
