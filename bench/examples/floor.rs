@@ -4,11 +4,15 @@
 //! cargo run --release -p synod-bench --example floor               # one entry at a time
 //! cargo run --release -p synod-bench --example floor -- --rate 5000  # entries that are due at fixed times
 //! cargo run --release -p synod-bench --example floor -- --rate 500 --bulk-kib 256  # beside a busy neighbour
+//! cargo run --release -p synod-bench --example floor -- --rtt 80 --bulk-kib 256 --depth 64  # 16 MiB on a long link
 //! ```
 //!
 //! There is no consensus or verification: the leader sends 256 bytes to two followers, all three write and sync a page
 //! of a preallocated file, and the followers acknowledge. Each process is one thread with blocking calls. Entries that
 //! become due during a round are batched into the next. The difference from Synod's results is Synod's overhead.
+
+#[path = "../src/local/delay.rs"]
+mod delay;
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -25,18 +29,22 @@ use rustix::fs::OFlags;
 use rustix::io::{ReadWriteFlags, pwritev2};
 use synod_bench::histogram::LatencyHistogram;
 
+use delay::DelayProxy;
+
 const PAGE_BYTES: usize = 4096;
 const FILE_BYTES: usize = 64 << 20;
 const MESSAGE_BYTES: usize = 256;
 /// Room for the largest bulk, even if compression enlarges it.
 const BUFFER_BYTES: usize = 4 << 20;
 const FOLLOWERS: usize = 2;
+/// Long enough to fill the pipeline.
+const WARMUP: Duration = Duration::from_millis(500);
 
 /// Measure a lower bound for replicated commit latency on this host.
 #[derive(Parser)]
 struct Args {
     /// How long to measure.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Open loop: entries per second. The default is one entry at a time.
     #[arg(long)]
@@ -50,6 +58,9 @@ struct Args {
     /// Take the bulk from this file. The leader compresses it with LZ4, and all three processes decompress it.
     #[arg(long, requires = "bulk_kib")]
     samples: Option<PathBuf>,
+    /// Add this round trip to the followers, in milliseconds, with the proxy of `synod-bench local --rtt`.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=250))]
+    rtt: Option<u64>,
     /// Where to write.
     #[arg(long, default_value = "target/floor")]
     dir: PathBuf,
@@ -78,7 +89,9 @@ impl Log {
             file.write_all_at(&buffer, offset as u64)?;
         }
         file.sync_all()?;
-        buffer.fill(1);
+        // A disk may compress uniform bytes.
+        fastrand::fill(&mut buffer);
+        buffer[..MESSAGE_BYTES].fill(0);
         Ok(Self { file, buffer, plain: vec![0; BUFFER_BYTES], offset: 0 })
     }
 
@@ -129,9 +142,11 @@ struct Followers {
 }
 
 impl Followers {
-    fn start(dir: &Path) -> io::Result<Self> {
+    fn start(dir: &Path, rtt: Option<Duration>) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let address = listener.local_addr()?.to_string();
+        let own = listener.local_addr()?;
+        let proxy = rtt.map(|rtt| DelayProxy::start(own, rtt)).transpose()?;
+        let address = proxy.as_ref().map_or(own, DelayProxy::address).to_string();
         let mut processes = Vec::new();
         for _ in 0..FOLLOWERS {
             let mut command = Command::new(std::env::current_exe()?);
@@ -200,11 +215,11 @@ fn main() -> io::Result<()> {
     let mut samples = samples.iter().flat_map(|samples| samples.chunks_exact(bulk_bytes).cycle());
     std::fs::create_dir_all(&args.dir)?;
     let mut log = Log::create(&args.dir.join("log"))?;
-    let mut followers = Followers::start(&args.dir)?;
+    let mut followers = Followers::start(&args.dir, args.rtt.map(Duration::from_millis))?;
     let every = args.rate.map(|rate| Duration::from_nanos(1_000_000_000 / rate.max(1)));
     let mut latencies = LatencyHistogram::new();
-    let (before, begin) = (cpu_seconds(&followers)?, Instant::now());
-    let (mut due, mut rounds, mut in_flight) = (begin, 0_u64, VecDeque::new());
+    let (mut due, mut rounds, mut in_flight) = (Instant::now(), 0_u64, VecDeque::new());
+    let (mut begin, mut cpu_before) = (due + WARMUP, None);
     while due < begin + Duration::from_secs(args.seconds) {
         if bulk_bytes == 0 {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -233,9 +248,13 @@ fn main() -> io::Result<()> {
                 }
             }
         }
+        if cpu_before.is_none() && committed >= begin {
+            (begin, cpu_before) = (committed, Some(cpu_seconds(&followers)?));
+            (latencies, rounds) = (LatencyHistogram::new(), 0);
+        }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    let cpu_us = 1e6 * (cpu_seconds(&followers)? - before);
+    let cpu_us = 1e6 * (cpu_seconds(&followers)? - cpu_before.unwrap_or_default());
     followers.stop()?;
     let [p50, p99] = [0.5, 0.99].map(|quantile| latencies.quantile_us(quantile).unwrap_or_default());
     let (entries, rounds) = (latencies.count() as f64, rounds as f64);

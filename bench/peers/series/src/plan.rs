@@ -1,8 +1,10 @@
 //! Everything that is measured. To add a figure, add a row or a column here; equal runs are measured only once.
 
 use crate::run::Program::{Aeron, Dragonboat, Floor, OmniPaxos, Openraft, RaftRs, Synod};
-use crate::run::{IN_MEMORY, Load, Program, Run};
-use crate::table::Show::{ClassThroughput, Cpu, LatencyAndCpu, Median, RateAndLatency, Throughput, WrittenPerNode};
+use crate::run::{IN_MEMORY, Load, Program, Run, SAMPLES, samples_dir};
+use crate::table::Show::{
+    ClassThroughput, Cpu, LatencyAndCpu, Median, RateAndLatency, Throughput, WrittenPerEntry, WrittenPerNode,
+};
 use crate::table::{Cell, Show, Table, thousands};
 
 /// The flags for the call that the README teaches.
@@ -24,6 +26,9 @@ const PEERS: [Program; 3] = [RaftRs, OmniPaxos, Openraft];
 const CURVE_RATES: [u32; 9] = [5_000, 60_000, 200_000, 400_000, 600_000, 850_000, 1_200_000, 1_700_000, 2_400_000];
 
 const CLOUD: &str = "--disk-model cloud";
+/// The bare loop's flags for 8 MiB in flight.
+const BARE_BULK: &str = "--bulk-kib 1024 --depth 8";
+const BULK_CLASS: &str = "--class groups=4,payload=64KiB,window=64";
 const LONE: Load = closed(1, 128, 1);
 const SLOW: Load = open(1, 5_000);
 const SPREAD: Load = open(1_000, 20_000);
@@ -77,6 +82,12 @@ fn best_with(program: Program, load: Load, flags: &str) -> Run {
 
 fn synod(load: Load, flags: &str) -> Run {
     Run { load, program: Synod, flags: flags.to_owned() }
+}
+
+/// The runs of small commits alone, of the bulk alone, and of both. The last two have flags of their own.
+fn neighbours(program: Program, flags: &str, bulk: &str, both: &str) -> [Run; 3] {
+    [(open(1, 500), ""), (closed(4, 65_536, 64), bulk), (open(1, 500), both)]
+        .map(|(load, own)| best_with(program, load, &format!("{flags} {own}")))
 }
 
 fn label(load: Load) -> Cell {
@@ -165,7 +176,10 @@ pub fn tables() -> Vec<Table> {
             let flags = &format!("--rtt {ms}");
             let systems = SYSTEMS.map(|program| system(program, load, flags, RateAndLatency));
             let labels = [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))];
-            labels.into_iter().chain(systems).chain([("Synod / best peer", lead(load, flags, flags))]).collect()
+            let bare = best_with(Floor, load, &format!("{flags} --bulk-kib 256 --depth 64"));
+            let bare = if load == wide { Cell::Figure(bare, ClassThroughput) } else { Cell::Empty };
+            let last = [("Synod / best peer", lead(load, flags, flags)), ("bare loop", bare)];
+            labels.into_iter().chain(systems).chain(last).collect()
         }),
         Table::new("forwarding", [30, 80], |ms| {
             let [submit, producer] = [" --client submit", ""].map(|client| synod(wide, &format!("--rtt {ms}{client}")));
@@ -190,10 +204,12 @@ pub fn tables() -> Vec<Table> {
         ),
         Table::new(
             "neighbours",
-            [("this host's", String::new()), ("cloud volume", format!("{CLOUD} {IN_MEMORY}"))],
-            |(disk, flags)| {
-                let [alone, bulk] = [open(1, 500), closed(4, 65_536, 64)].map(|load| synod(load, &flags));
-                let both = synod(open(1, 500), &format!("{flags} --class groups=4,payload=64KiB,window=64"));
+            [
+                ("this host's", neighbours(Synod, "", "", BULK_CLASS)),
+                ("this host's, bare loop", neighbours(Floor, "", BARE_BULK, "--bulk-kib 256")),
+                ("cloud volume", neighbours(Synod, &format!("{CLOUD} {IN_MEMORY}"), "", BULK_CLASS)),
+            ],
+            |(disk, [alone, bulk, both])| {
                 vec![
                     ("disk", Cell::Text(disk.to_owned())),
                     ("p50 alone", Cell::Figure(alone.clone(), Median)),
@@ -201,6 +217,26 @@ pub fn tables() -> Vec<Table> {
                     ("ratio", Cell::Ratio(both.clone(), alone, Median)),
                     ("share that the bulk keeps", Cell::Ratio(both, bulk, ClassThroughput)),
                 ]
+            },
+        ),
+        Table::new(
+            "compression",
+            [("PostgreSQL's WAL", "wal"), ("JSON rows", "json"), ("random bytes", "")],
+            |(name, file)| {
+                let samples = if file.is_empty() { String::new() } else { format!("--samples {SAMPLES}{file}.lines") };
+                let [ours, theirs] =
+                    [Synod, RaftRs].map(|program| best_with(program, bulk, &format!("--compression {samples}")));
+                let (plain, bare) = (synod(bulk, ""), best_with(Floor, bulk, &format!("{BARE_BULK} {samples}")));
+                let cells = [
+                    ("compression ratio", Cell::Ratio(plain.clone(), ours.clone(), WrittenPerEntry)),
+                    ("Synod", Cell::Figure(ours.clone(), Throughput)),
+                    ("to Synod without compression", Cell::Ratio(ours, plain, Throughput)),
+                    ("raft-rs", Cell::Figure(theirs, Throughput)),
+                    ("bare loop", Cell::Figure(bare, ClassThroughput)),
+                ];
+                let is_measured = file.is_empty() || samples_dir().is_some();
+                let cells = cells.map(|(heading, cell)| (heading, if is_measured { cell } else { Cell::Empty }));
+                [("entries", Cell::Text(name.to_owned()))].into_iter().chain(cells).collect()
             },
         ),
         Table::new("variants", [LONE, closed(64, 128, 64)], |load| {

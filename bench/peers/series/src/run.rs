@@ -78,6 +78,14 @@ pub enum Load {
 /// Among a run's flags: its files are in memory.
 pub const IN_MEMORY: &str = "(tmpfs)";
 
+/// Among a run's flags: the directory that the script `samples` fills.
+pub const SAMPLES: &str = "(samples)";
+
+/// `None` if the script could not write the samples.
+pub fn samples_dir() -> Option<PathBuf> {
+    Some(std::env::current_exe().ok()?.with_file_name("samples")).filter(|dir| dir.join("wal.lines").exists())
+}
+
 /// The order of runs keeps those of one load together, so that the machine changes little between compared figures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
@@ -91,6 +99,9 @@ impl Run {
         let load = match (self.program, self.load) {
             (Program::Floor, Load::Closed { .. }) => String::new(),
             (Program::Floor, Load::Open { rate, .. }) => format!("--rate {rate}"),
+            (Program::Synod, Load::Closed { groups, window, .. }) if self.flags.contains(SAMPLES) => {
+                format!("--groups {groups} --window {window} --client inside")
+            }
             (_, Load::Closed { groups, payload, window }) => {
                 format!("--groups {groups} --payload {payload} --window {window}")
             }
@@ -117,7 +128,7 @@ pub struct Figures {
     pub cpu_us_per_entry: f64,
     /// Of all replicas together. Only Synod reports it.
     pub written_mb_per_second: Option<f64>,
-    /// Of the groups of `--class`.
+    /// Of the groups of `--class`; or the KiB per second of the bare loop's bulk.
     pub class_entries_per_second: Option<f64>,
 }
 
@@ -151,7 +162,7 @@ impl Figures {
             p99_us: number(after("p99"))?,
             cpu_us_per_entry: number(after("time:"))?,
             written_mb_per_second: None,
-            class_entries_per_second: None,
+            class_entries_per_second: number(after("bulk:")).ok().map(|mb: f64| mb * 1e6 / 1024.0),
         })
     }
 }
@@ -195,7 +206,13 @@ impl Runner {
 
     fn execute(&self, run: &Run, data: &Path) -> Result<Figures> {
         let mut command = Command::new(self.path(run.program));
-        command.args(run.arguments().split_whitespace().filter(|word| *word != IN_MEMORY)).arg("--dir").arg(data);
+        for word in run.arguments().split_whitespace().filter(|word| *word != IN_MEMORY) {
+            match word.strip_prefix(SAMPLES) {
+                Some(file) => command.arg(samples_dir().context("the samples are missing")?.join(file)),
+                None => command.arg(word),
+            };
+        }
+        command.arg("--dir").arg(data);
         // Windows take some dozen round trips to open, and new segments in memory take CPU time until they are recycled.
         let warmup = if run.flags.contains("--rtt") || run.flags.contains(IN_MEMORY) {
             self.warmup.max(2.0)
@@ -203,7 +220,7 @@ impl Runner {
             self.warmup
         };
         match run.program {
-            // It takes whole seconds, and has nothing to warm up.
+            // It takes whole seconds, and has a warm-up of its own.
             Program::Floor => command.arg(format!("--seconds={}", self.seconds.ceil())),
             _ => command.arg(format!("--seconds={}", self.seconds)).arg(format!("--warmup={warmup}")),
         };
@@ -235,6 +252,8 @@ mod tests {
         let floor =
             "5000 entries/s in 3000 rounds/s, p50 460 us, p99 1500 us\nCPU time: 125 us per entry, 208 us per round";
         assert_eq!(Figures::from_floor(floor).unwrap(), expected);
+        let bulk = Figures::from_floor(&format!("{floor}\nbulk: 256 MB/s")).unwrap();
+        assert_eq!(bulk, Figures { class_entries_per_second: Some(250_000.0), ..expected });
         assert!(Figures::from_floor("5000 entries/s").is_err());
         let report = r#"{"commits": 10000, "measured_seconds": 2, "commits_per_second": 5000, "cpu_seconds": 1.25,
             "latency_us": {"p50": 460, "p99": 1500}}"#;

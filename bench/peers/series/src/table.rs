@@ -13,6 +13,8 @@ pub enum Show {
     Cpu,
     /// MB/s written by each of so many nodes.
     WrittenPerNode(u32),
+    /// Bytes written for each entry, by all replicas.
+    WrittenPerEntry,
     RateAndLatency,
     LatencyAndCpu,
 }
@@ -26,6 +28,7 @@ impl Show {
             Self::Median => Some(figures.p50_us / 1e3),
             Self::Cpu | Self::LatencyAndCpu => Some(figures.cpu_us_per_entry),
             Self::WrittenPerNode(nodes) => Some(figures.written_mb_per_second? / f64::from(nodes)),
+            Self::WrittenPerEntry => Some(figures.written_mb_per_second? * 1e6 / figures.entries_per_second),
         }
     }
 
@@ -33,7 +36,7 @@ impl Show {
         let value = rounded(self.value(figures)?, 3);
         let latency = format!("{} / {} ms", rounded(figures.p50_us / 1e3, 2), rounded(figures.p99_us / 1e3, 2));
         Some(match self {
-            Self::ClassThroughput | Self::Throughput | Self::WrittenPerNode(_) => value,
+            Self::ClassThroughput | Self::Throughput | Self::WrittenPerNode(_) | Self::WrittenPerEntry => value,
             Self::Median => format!("{value} ms"),
             Self::Cpu => format!("{value} us"),
             Self::RateAndLatency => format!("**{value}**<br>{latency}"),
