@@ -3,6 +3,7 @@
 //! Invariants: runs are sorted, disjoint and not adjacent; sequence numbers start at 1.
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// An inclusive range of sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,14 +45,15 @@ impl std::fmt::Display for Run {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<Run>", try_from = "Vec<Run>")]
 pub struct RunSet {
-    runs: Vec<Run>,
+    /// The usual single run is inline: with thousands of groups, each pointer costs a cache miss.
+    runs: SmallVec<[Run; 1]>,
 }
 
 impl RunSet {
     /// The empty set.
     #[must_use]
-    pub const fn new() -> Self {
-        Self { runs: Vec::new() }
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// The set's ranges, lowest first.
@@ -127,7 +129,8 @@ impl RunSet {
         };
         let merged = Run { first: first.min(low.first), last: last.max(high.last) };
         let before: u64 = self.runs[from..to].iter().map(|run| run.count()).sum();
-        self.runs.splice(from..to, [merged]);
+        self.runs[from] = merged;
+        self.runs.drain(from + 1..to);
         merged.count() - before
     }
 
@@ -152,7 +155,7 @@ impl RunSet {
     /// Everything in `self` but not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        let mut rest = Vec::new();
+        let mut rest = SmallVec::new();
         let mut cuts = other.runs.as_slice();
         for run in &self.runs {
             // The range's first unprocessed number; `None` once a subtracted range has reached its end.
@@ -180,7 +183,7 @@ impl RunSet {
 
 impl From<RunSet> for Vec<Run> {
     fn from(set: RunSet) -> Self {
-        set.runs
+        set.runs.into_vec()
     }
 }
 
@@ -196,7 +199,7 @@ impl TryFrom<Vec<Run>> for RunSet {
             }
             free_from = run.last.checked_add(2);
         }
-        Ok(Self { runs })
+        Ok(Self { runs: runs.into() })
     }
 }
 
