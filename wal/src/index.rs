@@ -74,16 +74,6 @@ impl Index {
         self.insert(uid, slot, place);
     }
 
-    /// For prefetching: reports the address and size of the memory that [`insert`](Self::insert) would touch.
-    #[inline]
-    pub fn visit_location(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
-        let Some(slots) = self.groups.get(&uid) else { return };
-        visit(std::ptr::from_ref(slots).cast(), size_of::<GroupSlots>());
-        if let Some((_, chunk)) = &slots.open {
-            visit(chunk.places.as_ptr().wrapping_add((slot % CHUNK_SLOTS) as usize).cast(), size_of::<PackedLoc>());
-        }
-    }
-
     /// The WAL location of group `uid`'s `slot`.
     pub fn get(&self, uid: u128, slot: u64) -> Option<SlotLocation> {
         self.groups.get(&uid)?.get(slot)

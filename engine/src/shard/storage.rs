@@ -115,7 +115,7 @@ impl Storage {
     pub(crate) fn forget_records(&mut self, idx: GroupIdx, uid: u128) {
         self.compaction.remove_group(idx);
         self.repairs.remove_group(idx);
-        self.cached.iter_mut().for_each(|frame| frame.values.retain(|(other, _)| *other != idx));
+        self.cached.iter_mut().for_each(|frame| frame.retain(|(other, _)| *other != idx));
         self.frames.remove_group(idx);
         self.index.remove(uid);
     }

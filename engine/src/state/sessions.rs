@@ -23,6 +23,9 @@ use command::Command;
 /// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
 
+/// A typical group has one session for each node that submits to it.
+const PREFETCHED_MAX: usize = 5;
+
 /// The log position at which a session's batch took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Position {
@@ -34,6 +37,7 @@ pub(crate) struct Position {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Session {
+    id: u64,
     /// The last sequence number that took effect; 0 before the first.
     last: u64,
     /// The slot of the session's last use: open, append or retry. A slot uses at most one session.
@@ -58,7 +62,8 @@ pub(crate) enum SequenceCheck {
 /// All client sessions of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
-    by_id: BTreeMap<u64, Session>,
+    /// Sorted. A new session has the highest id, so it is appended.
+    by_id: Vec<Session>,
     /// Session ids by slot, for all cached batch positions except each session's last. Empty unless there are
     /// enough sessions to exceed the limit on those positions.
     earlier: BTreeMap<u64, u64>,
@@ -70,18 +75,42 @@ impl Sessions {
     }
 
     pub(crate) fn contains(&self, id: u64) -> bool {
-        self.by_id.contains_key(&id)
+        self.find(id).is_ok()
+    }
+
+    /// The position of a session in `by_id`, or where it belongs.
+    fn find(&self, id: u64) -> Result<usize, usize> {
+        self.by_id.binary_search_by_key(&id, |session| session.id)
+    }
+
+    fn get_mut(&mut self, id: u64) -> Option<&mut Session> {
+        self.find(id).ok().map(|position| &mut self.by_id[position])
+    }
+
+    /// For prefetching: reports the address and size of the sessions, if they are few.
+    pub(crate) fn visit_heap(&self, visit: impl FnOnce(*const u8, usize)) {
+        if (1..=PREFETCHED_MAX).contains(&self.len()) {
+            visit(self.by_id.as_ptr().cast(), size_of_val(&self.by_id[..]));
+        }
+    }
+
+    /// Likewise, for the oldest position of each, which the next batch replaces.
+    pub(crate) fn visit_positions(&self, mut visit: impl FnMut(*const u8, usize)) {
+        if self.len() <= PREFETCHED_MAX {
+            let oldest = self.by_id.iter().filter_map(|session| session.positions.front());
+            oldest.for_each(|position| visit(std::ptr::from_ref(position).cast(), size_of::<Position>()));
+        }
     }
 
     /// Whether any session was last used in this slot or before.
     pub(crate) fn any_idle_since(&self, slot: Slot) -> bool {
-        self.by_id.values().any(|session| session.used <= slot.0)
+        self.by_id.iter().any(|session| session.used <= slot.0)
     }
 
     /// Whether a session has committed `entries` entries from `sequence` on.
     pub(crate) fn has_committed(&self, id: u64, sequence: u64, entries: usize) -> bool {
         let end = sequence.saturating_add(entries as u64 - 1);
-        self.by_id.get(&id).is_some_and(|session| end <= session.last)
+        self.find(id).is_ok_and(|position| end <= self.by_id[position].last)
     }
 
     /// Applies the session command chosen in `slot`.
@@ -90,18 +119,17 @@ impl Sessions {
             Command::Open { sessions_max } => {
                 let room = sessions_max.clamp(1, SESSIONS_MAX as u64) as usize - 1;
                 while self.len() > room
-                    && let Some((id, _)) = self.by_id.iter().min_by_key(|(_, session)| session.used)
+                    && let Some(oldest) = self.by_id.iter().min_by_key(|session| session.used)
                 {
                     mark(Mark::SessionDisplaced);
-                    self.end(*id);
+                    self.end(oldest.id);
                 }
-                let session = Session { last: 0, used: slot.0, positions: VecDeque::new() };
-                self.by_id.insert(slot.0, session);
+                self.insert(Session { id: slot.0, last: 0, used: slot.0, positions: VecDeque::new() });
             }
             Command::Close { session } => self.end(session),
             Command::Expire { unused_since } => {
-                let unused = self.by_id.iter().filter(|(_, session)| session.used <= unused_since.0);
-                for id in Vec::from_iter(unused.map(|(id, _)| *id)) {
+                let unused = self.by_id.iter().filter(|session| session.used <= unused_since.0);
+                for id in Vec::from_iter(unused.rev().map(|session| session.id)) {
                     mark(Mark::SessionExpired);
                     self.end(id);
                 }
@@ -109,6 +137,13 @@ impl Sessions {
             Command::Keep(_) | Command::ForgetRequests { .. } => {}
         }
         self.index_positions();
+    }
+
+    fn insert(&mut self, session: Session) {
+        match self.find(session.id) {
+            Ok(position) => self.by_id[position] = session,
+            Err(position) => self.by_id.insert(position, session),
+        }
     }
 
     fn are_many(&self) -> bool {
@@ -120,8 +155,8 @@ impl Sessions {
         if !self.are_many() {
             self.earlier.clear();
         } else if self.earlier.is_empty() {
-            for (id, session) in &self.by_id {
-                self.earlier.extend(session.positions.iter().rev().skip(1).map(|position| (position.slot, *id)));
+            for Session { id, positions, .. } in &self.by_id {
+                self.earlier.extend(positions.iter().rev().skip(1).map(|position| (position.slot, *id)));
             }
         }
     }
@@ -135,11 +170,10 @@ impl Sessions {
         entries: u32,
         (slot, first_index): (Slot, u64),
     ) -> SequenceCheck {
-        if is(Bug::UnknownSessionsAreNew) && !self.by_id.contains_key(&id) {
-            self.by_id
-                .insert(id, Session { last: sequence.saturating_sub(1), used: slot.0, positions: VecDeque::new() });
+        if is(Bug::UnknownSessionsAreNew) && !self.contains(id) {
+            self.insert(Session { id, last: sequence.saturating_sub(1), used: slot.0, positions: VecDeque::new() });
         }
-        let Some(session) = self.by_id.get_mut(&id) else { return SequenceCheck::Unknown };
+        let Some(session) = self.get_mut(id) else { return SequenceCheck::Unknown };
         session.used = slot.0;
         let end = sequence.checked_add(u64::from(entries) - 1).filter(|end| sequence > 0 && *end <= NUMBER_MAX);
         let Some(end) = end else { return SequenceCheck::Gap };
@@ -160,7 +194,8 @@ impl Sessions {
     /// Caches the position of a session's newest batch, and evicts old positions beyond the limits.
     fn remember(&mut self, id: u64, position: Position) {
         let are_many = self.are_many();
-        let session = self.by_id.get_mut(&id).expect("the caller has it");
+        let found = self.find(id).expect("the caller has it");
+        let session = &mut self.by_id[found];
         if let Some(previous) = session.positions.back().filter(|_| are_many) {
             self.earlier.insert(previous.slot, id);
         }
@@ -172,7 +207,7 @@ impl Sessions {
         session.positions.push_back(position);
         if self.earlier.len() > EARLIER_POSITIONS_MAX
             && let Some((_, id)) = self.earlier.pop_first()
-            && let Some(session) = self.by_id.get_mut(&id)
+            && let Some(session) = self.get_mut(id)
         {
             // The oldest position of all is also the oldest of its session.
             session.positions.pop_front();
@@ -180,8 +215,8 @@ impl Sessions {
     }
 
     fn end(&mut self, id: u64) {
-        let Some(session) = self.by_id.remove(&id) else { return };
-        for position in session.positions {
+        let Ok(found) = self.find(id) else { return };
+        for position in self.by_id.remove(found).positions {
             self.earlier.remove(&position.slot);
         }
     }

@@ -186,12 +186,6 @@ impl Group {
         self.delivery.machine.is_some() || self.checkpoints.restoring || self.is_machine_in_job()
     }
 
-    /// Whether the state machine has yet to get applied entries from the log.
-    pub(crate) fn lags_log(&self) -> bool {
-        self.delivery.machine_next < self.apply.next_index
-            && (self.delivery.machine.is_some() || self.is_machine_in_job())
-    }
-
     /// Whether the state machine is in an apply job.
     pub(crate) fn is_machine_in_job(&self) -> bool {
         self.delivery.queue.as_deref().is_some_and(ApplyQueue::has_job)

@@ -41,6 +41,8 @@ impl Shard {
             self.groups.prefetch(PrefetchFor::Apply, step, |later| {
                 self.applier.chosen.iter().rev().nth(later - step).copied()
             });
+            let ids = self.applier.chosen.iter().rev().map(|idx| self.groups[*idx].ids.id);
+            self.writes.forwarding().prefetch(step, ids);
             let Some(idx) = self.applier.chosen.pop() else { return };
             self.groups[idx].delivery.has_chosen_slots = false;
             let chosen = self.groups[idx].replica.log().chosen();
@@ -51,9 +53,6 @@ impl Shard {
                 }
             }
             self.wake_readers(idx);
-            if self.groups.are_many() {
-                self.storage.evict_applied(&mut self.groups[idx], &self.cx);
-            }
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
         }
     }

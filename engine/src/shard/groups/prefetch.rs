@@ -9,13 +9,12 @@ use std::mem::offset_of;
 use synod_core::{Body, Replica};
 
 use super::Groups;
-use crate::api::outcome::GroupId;
 use crate::shard::group::{CHOSEN_FLAG, EVENT_START, Group};
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Fewer groups than this fit in the CPU cache anyway.
-pub(super) const GROUPS_MIN: usize = 128;
+pub(crate) const GROUPS_MIN: usize = 128;
 /// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
 const STAGE_GROUPS: usize = 3;
 const LINE_BYTES: usize = 64;
@@ -67,14 +66,6 @@ impl Groups {
         }
     }
 
-    /// Prefetches the fields that admit and queue a proposal.
-    pub(crate) fn prefetch_for_proposal(&self, group: GroupId) {
-        if let Some(idx) = self.find(group) {
-            self[idx].prefetch(PrefetchFor::Close, 0);
-            fetch_one(&self[idx].delivery);
-        }
-    }
-
     /// Resolves the group uids in a wire frame to group indexes, in order. Empty if prefetching is off.
     pub(crate) fn resolve_uids(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
         if !self.are_many() {
@@ -85,15 +76,9 @@ impl Groups {
 }
 
 impl Group {
-    /// Prefetches the fields between two offsets.
-    #[inline(always)]
-    pub(crate) fn fetch_fields(&self, from: usize, to: usize) {
-        fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
-    }
-
     #[inline(always)]
     fn prefetch(&self, work: PrefetchFor, stage: usize) {
-        let fields = |from, to| self.fetch_fields(from, to);
+        let fields = |from, to| fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
         let log = self.replica.log();
         let payload = |slot| match &log.get(slot)?.value.body {
             Body::Batch(payload) => Some(payload),
@@ -121,7 +106,7 @@ impl Group {
             (PrefetchFor::Close, _) => {
                 if let Some(batch) = self.proposals.open().front() {
                     batch.entries.ends.first().into_iter().for_each(fetch_one);
-                    fetch(batch.entries.bytes.as_ptr(), batch.entries.bytes.len().min(BATCH_BYTES_MAX));
+                    fetch_start(&batch.entries.bytes);
                 }
             }
             (PrefetchFor::Apply, 0) => {
@@ -132,10 +117,12 @@ impl Group {
                 log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);
                 fetch_end(&self.indexes);
+                self.apply.sessions.visit_heap(fetch);
                 self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
             }
             (PrefetchFor::Apply, 2) => {
-                payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
+                payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch));
+                self.apply.sessions.visit_positions(fetch);
             }
             (PrefetchFor::Apply, _) => {
                 if let Some(body) = payload(self.apply.slot.next()).and_then(|payload| payload.framed_body()) {
@@ -155,9 +142,14 @@ impl Group {
 }
 
 /// Prefetches the likely address of the next `push_back`.
-fn fetch_end<T>(queue: &VecDeque<T>) {
+pub(crate) fn fetch_end<T>(queue: &VecDeque<T>) {
     let (front, back) = queue.as_slices();
     fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
+}
+
+/// Prefetches the first bytes of a batch.
+pub(crate) fn fetch_start(bytes: &[u8]) {
+    fetch(bytes.as_ptr(), bytes.len().min(BATCH_BYTES_MAX));
 }
 
 /// Prefetches the cache lines that cover one value.

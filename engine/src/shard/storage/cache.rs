@@ -5,15 +5,11 @@
 //!
 //! Invariant: a value is evicted only after it is applied and can be read back from the WAL.
 
-use std::rc::{Rc, Weak};
-
 use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
-use synod_wal::frame::SharedFrame;
 
 use super::Storage;
-use super::frames::OpenFrame;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
@@ -83,26 +79,7 @@ const FULL_CACHE_NS: u64 = 10_000_000_000;
 const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
 
 /// The Paxos values of a submitted WAL frame.
-pub(super) struct CachedFrame {
-    pub(super) values: SmallVec<[(GroupIdx, Slot); 1]>,
-    /// The frame, if each of the values keeps it in memory.
-    frame: Option<Weak<SharedFrame>>,
-}
-
-impl CachedFrame {
-    pub(super) fn new(open: &OpenFrame, cx: &Context) -> Self {
-        let are_framed = !cx.is_witness() && open.values.iter().all(|value| value.has_user_entries);
-        Self {
-            values: SmallVec::with_capacity(open.values.len()),
-            frame: are_framed.then(|| Rc::downgrade(&open.frame)),
-        }
-    }
-
-    /// Whether all values are known to be evicted, without a look at their groups.
-    fn is_evicted(&self) -> bool {
-        self.frame.as_ref().is_some_and(|frame| frame.strong_count() == 0)
-    }
-}
+pub(super) type CachedFrame = SmallVec<[(GroupIdx, Slot); 1]>;
 
 impl Storage {
     /// Whether proposals are rejected for lack of memory.
@@ -128,17 +105,6 @@ impl Storage {
         self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
     }
 
-    /// Evicts a group's values that nobody needs, while applying has the group in the CPU cache. With many groups, a later
-    /// visit would cost more than the few cached slots of each are worth.
-    pub(crate) fn evict_applied(&self, group: &mut Group, cx: &Context) {
-        if cx.now_ns < self.full_cache_until_ns || group.records.reappended.is_some() || group.lags_log() {
-            return;
-        }
-        let replicated = if group.replica.leads() { group.replica.low() } else { group.apply.slot };
-        let readable = if is(Bug::ValuesLeaveEarly) { replicated } else { group.records.readable_to };
-        group.replica.release(group.evictable_to().min(replicated).min(readable));
-    }
-
     /// Evicts Paxos values, oldest first, while the cache is over its limit.
     pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
         // A witness's values use no buffers, so they are limited by frame count.
@@ -148,11 +114,6 @@ impl Storage {
             if self.cached.len() <= self.frames.in_flight.len() && !is(Bug::ValuesLeaveEarly) {
                 return;
             }
-            if oldest.is_evicted() {
-                self.cached.pop_front();
-                continue;
-            }
-            let oldest = &oldest.values;
             let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
             if !is_full && !self.may_evict_early(oldest, cx, groups) {
                 return;
@@ -164,7 +125,7 @@ impl Storage {
             }
             mark(Mark::CacheReleased);
             let oldest = self.cached.pop_front().expect("the cache is not empty");
-            self.evict_values(&oldest.values, groups);
+            self.evict_values(&oldest, groups);
         }
     }
 
@@ -200,9 +161,9 @@ impl Storage {
         let durable = self.cached.len().saturating_sub(self.frames.in_flight.len());
         for position in 0..durable {
             let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].apply.slot;
-            if !self.cached[position].values.is_empty() && self.cached[position].values.iter().all(applied) {
+            if !self.cached[position].is_empty() && self.cached[position].iter().all(applied) {
                 mark(Mark::CacheReleasedBehind);
-                let values = std::mem::take(&mut self.cached[position].values);
+                let values = std::mem::take(&mut self.cached[position]);
                 self.evict_values(&values, groups);
             }
         }

@@ -2,7 +2,6 @@
 //!
 //! An Accept is encoded once: the WAL, the peers' outboxes and the cache share its bytes in the frame.
 
-use std::mem::offset_of;
 use std::rc::Rc;
 
 use synod_core::planted::{Bug, is};
@@ -70,8 +69,6 @@ pub(crate) struct GroupRecords {
     last_frame: u64,
     /// The highest slot with a WAL record.
     last_recorded: Slot,
-    /// The values up to this slot can be read from the WAL, unless they are `reappended`.
-    pub(super) readable_to: Slot,
     /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
     /// cannot be read back until that frame is durable.
     pub(super) reappended: Option<(Slot, u64)>,
@@ -116,7 +113,7 @@ impl GroupRecords {
         debug_assert!(seq >= self.durable, "records become durable in sequence order");
         self.durable = seq;
         if self.are_durable() {
-            (self.readable_to, self.reappended) = (self.last_recorded, None);
+            self.reappended = None;
         }
     }
 
@@ -251,20 +248,6 @@ impl Storage {
         }
     }
 
-    /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
-    /// overlap.
-    fn prefetch_locations(&self, values: &[FramedValue], groups: &Groups) {
-        if !groups.are_many() {
-            return;
-        }
-        for value in values {
-            groups[value.group].fetch_fields(offset_of!(Group, ids), offset_of!(Group, records.has_unused_formats));
-        }
-        for value in values {
-            self.index.visit_location(groups[value.group].ids.uid, value.slot.0, fetch);
-        }
-    }
-
     /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
     /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
@@ -272,11 +255,10 @@ impl Storage {
         self.wal_end.idle_since = (cx.now_ns, open.is_marker);
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
-        self.prefetch_locations(&open.values, groups);
         let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
         let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
-        let mut cached = CachedFrame::new(&open, cx);
+        let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
         for value in &open.values {
@@ -293,7 +275,7 @@ impl Storage {
             }
             // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
-                cached.values.push((value.group, value.slot));
+                cached.push((value.group, value.slot));
             }
         }
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));

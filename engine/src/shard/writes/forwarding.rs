@@ -84,6 +84,12 @@ impl Forwarding {
         self.submitters.busy_groups()
     }
 
+    /// See [`Submitters::prefetch`].
+    #[inline]
+    pub(crate) fn prefetch(&self, step: usize, groups: impl Iterator<Item = GroupId>) {
+        self.submitters.prefetch(step, groups);
+    }
+
     pub(super) fn take_completed(&mut self) -> (u32, u64) {
         std::mem::take(&mut self.completed)
     }

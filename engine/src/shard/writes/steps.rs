@@ -35,7 +35,12 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            for (run, idx, outcome) in completions.drain(..) {
+            let mut rest = completions.drain(..);
+            for step in 0.. {
+                self.writes
+                    .forwarding
+                    .prefetch(step, rest.as_slice().iter().map(|(_, idx, _)| self.groups[*idx].ids.id));
+                let Some((run, idx, outcome)) = rest.next() else { break };
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
@@ -88,6 +93,7 @@ impl Shard {
                     }),
                 }
             }
+            drop(rest);
             completions.append(&mut self.writes.proposals.completions);
             self.writes.proposals.completions = completions;
         }

@@ -18,9 +18,9 @@ impl Sessions {
     pub(crate) fn encode(&self, slot: Slot, next_index: u64, out: &mut Vec<u8>) {
         let mut bytes = Vec::new();
         let mut id_before = 0;
-        for (id, session) in &self.by_id {
-            put(&mut bytes, id - id_before);
-            id_before = *id;
+        for session in &self.by_id {
+            put(&mut bytes, session.id - id_before);
+            id_before = session.id;
             put(&mut bytes, session.last);
             put(&mut bytes, slot.0 - session.used);
             put(&mut bytes, session.positions.len() as u64);
@@ -57,7 +57,7 @@ impl Sessions {
         let (mut slots, mut uses, mut id) = (BTreeSet::new(), BTreeSet::new(), 0_u64);
         for _ in 0..count {
             id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
-            let session = Session::decode(slot, next_index, &mut bytes)?;
+            let session = Session::decode(id, slot, next_index, &mut bytes)?;
             let oldest = session.positions.front().map_or(session.used, |position| position.slot);
             // A session's id is the slot that opened it, so all uses come later.
             if session.used < id || (!session.positions.is_empty() && oldest <= id) {
@@ -66,7 +66,7 @@ impl Sessions {
             if !session.positions.iter().all(|position| slots.insert(position.slot)) || !uses.insert(session.used) {
                 return None;
             }
-            sessions.by_id.insert(id, session);
+            sessions.by_id.push(session);
         }
         sessions.index_positions();
         (bytes.is_empty() && sessions.earlier.len() <= EARLIER_POSITIONS_MAX).then_some(sessions)
@@ -74,7 +74,7 @@ impl Sessions {
 }
 
 impl Session {
-    fn decode(slot: Slot, next_index: u64, bytes: &mut &[u8]) -> Option<Self> {
+    fn decode(id: u64, slot: Slot, next_index: u64, bytes: &mut &[u8]) -> Option<Self> {
         let last = take(bytes)?;
         let used = slot.0.checked_sub(take(bytes)?)?;
         let count = take(bytes)?;
@@ -95,7 +95,7 @@ impl Session {
             positions.push_front(Position { entries, slot: position_slot, first_index });
             (newer_slot, newer_index) = (position_slot, first_index);
         }
-        Some(Self { last, used, positions })
+        Some(Self { id, last, used, positions })
     }
 }
 

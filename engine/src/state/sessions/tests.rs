@@ -67,7 +67,7 @@ fn a_gap_and_what_overlaps_the_end_are_refused() {
 fn sequences_near_the_end_of_all_numbers_are_refused() {
     let mut sessions = Sessions::default();
     let id = open(&mut sessions, 1, 8);
-    sessions.by_id.get_mut(&id).unwrap().last = NUMBER_MAX - 1;
+    sessions.get_mut(id).unwrap().last = NUMBER_MAX - 1;
     for sequence in [u64::MAX, u64::MAX - 1, NUMBER_MAX + 1] {
         assert_eq!(sessions.append(id, sequence, 2, (Slot(2), 2)), SequenceCheck::Gap);
     }
@@ -98,12 +98,12 @@ fn a_full_table_displaces_the_least_recently_used() {
     append(&mut sessions, ids[0], 9, 2000);
     open(&mut sessions, 2001, u64::MAX);
     assert_eq!(sessions.len(), SESSIONS_MAX);
-    assert!(sessions.by_id.contains_key(&ids[0]) && !sessions.by_id.contains_key(&ids[1]));
+    assert!(sessions.contains(ids[0]) && !sessions.contains(ids[1]));
     // A leader with a lower limit ends more of them.
     open(&mut sessions, 2002, 3);
-    assert_eq!(sessions.by_id.keys().copied().collect::<Vec<_>>(), [ids[0], 2001, 2002]);
+    assert_eq!(sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(), [ids[0], 2001, 2002]);
     open(&mut sessions, 2003, 0);
-    assert_eq!(sessions.by_id.keys().copied().collect::<Vec<_>>(), [2003]);
+    assert_eq!(sessions.by_id.iter().map(|session| session.id).collect::<Vec<_>>(), [2003]);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn positions_of_a_group_are_bounded_and_each_session_keeps_its_last() {
         }
     }
     assert_eq!(sessions.earlier.len(), EARLIER_POSITIONS_MAX);
-    let held: usize = sessions.by_id.values().map(|session| session.positions.len()).sum();
+    let held: usize = sessions.by_id.iter().map(|session| session.positions.len()).sum();
     assert_eq!(held, EARLIER_POSITIONS_MAX + ids.len());
     assert_eq!(append(&mut sessions, ids[0], 8, slot + 1), SequenceCheck::Duplicate(Some((Slot(801), 801))));
     assert_eq!(append(&mut sessions, ids[0], 4, slot + 2), SequenceCheck::Duplicate(None));
@@ -149,10 +149,10 @@ fn positions_from_a_time_of_few_sessions_count_towards_the_limit() {
             append(&mut sessions, id, sequence, id + sequence);
         }
         ids.push(id);
-        let earlier: usize = sessions.by_id.values().map(|session| session.positions.len() - 1).sum();
+        let earlier: usize = sessions.by_id.iter().map(|session| session.positions.len() - 1).sum();
         assert_eq!(earlier, EARLIER_POSITIONS_MAX.min(ids.len() * (POSITIONS_MAX - 1)));
     }
-    assert_eq!(sessions.by_id[&ids[0]].positions.len(), 1, "the oldest positions go first");
+    assert_eq!(sessions.get_mut(ids[0]).unwrap().positions.len(), 1, "the oldest positions go first");
     for session in ids {
         sessions.command(Slot(600), Command::Close { session });
         assert_eq!(recoded(&sessions, 600, 600).as_ref(), Some(&sessions));
@@ -185,7 +185,7 @@ fn a_full_table_takes_few_bytes_and_never_too_many() {
     let far = NUMBER_MAX - 100_000;
     for at in 0..1024 {
         let id = open(&mut worst, far + at, 1024);
-        worst.by_id.get_mut(&id).unwrap().last = far;
+        worst.get_mut(id).unwrap().last = far;
     }
     for slot in 0..2048 {
         worst.append(far + slot % 1024, far + 1 + slot / 1024, 1, (Slot(far + 2000 + slot), far));
@@ -228,7 +228,7 @@ proptest! {
                 1 => sessions.command(Slot(slot), Command::Close { session: id }),
                 2 => sessions.command(Slot(slot), Command::Expire { unused_since: Slot(slot.saturating_sub(10)) }),
                 _ => {
-                    let last = sessions.by_id.get(&id).map_or(0, |session| session.last);
+                    let last = sessions.get_mut(id).map_or(0, |session| session.last);
                     let sequence = if what < 10 { last + 1 } else { sequence };
                     if sessions.append(id, sequence, entries, (Slot(slot), index)) == SequenceCheck::Next {
                         index += u64::from(entries);

@@ -15,6 +15,7 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::{MigrationBody, forward_calls};
 use crate::shard::group::{ProposalReply, ProposalRun};
+use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::sessions::SessionRequest;
@@ -24,16 +25,19 @@ impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
         let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
-        for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
-            forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
+        let verdicts = std::mem::take(&mut forwarding.verdicts);
+        for (step, (group, attempt, verdict)) in verdicts.iter().enumerate() {
+            forwarding.prefetch(step, verdicts[step..].iter().map(|(group, ..)| *group));
+            forwarding.notify(*group, |submitter| submitter.on_verdict(*attempt, verdict, now_ns));
         }
         if self.writes.awaited_proposals(now_ns) > 0 {
             return;
         }
-        while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
-            if self.groups.are_many() {
-                self.writes.forwarding.submitters.prefetch(&self.groups);
-            }
+        for step in 0.. {
+            let all = &mut self.writes.forwarding.submitters;
+            all.prefetch(step, all.due());
+            self.groups.prefetch(PrefetchFor::Close, step, |later| self.groups.find(all.due().nth(later - step)?));
+            let Some((group, mut submitters)) = all.begin_step() else { return };
             let home = self.cx.placement.shard(group);
             if home != self.cx.shard && self.groups.find(group).is_none() {
                 let all = submitters.own.take().into_iter().chain(submitters.adopted.drain(..).map(Box::new));

@@ -23,6 +23,7 @@ use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
+use crate::shard::groups::prefetch::{fetch_end, fetch_one, fetch_start};
 use crate::shard::writes::proposals::rewind;
 use crate::state::requests::RequestKey;
 
@@ -147,6 +148,15 @@ impl Submitter {
 
     pub(crate) fn session(&self) -> Option<u64> {
         self.session.map(|session| session.id)
+    }
+
+    pub(super) fn prefetch_queues(&self) {
+        self.queue.front().into_iter().for_each(fetch_one);
+        self.in_flight.front().map_or_else(|| fetch_end(&self.in_flight), fetch_one);
+    }
+
+    pub(super) fn prefetch_entries(&self) {
+        self.queue.front().into_iter().for_each(|submission| fetch_start(&submission.entries.bytes));
     }
 
     /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
