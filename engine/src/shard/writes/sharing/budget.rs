@@ -59,9 +59,10 @@ impl Budget {
         self.probes_ns.into_iter().flatten().min().unwrap_or(0).min(self.base_ns_max.unwrap_or(u64::MAX))
     }
 
-    /// Two writes fill both frames in flight. The share of the base covers the jitter of a long link.
+    /// A write and a half keep the disk busy: a longer queue only delays the light groups. The share of the base covers
+    /// the jitter of a long link.
     fn allowance_ns(&self) -> u64 {
-        (2 * self.write_ns.min(self.base_ns())).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
+        (self.write_ns.min(self.base_ns()) * 3 / 2).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
     }
 
     /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
