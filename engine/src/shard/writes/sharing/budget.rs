@@ -59,8 +59,8 @@ impl Budget {
         self.probes_ns.into_iter().flatten().min().unwrap_or(0).min(self.base_ns_max.unwrap_or(u64::MAX))
     }
 
-    /// A write and a half keep the disk busy: a longer queue only delays the light groups. The share of the base covers
-    /// the jitter of a long link.
+    /// A longer queue would delay the light groups by more than it gains for the bulk. The share of the base covers the
+    /// jitter of a long link.
     fn allowance_ns(&self) -> u64 {
         (self.write_ns.min(self.base_ns()) * 3 / 2).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
     }
