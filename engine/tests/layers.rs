@@ -42,8 +42,21 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "../wal/src",
         &[
-            "platform", "marks", "planted", "codec", "checksum", "buf", "segment", "record", "frame", "ops", "index",
-            "recover", "writer", "disk",
+            "platform",
+            "marks",
+            "planted",
+            "codec",
+            "checksum",
+            "huge_pages",
+            "buf",
+            "segment",
+            "record",
+            "frame",
+            "ops",
+            "index",
+            "recover",
+            "writer",
+            "disk",
         ],
     ),
 ];
