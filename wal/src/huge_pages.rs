@@ -1,7 +1,7 @@
 //! Memory in huge pages, for direct I/O.
 //!
-//! A disk transfers physically contiguous memory as one segment, and other memory page by page. On a virtual disk, that
-//! can take three times as long. An allocator promises no huge pages, so this memory is mapped directly. Where the system
+//! A disk transfers physically contiguous memory in one piece, and other memory page by page. On a virtual disk, that
+//! can take over twice as long. An allocator promises no huge pages, so this memory is mapped directly. Where the system
 //! has none, it falls back to ordinary pages.
 
 use std::io;
