@@ -200,7 +200,7 @@ pub(crate) fn find_cursor(
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
     let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
-        client.place_reader(node, group, name, cursor, TIMEOUT)?;
+        client.place_reader_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
         return Ok((log.uid, cursor));
     }
     loop {
@@ -209,7 +209,7 @@ pub(crate) fn find_cursor(
             client.drop_reader(node, group, name, TIMEOUT)?;
             return Err(ClientError::Trimmed { group, first_index: first });
         }
-        client.place_reader(node, group, name, begin, TIMEOUT)?;
+        client.place_reader_by_uid(node, (group, log.uid), name, begin, TIMEOUT)?;
         // The log may have been trimmed before the pin took effect.
         first = client.log(node, group, TIMEOUT)?.map_or(first, |log| log.first_index);
         if first <= begin {
@@ -284,15 +284,6 @@ struct NodeUpdater {
 }
 
 impl NodeUpdater {
-    /// Spares a later group with the same id, where the cursor would make the reader skip entries.
-    fn store(&self, client: &mut Client, cursor: u64, timeout: Duration) -> Result<(), ClientError> {
-        let Self { node, group, uid, .. } = *self;
-        if group > client.cluster().groups && client.log(node, group, timeout)?.is_none_or(|log| log.uid != uid) {
-            return Err(ClientError::Unknown(format!("group {group} of this reader, as far as node {node} knows")));
-        }
-        client.place_reader(node, group, &self.name, cursor, timeout)
-    }
-
     fn keep(&self, mut client: Client, stop: &Receiver<()>) -> Result<(), ClientError> {
         let (mut stored, mut reachable, mut rest) = (None, true, Duration::ZERO);
         loop {
@@ -301,7 +292,7 @@ impl NodeUpdater {
             rest = UPDATE_INTERVAL;
             let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
             if stored != Some(cursor) {
-                match self.store(&mut client, cursor, timeout) {
+                match client.place_reader_by_uid(self.node, (self.group, self.uid), &self.name, cursor, timeout) {
                     Ok(()) => (stored, reachable) = (Some(cursor), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => reachable = false,

@@ -75,7 +75,12 @@ impl Client {
         }
     }
 
-    fn uid_at(&mut self, node: NodeId, group: GroupId, timeout: Duration) -> Result<Option<u128>, ClientError> {
+    pub(super) fn uid_at(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        timeout: Duration,
+    ) -> Result<Option<u128>, ClientError> {
         match self.call_log(node, &uid_request(group), timeout)? {
             LogReply::Logs { logs } => Ok(logs.first().map(|log| log.uid)),
             reply => Err(unexpected(node, &reply)),

@@ -38,6 +38,7 @@ const HOLD: u8 = 110;
 // Operations 111 and 112, and response kinds 8 to 14, are defined in `submissions`.
 const ADMIN: u8 = 120;
 const STATISTICS: u8 = 121;
+const PLACE_READER_BY_UID: u8 = 122;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
 /// As `after` in a [`LogRequest::Logs`] for one group: omit [`LogInfo::room_bytes`], which takes a scan of all groups.
@@ -173,6 +174,17 @@ pub enum LogRequest {
         /// [`SHARDS`] plus the shard's number.
         group: GroupId,
     },
+    /// Like [`LogRequest::PlaceReader`], but fails unless the group has this uid.
+    PlaceReaderByUid {
+        /// The group.
+        group: GroupId,
+        /// The uid of the group that the reader has read.
+        uid: u128,
+        /// The first index that the reader has not read.
+        index: u64,
+        /// The reader's name.
+        name: String,
+    },
 }
 
 impl LogRequest {
@@ -181,7 +193,7 @@ impl LogRequest {
         match self {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
-            Self::Hold { group, .. } | Self::Statistics { group } => *group,
+            Self::Hold { group, .. } | Self::Statistics { group } | Self::PlaceReaderByUid { group, .. } => *group,
             Self::Peers | Self::Health => SHARDS,
             Self::Place { order, .. } => order.key(),
             Self::Layout { group, .. } | Self::DropGroup { group, .. } | Self::Admin { group, .. } => *group,
@@ -195,6 +207,7 @@ impl LogRequest {
             Self::Logs { after, .. } => (LOGS, Some(*after), ""),
             Self::Readers { after, .. } => (READERS, Some(*after), ""),
             Self::PlaceReader { index, name, .. } => (PLACE_READER, Some(*index), &**name),
+            Self::PlaceReaderByUid { index, name, .. } => (PLACE_READER_BY_UID, Some(*index), &**name),
             Self::DropReader { name, .. } => (DROP_READER, None, &**name),
             Self::Hold { lease_ms, .. } => (HOLD, Some((*lease_ms).into()), ""),
             Self::Peers => (PEERS, None, ""),
@@ -208,15 +221,15 @@ impl LogRequest {
         let mut out = vec![operation, 0, 0, 0, 0, 0, 0, 0];
         out.extend_from_slice(&self.group().to_le_bytes());
         out.extend(number.into_iter().flat_map(u64::to_le_bytes));
-        out.extend_from_slice(name.as_bytes());
         match self {
             Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
             Self::Admin { request, .. } => out.extend(compact::encode(request)),
             Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
-            Self::DropGroup { uid, .. } => put(&mut out, &split_u128(*uid)),
+            Self::DropGroup { uid, .. } | Self::PlaceReaderByUid { uid, .. } => put(&mut out, &split_u128(*uid)),
             Self::Hold { id, index, .. } => put(&mut out, &[*id, *index]),
             _ => {}
         }
+        out.extend_from_slice(name.as_bytes());
         out
     }
 
@@ -229,6 +242,10 @@ impl LogRequest {
             LOGS => Self::Logs { group, after: take(&mut rest)? },
             READERS => Self::Readers { group, after: take(&mut rest)? },
             PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
+            PLACE_READER_BY_UID => {
+                let (index, uid) = (take(&mut rest)?, join_u128(take(&mut rest)?, take(&mut rest)?));
+                Self::PlaceReaderByUid { group, uid, index, name: take_text(&mut rest)? }
+            }
             DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
             HOLD => {
                 let lease_ms = take(&mut rest)?.try_into().ok()?;
@@ -642,6 +659,7 @@ mod tests {
             LogRequest::Logs { group: 2, after: 0 },
             LogRequest::Readers { group: u64::MAX, after: 7 },
             LogRequest::PlaceReader { group: 3, index: 9, name: name() },
+            LogRequest::PlaceReaderByUid { group: 3, uid: u128::MAX - 5, index: 9, name: name() },
             LogRequest::DropReader { group: 3, name: name() },
             LogRequest::Peers,
             LogRequest::Health,

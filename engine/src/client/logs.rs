@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::error::unexpected;
+use super::incarnation::check_uid;
 use super::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
@@ -197,6 +198,33 @@ impl Client {
         timeout: Duration,
     ) -> Result<(), ClientError> {
         self.call_log(node, &LogRequest::PlaceReader { group, index, name: name.to_owned() }, timeout).map(drop)
+    }
+
+    /// Like [`Client::place_reader`], but only in the group with this [uid](LogInfo::uid). In a later group with the
+    /// same id, the cursor would make the reader skip entries. A node of release 0.1.0 cannot check the uid, so there
+    /// the client checks it just before.
+    ///
+    /// # Errors
+    /// As for [`Client::place_reader`], and [`NotFound`](super::ErrorKind::NotFound) if the group was dropped.
+    pub fn place_reader_by_uid(
+        &mut self,
+        node: NodeId,
+        (group, uid): (GroupId, u128),
+        name: &str,
+        index: u64,
+        timeout: Duration,
+    ) -> Result<(), ClientError> {
+        // The id of a static group is never reused.
+        if group > self.cluster.groups {
+            let request = LogRequest::PlaceReaderByUid { group, uid, index, name: name.to_owned() };
+            match self.call_log(node, &request, timeout) {
+                Err(error) if error.is_older_release() => {
+                    check_uid(group, Some(uid), self.uid_at(node, group, timeout)?)?
+                }
+                stored => return stored.map(drop),
+            }
+        }
+        self.place_reader(node, group, name, index, timeout)
     }
 
     /// Deletes a reader's cursor on a node, if it exists.

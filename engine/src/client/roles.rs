@@ -39,7 +39,7 @@ impl LogRequest {
             // A hold (temporary pin on the log) expires, and is released before the WAL is full.
             Self::Hold { .. } => Access::Read,
             // A reader's cursor prevents trimming, so it can fill the disk.
-            Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
+            Self::PlaceReader { .. } | Self::PlaceReaderByUid { .. } | Self::DropReader { .. } => Access::Write,
             Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
             Self::Admin { request: AdminRequest::Forgotten, .. } => Access::Read,
             Self::Admin { .. } => Access::Admin,

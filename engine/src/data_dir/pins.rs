@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 use crate::clock::now_ns;
 use crate::data_dir::sealed::{self, Broken};
@@ -64,6 +65,8 @@ fn cursor_age(uid: u128) -> u64 {
 /// A request to set or delete a reader's cursor: its saved position in a group's log.
 pub(crate) struct CursorUpdate {
     pub(crate) group: GroupId,
+    /// Bound before the update is queued: in the next group with the id, the cursor would make its reader skip entries.
+    pub(crate) binding: Binding,
     pub(crate) name: String,
     /// The first unread index; `None` deletes the cursor.
     pub(crate) index: Option<u64>,
@@ -322,7 +325,13 @@ mod tests {
         let set = |index| {
             let tell = tell.clone();
             let reply = Box::new(move |done| tell.send(done).unwrap());
-            pins.queue_update(CursorUpdate { group: 1, name: "reader".into(), index: Some(index), reply });
+            pins.queue_update(CursorUpdate {
+                group: 1,
+                binding: Binding::default(),
+                name: "reader".into(),
+                index: Some(index),
+                reply,
+            });
         };
         set(0);
         let begin = Instant::now();

@@ -47,7 +47,7 @@ impl Catalog {
     }
 
     /// The readers' cursors that the driver must set or drop, after replicas have moved.
-    pub(crate) fn take_cursor_updates(&mut self) -> impl Iterator<Item = (GroupId, String, Option<u64>)> {
+    pub(crate) fn take_cursor_updates(&mut self) -> impl Iterator<Item = (GroupId, u128, String, Option<u64>)> {
         self.placing.cursor_updates.drain(..)
     }
 

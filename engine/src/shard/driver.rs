@@ -54,6 +54,7 @@ pub(crate) enum Output {
     /// Persist a reader's cursor, or delete the cursor if `index` is `None`.
     Cursor {
         group: GroupId,
+        uid: u128,
         name: String,
         index: Option<u64>,
     },
@@ -164,7 +165,9 @@ impl Shard {
         self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
         self.catch_up.store_ops().drain(..).for_each(|op| take(Output::Store(op)));
         self.peers.udp().outgoing.drain(..).for_each(|datagram| take(Output::Datagram(datagram)));
-        self.catalog.take_cursor_updates().for_each(|(group, name, index)| take(Output::Cursor { group, name, index }));
+        self.catalog
+            .take_cursor_updates()
+            .for_each(|(group, uid, name, index)| take(Output::Cursor { group, uid, name, index }));
         self.peers.take_needed_changes().into_iter().for_each(|(node, needs)| take(Output::Needs(node, needs)));
         self.cx.notices.drain(..).for_each(|notice| take(Output::Notice(notice)));
     }

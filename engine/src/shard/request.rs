@@ -125,7 +125,7 @@ pub(crate) enum ShardRequest {
     /// Pin the log for a reader: the first index to keep, and for how many nanoseconds. `None` unpins.
     Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), String>> },
     /// Perform one step of setting a reader's cursor. Responds with the group's uid.
-    PlaceReader { name: String, step: CursorStep, reply: Callback<Result<u128, String>> },
+    PlaceReader { binding: Binding, name: String, step: CursorStep, reply: Callback<Result<u128, String>> },
     /// Inspect the shard's logs and their readers, or run an admin command.
     Log { request: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.

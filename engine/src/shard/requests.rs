@@ -167,7 +167,9 @@ impl Shard {
                 self.catch_up.request_checkpoint(group, reply, &self.cx, &mut self.groups)
             }
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),
-            ShardRequest::PlaceReader { name, step, reply } => reply(self.update_cursor(group, name, step)),
+            ShardRequest::PlaceReader { binding, name, step, reply } => {
+                reply(self.update_cursor(group, &binding, name, step))
+            }
             ShardRequest::Log { request: LogRequest::Admin { request, .. }, reply } => {
                 self.on_admin(group, request, Box::new(|response| reply(Ok(response))));
             }

@@ -79,6 +79,20 @@ fn a_handles_subscription_proposer_and_cursor_end_with_their_group() {
     assert_eq!(node.subscribe(9, 1).next(PATIENCE).unwrap().entries.concatenated(), b"newnew");
 }
 
+#[test]
+fn a_cursor_that_is_queued_or_late_does_not_reach_the_next_group() {
+    let cluster = Cluster::start(1, |_| ());
+    let (mut client, node) = (Client::new(cluster.configs[0].cluster()), cluster.node(1));
+    let uid = client.create_group(9, 0).unwrap().uid;
+    client.place_reader_by_uid(1, (9, uid), "late", 1, PATIENCE).unwrap();
+    // The node has just written its cursors, so this update waits for the next write.
+    let queued = node.place_reader(9, "queued", 4);
+    recreate(&mut client);
+    let _ = queued.wait();
+    assert_eq!(client.place_reader_by_uid(1, (9, uid), "late", 4, PATIENCE).unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(node.readers(9).unwrap(), []);
+}
+
 /// Has data from another cluster.
 struct Restored;
 

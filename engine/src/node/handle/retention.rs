@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{Handle, Pending, nanoseconds, pending, read_error};
+use crate::api::binding::Binding;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::ReadError;
@@ -92,7 +93,7 @@ impl Handle {
     /// Resolves to `Ok` once the cursor is durable, which takes up to half a second under frequent updates.
     ///
     /// Fails if the name is invalid (it must have 1 to 256 bytes and no control characters), the log has too many
-    /// readers, or the cursor cannot be persisted.
+    /// readers, the group is dropped meanwhile, or the cursor cannot be persisted.
     #[doc(alias = "set_cursor")]
     pub fn place_reader(&self, group: GroupId, name: &str, index: u64) -> Pending<Result<(), String>> {
         self.queue_cursor_update(group, name, Some(index))
@@ -107,7 +108,7 @@ impl Handle {
     fn queue_cursor_update(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), String>> {
         let (completer, pending) = pending(Err("the node is stopping".into()));
         let reply = Box::new(|answer| completer.complete(answer));
-        self.pins.queue_update(CursorUpdate { group, name: name.to_owned(), index, reply });
+        self.pins.queue_update(CursorUpdate { group, binding: self.bind(group), name: name.to_owned(), index, reply });
         pending
     }
 
@@ -136,8 +137,8 @@ impl Handle {
     }
 
     fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, String> {
-        let (group, name) = (of.group, of.name.clone());
-        self.request_blocking(group, |reply| ShardRequest::PlaceReader { name, step, reply })
+        let (group, binding, name) = (of.group, of.binding.clone(), of.name.clone());
+        self.request_blocking(group, |reply| ShardRequest::PlaceReader { binding, name, step, reply })
     }
 
     /// Deletes the readers' cursors in dropped groups, which are harmless but would accumulate.

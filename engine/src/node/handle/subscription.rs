@@ -21,10 +21,16 @@ impl Handle {
     /// The subscription is bound to the group that has the id now, or else to the first that it finds. After a drop it
     /// fails with [`ReadError::UnknownGroup`], even if another group has the id by then.
     pub fn subscribe(&self, group: GroupId, from_index: u64) -> Subscription {
-        let binding = Binding::on_first_use();
-        // If the mailbox is full, the first read binds.
-        drop(self.request(Target::Group(group), (), |_| ShardRequest::Bind(binding.clone())));
+        let binding = self.bind(group);
         Subscription { handle: self.clone(), group, binding, reading: None, next_index: from_index.max(1) }
+    }
+
+    /// Binds later calls to the group that has the id now.
+    pub(super) fn bind(&self, group: GroupId) -> Binding {
+        let binding = Binding::on_first_use();
+        // If the mailbox is full, the first call binds.
+        drop(self.request(Target::Group(group), (), |_| ShardRequest::Bind(binding.clone())));
+        binding
     }
 }
 

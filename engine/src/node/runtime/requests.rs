@@ -3,6 +3,7 @@
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Driver;
+use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
@@ -53,10 +54,13 @@ impl Driver {
                 reply(Ok(LogReply::Statistics(self.statistics())));
             }
             ShardRequest::Log { request: LogRequest::PlaceReader { group, index, name }, reply } => {
-                self.store_reader(group, name, Some(index), reply);
+                self.store_reader(group, None, name, Some(index), reply);
+            }
+            ShardRequest::Log { request: LogRequest::PlaceReaderByUid { group, uid, index, name }, reply } => {
+                self.store_reader(group, Some(uid), name, Some(index), reply);
             }
             ShardRequest::Log { request: LogRequest::DropReader { group, name }, reply } => {
-                self.store_reader(group, name, None, reply);
+                self.store_reader(group, None, name, None, reply);
             }
             request => {
                 let (to, here) = {
@@ -87,10 +91,12 @@ impl Driver {
         self.registrar.send(RegistrarMessage::Query(query, Box::new(|answer| reply(Ok(answer)))));
     }
 
-    fn store_reader(&self, group: GroupId, name: String, index: Option<u64>, reply: LogCallback) {
+    fn store_reader(&self, group: GroupId, uid: Option<u128>, name: String, index: Option<u64>, reply: LogCallback) {
+        let binding = uid.map_or_else(Binding::on_first_use, Binding::to);
+        self.on_request(Target::Group(group), ShardRequest::Bind(binding.clone()));
         let reply = Box::new(|stored: Result<(), String>| {
             reply(Ok(stored.map_or_else(|text| LogReply::Failed { text }, |()| LogReply::Done)));
         });
-        self.pins.queue_update(CursorUpdate { group, name, index, reply });
+        self.pins.queue_update(CursorUpdate { group, binding, name, index, reply });
     }
 }

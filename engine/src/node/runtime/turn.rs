@@ -6,6 +6,7 @@ use synod_wal::ops::{DiskDone, DiskOp};
 
 use super::Driver;
 use super::disk::on_disk;
+use crate::api::binding::Binding;
 use crate::api::responses::relays;
 use crate::clock::now_ns;
 use crate::data_dir::pins::CursorUpdate;
@@ -137,8 +138,9 @@ impl Driver {
                 }
             }
             Output::Store(op) => self.checkpoint_thread.submit(op),
-            Output::Cursor { group, name, index } => {
-                self.pins.queue_update(CursorUpdate { group, name, index, reply: Box::new(drop) });
+            Output::Cursor { group, uid, name, index } => {
+                let binding = Binding::to(uid);
+                self.pins.queue_update(CursorUpdate { group, binding, name, index, reply: Box::new(drop) });
             }
             Output::Needs(node, needed) => (self.peers)(node, DialerEvent::Needed(number, needed)),
             Output::Disk(op) => later.disk.push(op),

@@ -73,7 +73,7 @@ pub(crate) struct PlacementState {
     /// When to recompute which peers need a connection.
     connections_due_ns: u64,
     /// For the driver: reader cursors to set, or to delete (`None`).
-    pub(super) cursor_updates: Vec<(GroupId, String, Option<u64>)>,
+    pub(super) cursor_updates: Vec<(GroupId, u128, String, Option<u64>)>,
 }
 
 impl PlacementState {

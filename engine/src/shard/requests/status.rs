@@ -72,6 +72,7 @@ impl Shard {
             }
             LogRequest::Keep { .. }
             | LogRequest::PlaceReader { .. }
+            | LogRequest::PlaceReaderByUid { .. }
             | LogRequest::DropReader { .. }
             | LogRequest::Admin { .. }
             | LogRequest::Peers

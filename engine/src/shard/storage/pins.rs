@@ -242,7 +242,7 @@ mod tests {
     use crate::state::group_idx::GroupIdx;
 
     fn update(shard: &mut Shard, name: &str, step: CursorStep) -> Result<u128, String> {
-        shard.update_cursor(1, name.into(), step)
+        shard.update_cursor(1, &Default::default(), name.into(), step)
     }
 
     fn cursors(shard: &Shard) -> Vec<(&str, u64)> {
@@ -305,7 +305,12 @@ mod tests {
         assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().contains("another name"));
         assert_eq!(cursors(&shard), [("reader", 5)]);
         assert!(update(&mut shard, "two\nlines", CursorStep::Hold(5)).unwrap_err().contains("line breaks"));
-        assert!(shard.update_cursor(2, "reader".into(), CursorStep::Hold(5)).unwrap_err().contains("no group 2"));
+        assert!(
+            shard
+                .update_cursor(2, &Default::default(), "reader".into(), CursorStep::Hold(5))
+                .unwrap_err()
+                .contains("no group 2")
+        );
         for number in 2..PINS_MAX {
             update(&mut shard, &number.to_string(), CursorStep::Hold(5)).unwrap();
         }

@@ -13,6 +13,7 @@ use super::repair::is_damage;
 use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
+use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::codec::wire::{append_record, kind};
@@ -47,7 +48,13 @@ impl Shard {
     }
 
     /// Performs one step of updating a reader's cursor, and returns the group's uid.
-    pub(crate) fn update_cursor(&mut self, id: GroupId, name: String, step: CursorStep) -> Result<u128, String> {
+    pub(crate) fn update_cursor(
+        &mut self,
+        id: GroupId,
+        binding: &Binding,
+        name: String,
+        step: CursorStep,
+    ) -> Result<u128, String> {
         let Self { cx, groups, peers, catalog, .. } = self;
         // The reader cursors of a group that has moved to other nodes must remain deletable.
         if step == CursorStep::Drop && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
@@ -56,6 +63,9 @@ impl Shard {
         let idx = groups.find(id).ok_or_else(|| catalog.absent_read_error(id, cx, groups, peers).to_string())?;
         if cx.is_witness() {
             return Err(ReadError::Witness.to_string());
+        }
+        if !binding.bind(groups[idx].ids.uid) {
+            return Err(format!("{} any more: a new group has its id", ReadError::UnknownGroup(id)));
         }
         groups[idx].step_cursor(name, step).map(|()| groups[idx].ids.uid)
     }

@@ -432,9 +432,9 @@ impl Shard {
 
     /// Deletes this node's replica of a group that has moved away or was dropped.
     fn evict(&mut self, idx: GroupIdx) {
-        let id = self.groups[idx].ids.id;
+        let (id, uid) = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
         self.end_own_removal(idx);
-        let cursors = self.groups[idx].cursors().map(|(name, _)| (id, name.to_owned(), None));
+        let cursors = self.groups[idx].cursors().map(|(name, _)| (id, uid, name.to_owned(), None));
         self.catalog.placing.cursor_updates.extend(cursors);
         let group = &mut self.groups[idx];
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
@@ -569,6 +569,9 @@ impl Shard {
         if has_cursors {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }
-        self.catalog.placing.cursor_updates.extend(cursors.into_iter().map(|(name, index)| (id, name, Some(index))));
+        self.catalog
+            .placing
+            .cursor_updates
+            .extend(cursors.into_iter().map(|(name, index)| (id, uid, name, Some(index))));
     }
 }
