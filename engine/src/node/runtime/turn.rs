@@ -75,7 +75,9 @@ impl Driver {
                 return Err(reason);
             }
             // The apply threads can work while the shard flushes.
-            self.route_outputs(&mut shard, outputs);
+            if self.jobs.borrow().is_some() {
+                self.route_outputs(&mut shard, outputs);
+            }
             shard.flush(now_ns());
             self.route_outputs(&mut shard, outputs);
             if shard.is_wal_open()
@@ -87,8 +89,8 @@ impl Driver {
                 }
             }
             self.send_datagrams(&shard, &mut outputs.datagrams);
-            // The network path is longer, so send first, unless a large write can overlap with encryption.
-            if self.tls.is_some() && outputs.disk.iter().any(is_long_write) {
+            // The network path is longer, so send first, unless the disk would idle while a large frame is sent.
+            if outputs.disk.iter().any(is_long_write) {
                 outputs.disk.drain(..).for_each(|op| disk.submit(op));
             }
             self.send_all(&mut shard);
@@ -180,7 +182,7 @@ impl Driver {
     }
 }
 
-/// Whether `op` writes a WAL frame that takes longer to encrypt for the peers than to submit to the disk.
+/// Whether `op` writes a WAL frame that takes longer to send to the peers than to submit to the disk.
 fn is_long_write(op: &DiskOp) -> bool {
     matches!(op, DiskOp::Write { data, .. } if data.bytes().len() >= 64 << 10)
 }
