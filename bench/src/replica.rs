@@ -18,8 +18,9 @@ use crate::task_load::{Call, TaskLoad};
 use crate::verify::Acknowledged;
 use crate::watch::Observers;
 
-/// How often the record of applied entries is saved to disk.
-const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// How often the record of applied entries is saved to disk: after this many milliseconds, one for each group. The WAL
+/// is trimmed only after a save, and a fast load would otherwise outgrow the segments that are kept for reuse.
+const SAVE_EVERY_MS: (u64, u64) = (250, 1000);
 
 /// Runs the node of a config file until the parent process is gone. Returns only when the node cannot start.
 pub fn run(child: &ChildArgs) {
@@ -92,7 +93,7 @@ impl Replica {
         let (saver, saved) = (observers.clone(), handle.clone());
         std::thread::spawn(move || {
             loop {
-                std::thread::sleep(SAVE_EVERY);
+                std::thread::sleep(Duration::from_millis(groups.clamp(SAVE_EVERY_MS.0, SAVE_EVERY_MS.1)));
                 if let Err(error) = saver.save(&saved) {
                     tracing::error!(%error, "the observers cannot be saved: the log will not be trimmed");
                 }

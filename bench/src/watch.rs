@@ -1,7 +1,7 @@
 //! The benchmark's state machine: it records the applied entries, and saves that record across restarts.
 //!
 //! Each group's record is an [`Observer`]. A shard's records are thread-local, and are accessed through
-//! `Handle::on_shard`. Another thread saves them about once a second, off the commit path.
+//! `Handle::on_shard`. Another thread saves them at least once a second, off the commit path.
 //!
 //! Invariant: `durable_index` matches the saved file, so that after a kill the engine replays all later entries.
 
