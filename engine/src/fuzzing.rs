@@ -259,7 +259,7 @@ fn with_owned_batch(message: Message<Payload>, buffer: &[u8]) -> Message<Payload
 }
 
 fn ballot(round: u64) -> Ballot {
-    Ballot { round, member: MemberId(2) }
+    Ballot::new(round, MemberId(2))
 }
 
 fn epoch_start(round: u64) -> Value<Payload> {
@@ -397,7 +397,7 @@ pub fn checkpoint_specimens() -> Vec<Vec<u8>> {
     let plain = |bytes| (bytes, Extension::default());
     [plain(0), plain(1), plain(100), plain(300), (100, set)]
         .map(|(bytes, extension)| {
-            let origin = Ballot { round: 1, member: MemberId(1) };
+            let origin = Ballot::new(1, MemberId(1));
             state.apply(state.slot.next(), &Value { origin, body: Body::EpochStart });
             encode_checkpoint(&Head { extension, ..Head::new(CLUSTER, UID, state.clone()) }, &vec![7; bytes])
         })

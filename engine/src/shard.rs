@@ -417,7 +417,7 @@ impl Shard {
             }
             Action::Elected { ballot } => {
                 let group = &mut groups[idx];
-                group.election.on_elected();
+                group.leaders.on_elected();
                 tracing::debug!(group = group.ids.id, %ballot, "elected leader");
                 writes.expiry().on_leadership(idx, group.apply.slot, cx.now_ns);
                 leadership.track_unpreferred(idx, cx, groups);
@@ -429,7 +429,7 @@ impl Shard {
                 leadership.on_stepped_down(idx, ballot, cx, groups);
             }
             Action::Follows { ballot } => {
-                let peer = peers.peer_of(&groups[idx], ballot.member);
+                let peer = peers.peer_of(&groups[idx], ballot.member());
                 if let Some(peer) = peer {
                     // A message from this leader has just arrived.
                     peers.mark_peer_up(peer, cx);

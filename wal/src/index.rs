@@ -15,6 +15,8 @@ use crate::{ops::RecordPlace, record::RECORD_ALIGN};
 
 /// How many consecutive slots of a group share one allocation (chunk) of the index.
 const CHUNK_SLOTS: u64 = 64;
+/// How many groups [`Index::extend`] looks up together.
+const LOOKUPS: usize = 32;
 
 /// The location of a slot's record, and the ballot under which it was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +66,22 @@ impl Index {
         self.chunks += slots.insert(slot, PackedLoc::new(place));
         if slots.record_segment(place.generation, slot) {
             self.segments.entry(place.generation).or_default().push(uid);
+        }
+    }
+
+    /// Inserts a WAL frame's locations, each with its group and slot.
+    ///
+    /// # Panics
+    /// As [`insert`](Self::insert).
+    pub fn extend(&mut self, mut places: impl ExactSizeIterator<Item = (u128, u64, SlotLocation)> + Clone) {
+        while places.len() > 0 {
+            // An insert has two dependent cache misses. Those of a short loop that only reads overlap.
+            if places.len() >= LOOKUPS {
+                let mut ahead = places.clone().map(|(uid, slot, _)| Some((self.groups.get(&uid)?, slot)));
+                let found: [_; LOOKUPS] = std::array::from_fn(|_| ahead.next()?);
+                std::hint::black_box(found.map(|found| found.map_or(0, |(slots, slot)| slots.touch(slot))));
+            }
+            places.by_ref().take(LOOKUPS).for_each(|(uid, slot, place)| self.insert(uid, slot, place));
         }
     }
 
@@ -153,14 +171,16 @@ impl Index {
 /// A group's locations. The fields that the next slot needs are inline: with thousands of groups, each pointer costs a
 /// cache miss.
 #[derive(Debug, Default)]
+#[repr(C)]
 struct GroupSlots {
     /// Slots below this one are trimmed.
     trimmed_end: u64,
-    /// Keyed by slot / [`CHUNK_SLOTS`]: the chunk written last, and the others.
+    /// The chunk written last, with its key: slot / [`CHUNK_SLOTS`].
     open: Option<(u64, Chunk)>,
-    chunks: BTreeMap<u64, Chunk>,
-    /// The group's highest slot per segment: for the segment written last, and for the others.
+    /// The segment written last, with the group's highest slot there.
     segment: Option<(u64, u64)>,
+    /// The other chunks and segments.
+    chunks: BTreeMap<u64, Chunk>,
     segments: BTreeMap<u64, u64>,
 }
 
@@ -182,6 +202,13 @@ impl Chunk {
 }
 
 impl GroupSlots {
+    /// Reads the memory that an insert of `slot` needs. The result has no meaning.
+    fn touch(&self, slot: u64) -> u64 {
+        let place =
+            self.open.as_ref().map_or(PackedLoc::VACANT, |(_, chunk)| chunk.places[(slot % CHUNK_SLOTS) as usize]);
+        place.generation ^ u64::from(place.bytes) ^ self.segment.map_or(0, |(_, highest)| highest)
+    }
+
     fn get(&self, slot: u64) -> Option<SlotLocation> {
         let chunk = match &self.open {
             Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,

@@ -31,7 +31,7 @@ struct World {
 }
 
 fn ballot(round: u64, n: u16) -> Ballot {
-    Ballot { round, member: member(n) }
+    Ballot::new(round, member(n))
 }
 
 fn is_accept(wire: &Wire) -> bool {
@@ -193,7 +193,7 @@ impl World {
             }
             self.act(me, Replica::timeout);
             self.settle_but(up, |packet| is_accept(&packet.2));
-            if let Some(ballot) = self.node(me).replica.leader().filter(|ballot| ballot.member == member(me)) {
+            if let Some(ballot) = self.node(me).replica.leader().filter(|ballot| ballot.member() == member(me)) {
                 return ballot;
             }
         }
@@ -373,12 +373,12 @@ fn stale_phase1_reply_counted() {
         w.settle_but(&ALL, |packet| matches!(packet.2, Wire::Vote(Vote::Promise { .. } | Vote::Report { .. })));
     }
     let second = w.node(1).replica.promised();
-    assert!(second > first && second.member == member(1));
+    assert!(second > first && second.member() == member(1));
     stale.into_iter().for_each(|packet| w.deliver(packet));
     assert_eq!(w.node(1).replica.leader(), None, "promises at {first} say nothing at {second}");
     w.settle(&ALL);
     assert_eq!(w.node(1).replica.epoch(), Some(second));
-    assert_eq!(w.origin(1, 1).member, member(2), "what was chosen meanwhile is kept");
+    assert_eq!(w.origin(1, 1).member(), member(2), "what was chosen meanwhile is kept");
 }
 
 #[test]
@@ -627,7 +627,7 @@ fn duelling_proposers() {
         for me in [1, 2] {
             // Each wins phase 1 before the Accepts of the other arrive.
             let ballot = w.campaign(me, &ALL);
-            assert!(ballot > last && ballot.round <= last.round + 2, "{ballot} after {last}");
+            assert!(ballot > last && ballot.round() <= last.round() + 2, "{ballot} after {last}");
             last = ballot;
         }
     }
@@ -743,7 +743,7 @@ fn who_missed_a_silent_leaders_election_takes_its_order() {
     assert_eq!(w.node(3).replica.promised(), second);
     w.act(2, |r, out| r.transfer_leadership(member(3), false, out));
     w.settle(&ALL);
-    assert_eq!(w.node(3).replica.epoch().map(|epoch| epoch.member), Some(member(3)));
+    assert_eq!(w.node(3).replica.epoch().map(|epoch| epoch.member()), Some(member(3)));
 }
 
 #[test]
@@ -770,7 +770,7 @@ fn a_promise_to_a_followed_leader_is_durable_before_the_next_vote() {
     commits.into_iter().for_each(|packet| w.deliver(packet));
     assert_eq!(w.node(3).replica.promised(), second);
     // Its next vote is sent only after that promise is durable.
-    let prepare = Vote::Prepare { ballot: ballot(second.round + 1, 1), attempt: 1, version: 0, order: Ballot::ZERO };
+    let prepare = Vote::Prepare { ballot: ballot(second.round() + 1, 1), attempt: 1, version: 0, order: Ballot::ZERO };
     w.deliver((member(1), member(3), Wire::Vote(prepare)));
     let votes =
         |w: &World| w.net.iter().filter(|packet| packet.0 == member(3) && matches!(packet.2, Wire::Vote(_))).count();
@@ -788,7 +788,7 @@ fn leader_hears_nobody_but_heartbeats() {
     // 1 steps down, but the news is lost; 2 and 3 keep following it.
     w.act(1, Replica::quorum_lost);
     w.net.clear();
-    assert_eq!(w.node(2).replica.leader().map(|ballot| ballot.member), Some(member(1)));
+    assert_eq!(w.node(2).replica.leader().map(|ballot| ballot.member()), Some(member(1)));
     // It asks for votes, though it hears no answer. That shows that it no longer leads.
     w.act(1, Replica::timeout);
     w.settle_but(&ALL, |packet| packet.1 == member(1));

@@ -248,18 +248,43 @@ impl Configuration {
 pub(crate) struct Electorate {
     /// This replica's member id; `None` for a learner.
     pub(crate) me: Option<MemberId>,
-    pub(crate) voters: Vec<MemberId>,
-    /// The voters that are witnesses.
-    pub(crate) witnesses: Vec<MemberId>,
+    pub(crate) voters: MemberIds,
+    /// A bit for each position in `voters` that is a witness.
+    witnesses: u16,
     pub(crate) quorums: Quorums,
 }
 
+/// The voters' member ids. Inline, because every event reads them.
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
+pub(crate) struct MemberIds {
+    ids: [MemberId; VOTERS_MAX],
+    len: u8,
+}
+
+impl core::ops::Deref for MemberIds {
+    type Target = [MemberId];
+
+    #[inline]
+    fn deref(&self) -> &[MemberId] {
+        &self.ids[..self.len.into()]
+    }
+}
+
+const _: () = assert!(VOTERS_MAX <= u16::BITS as usize);
+
 impl Electorate {
     pub(crate) fn new(configuration: &Configuration, replica: ReplicaId) -> Self {
-        let voters = configuration.voters.iter().map(|voter| voter.member).collect();
-        let witnesses = configuration.voters.iter().filter(|voter| voter.is_witness()).map(|voter| voter.member);
-        let (me, witnesses) = (configuration.member_of(replica), witnesses.collect());
-        Self { me, voters, witnesses, quorums: configuration.quorums() }
+        let (mut voters, mut witnesses) = (MemberIds::default(), 0);
+        for voter in &configuration.voters {
+            voters.ids[usize::from(voters.len)] = voter.member;
+            witnesses |= u16::from(voter.is_witness()) << voters.len;
+            voters.len += 1;
+        }
+        Self { me: configuration.member_of(replica), voters, witnesses, quorums: configuration.quorums() }
+    }
+
+    pub(crate) fn has_witnesses(&self) -> bool {
+        self.witnesses != 0
     }
 
     /// This replica's member id. Panics for a learner.
@@ -272,7 +297,7 @@ impl Electorate {
     }
 
     pub(crate) fn is_witness(&self, member: MemberId) -> bool {
-        self.witnesses.contains(&member)
+        self.is_voter(member) && self.witnesses >> self.index_of(member) & 1 == 1
     }
 
     /// The next voter after `member`, cyclically, that stores payloads and is not this replica.

@@ -47,7 +47,7 @@ mod tests {
     use crate::ids::MemberId;
 
     fn ballot(round: u64) -> Ballot {
-        Ballot { round, member: MemberId(1) }
+        Ballot::new(round, MemberId(1))
     }
 
     fn check(log: &[(u64, Body<u32>)], takes_effect: &[bool]) {

@@ -90,41 +90,63 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// A ballot: (round, member), ordered by round first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct Ballot {
-    /// The round, at most [`Ballot::ROUND_MAX`].
-    pub round: u64,
-    /// The ballot's leader.
-    pub member: MemberId,
-}
+/// A ballot: (round, member), ordered by round first. One word, because every slot, message and action has several.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Ballot(u64);
 
 impl Ballot {
     /// Lower than every real ballot.
-    pub const ZERO: Self = Self { round: 0, member: MemberId(0) };
+    pub const ZERO: Self = Self(0);
     /// The highest round possible: it leaves 16 bits of the packed form for the member.
     pub const ROUND_MAX: u64 = (1 << 48) - 1;
     /// How many rounds a ballot may exceed the local promise by. A legitimate ballot is only a few rounds ahead; a
     /// larger jump is ignored, because it could exhaust the group's rounds.
     pub const ROUND_JUMP_MAX: u64 = 1 << 32;
 
+    /// The ballot of `member` in `round`.
+    ///
+    /// # Panics
+    /// If `round` exceeds [`Ballot::ROUND_MAX`].
+    #[must_use]
+    pub const fn new(round: u64, member: MemberId) -> Self {
+        assert!(round <= Self::ROUND_MAX);
+        Self((round << 16) | member.0 as u64)
+    }
+
+    /// The round, at most [`Ballot::ROUND_MAX`].
+    #[must_use]
+    pub const fn round(self) -> u64 {
+        self.0 >> 16
+    }
+
+    /// The ballot's leader.
+    #[must_use]
+    pub const fn member(self) -> MemberId {
+        MemberId(self.0 as u16)
+    }
+
     /// The 64-bit form, which sorts like the ballot itself.
     #[must_use]
     pub fn pack(self) -> u64 {
-        assert!(self.round <= Self::ROUND_MAX);
-        (self.round << 16) | u64::from(self.member.0)
+        self.0
     }
 
     /// The inverse of [`Ballot::pack`]; every number is a ballot.
     #[must_use]
     pub fn unpack(packed: u64) -> Self {
-        Self { round: packed >> 16, member: MemberId((packed & 0xffff) as u16) }
+        Self(packed)
+    }
+}
+
+impl fmt::Debug for Ballot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ballot").field("round", &self.round()).field("member", &self.member()).finish()
     }
 }
 
 impl fmt::Display for Ballot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.round, self.member)
+        write!(f, "{}.{}", self.round(), self.member())
     }
 }
 
@@ -133,13 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packed_ballots_order_like_ballots() {
-        let b = |round, member| Ballot { round, member: MemberId(member) };
+    fn ballots_order_by_round_and_then_by_member() {
+        let b = |round, member| Ballot::new(round, MemberId(member));
         let all = [Ballot::ZERO, b(1, 1), b(1, 2), b(2, 1), b(Ballot::ROUND_MAX, u16::MAX)];
         for x in all {
-            assert_eq!(Ballot::unpack(x.pack()), x);
+            assert_eq!(Ballot::new(x.round(), x.member()), x);
             for y in all {
-                assert_eq!(x.cmp(&y), x.pack().cmp(&y.pack()));
+                assert_eq!((x.round(), x.member()).cmp(&(y.round(), y.member())), x.cmp(&y));
             }
         }
     }

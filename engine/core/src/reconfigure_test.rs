@@ -149,7 +149,7 @@ fn a_candidate_that_finds_a_configuration_goes_on_under_it() {
 fn what_was_reported_behind_a_configuration_is_forgotten() {
     let mut w = World::new(3);
     let next = Box::new(w.newest_configuration().replace(3, ReplicaId(103)).unwrap());
-    let at = |round| Ballot { round, member: member(1) };
+    let at = |round| Ballot::new(round, member(1));
     let accept = |round, first: u64, slot: u64, body| {
         let value = Value { origin: at(round), body };
         let (first, slot) = (Slot(first), Slot(slot));
@@ -187,12 +187,11 @@ fn one_who_holds_an_older_configuration_is_told() {
     w.settle(&ALL);
     catch_up(&mut w, &ALL);
     assert_eq!(configuration(&mut w, 1).0, 1);
-    let old = Message::PreVote { ballot: Ballot { round: 90, member: member(2) }, version: 0 };
+    let old = Message::PreVote { ballot: Ballot::new(90, member(2)), version: 0 };
     w.net.clear();
     w.receive((member(2), member(1), Wire::Message(old)));
     assert!(matches!(w.net[..], [(_, _, Wire::Message(Message::Behind { .. }))]), "{:?}", w.net);
-    let old =
-        Vote::Prepare { ballot: Ballot { round: 90, member: member(2) }, attempt: 1, version: 0, order: Ballot::ZERO };
+    let old = Vote::Prepare { ballot: Ballot::new(90, member(2)), attempt: 1, version: 0, order: Ballot::ZERO };
     w.net.clear();
     w.receive((member(2), member(1), Wire::Vote(old)));
     w.sync(1);
@@ -458,7 +457,7 @@ fn asked_after(bytes: u32, answers: u64) -> Vec<MemberId> {
     let mut asked = Vec::new();
     for slot in (1..=answers).map(Slot) {
         let from = replica.learning_source().expect("it asks on");
-        let value = Value { origin: Ballot { round: 1, member: member(1) }, body: Body::Batch(Sized(bytes)) };
+        let value = Value { origin: Ballot::new(1, member(1)), body: Body::Batch(Sized(bytes)) };
         replica.receive(from, Message::Learned { slot, through: slot, value }, &mut out);
         assert_eq!(replica.log().chosen(), slot);
         asked.extend(replica.learning_source());

@@ -32,18 +32,19 @@ pub mod transfer;
 
 /// A replica's startup parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[repr(C)]
 pub struct Config {
     /// This replica's id.
     pub replica: ReplicaId,
+    /// The limit on slots in flight: proposed but not yet chosen.
+    pub window_slots: u64,
+    /// The limit on bytes in flight. The last batch may overshoot it.
+    pub window_bytes: u64,
     /// The initial configuration. Empty if it is unknown, or must not count for this replica: the replica then votes
     /// only once a chosen configuration includes it.
     pub genesis: Configuration,
     /// The number of peers that the caller connects to. Non-voters are addressed by [`MemberId::learner`].
     pub peers: usize,
-    /// The limit on slots in flight: proposed but not yet chosen.
-    pub window_slots: u64,
-    /// The limit on bytes in flight. The last batch may overshoot it.
-    pub window_bytes: u64,
 }
 
 /// A replica's state as recovered from the WAL.
@@ -143,7 +144,7 @@ pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
     /// For prefetching: the number of leading bytes of this struct that replicating a slot normally touches.
-    pub const HOT_BYTES: usize = core::mem::offset_of!(Self, configured_at);
+    pub const HOT_BYTES: usize = core::mem::offset_of!(Self, config.genesis);
 
     /// How many slots are known to be chosen elsewhere and not yet learned here.
     pub fn lag(&self) -> u64 {
@@ -173,7 +174,7 @@ impl<P: Payload> Replica<P> {
             configured_at: recovered.floor,
             former: Vec::new(),
             config,
-            round_seen: recovered.promised.round,
+            round_seen: recovered.promised.round(),
             chosen_recorded: log.chosen(),
             acceptor: Acceptor::new(recovered.promised, log),
             role: Role::Follower,
@@ -201,7 +202,6 @@ impl<P: Payload> Replica<P> {
     #[inline]
     pub fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
         visit(self.configuration.voters.as_ptr().cast(), size_of_val(&self.configuration.voters[..]));
-        visit(self.electorate.voters.as_ptr().cast(), 1);
         self.log().visit_end(&mut visit);
         if let Role::Leader(leader) = &self.role {
             leader.visit_heap(visit);
@@ -264,7 +264,7 @@ impl<P: Payload> Replica<P> {
     /// replaced the only voter, no promise records that epoch, and all batches of a lower epoch would be void.
     pub fn campaign_above(&mut self, epoch: Ballot) {
         if !is(Bug::EpochsGoBack) {
-            self.round_seen = self.round_seen.max(epoch.round);
+            self.round_seen = self.round_seen.max(epoch.round());
         }
     }
 
@@ -304,7 +304,7 @@ impl<P: Payload> Replica<P> {
             Message::Expected { ballot, next } => self.on_expected(from, ballot, next, out),
             Message::Reject { ballot, promised } => self.on_reject(ballot, promised, out),
             Message::Commit { ballot, first, chosen, low, .. } => {
-                if ballot < self.promised() && ballot.member == from {
+                if ballot < self.promised() && ballot.member() == from {
                     // The sender is a stale leader. In an idle group, only this Reject tells it so.
                     mark(Mark::CommitBelowPromise);
                     let promised = self.promised();
@@ -471,7 +471,7 @@ impl<P: Payload> Replica<P> {
         }
         if let Role::Leader(leader) = &self.role {
             debug_assert_eq!(leader.ballot, self.promised(), "a higher promise deposes a leader");
-            debug_assert_eq!(Some(leader.ballot.member), self.electorate.me, "a leader uses its own ballot");
+            debug_assert_eq!(Some(leader.ballot.member()), self.electorate.me, "a leader uses its own ballot");
         }
     }
 
@@ -505,8 +505,8 @@ impl<P: Payload> Replica<P> {
     /// Follows the leader of `ballot`, unless a higher ballot is promised here.
     pub(crate) fn follow(&mut self, from: MemberId, ballot: Ballot, first: Slot, out: Out<'_, P>) {
         if ballot < self.promised()
-            || ballot.member != from
-            || ballot.round > self.promised().round.saturating_add(Ballot::ROUND_JUMP_MAX)
+            || ballot.member() != from
+            || ballot.round() > self.promised().round().saturating_add(Ballot::ROUND_JUMP_MAX)
             || self.following.is_some_and(|f| f.ballot >= ballot)
         {
             return;
@@ -520,7 +520,7 @@ impl<P: Payload> Replica<P> {
             Role::Candidate(_) | Role::Follower => {}
         }
         self.role = Role::Follower;
-        self.round_seen = self.round_seen.max(ballot.round);
+        self.round_seen = self.round_seen.max(ballot.round());
         self.following = Some(Following { ballot, first });
         out.push(Action::Follows { ballot });
         out.push(Action::RestartTimer);
@@ -634,7 +634,7 @@ impl<P: Payload> Replica<P> {
             let seq = self.persist(Record::Chosen, out);
             self.acknowledge(ballot, first, seq, out);
             let next = self.log().chosen().next();
-            out.push(Action::Send { to: ballot.member, message: Message::Expected { ballot, next } });
+            out.push(Action::Send { to: ballot.member(), message: Message::Expected { ballot, next } });
         }
         self.conclude_phase_1(out);
     }

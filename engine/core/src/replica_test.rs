@@ -635,7 +635,7 @@ fn a_leader_without_a_quorum_steps_down() {
 #[test]
 fn a_huge_ballot_is_refused() {
     let mut w = World::new(3);
-    let ballot = Ballot { round: Ballot::ROUND_MAX, member: member(3) };
+    let ballot = Ballot::new(Ballot::ROUND_MAX, member(3));
     w.receive((
         member(3),
         member(1),
@@ -828,7 +828,7 @@ fn a_quiet_leader_learns_of_a_promise_above_it() {
     let mut w = World::new(3);
     let ballot = w.elect(1, &ALL);
     // Replica 3 promised a higher ballot, whose candidate is gone: nothing is proposed that it could refuse.
-    let higher = Ballot { round: ballot.round + 1, member: member(2) };
+    let higher = Ballot::new(ballot.round() + 1, member(2));
     let version = w.node(3).replica.configuration().version;
     let prepare = Vote::Prepare { ballot: higher, attempt: 1, version, order: Ballot::ZERO };
     w.receive((member(2), member(3), Wire::Vote(prepare)));

@@ -251,7 +251,7 @@ fn a_witness_never_leads() {
     w.act(3, Replica::leader_lost);
     assert_eq!(w.node(3).replica.timer(), Timer::Off);
     // Nor does it get a promise when it pretends to be a candidate.
-    let ballot = Ballot { round: 9, member: member(3) };
+    let ballot = Ballot::new(9, member(3));
     let prepare = Vote::Prepare { ballot, attempt: 1, version: 0, order: Ballot::ZERO };
     w.receive((member(3), member(2), Wire::Vote(prepare)));
     assert!(w.node(2).replica.promised() < ballot);

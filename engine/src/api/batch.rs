@@ -113,8 +113,10 @@ impl Entries {
     /// The encoded body as two slices: the count and end offsets (written to `scratch`), then the entries' bytes.
     pub(crate) fn parts<'a>(&'a self, scratch: &'a mut Vec<u8>) -> [&'a [u8]; 2] {
         scratch.clear();
-        scratch.extend_from_slice(&(self.ends.len() as u32).to_le_bytes());
-        scratch.extend(self.ends.iter().flat_map(|end| end.to_le_bytes()));
+        scratch.resize(4 + 4 * self.ends.len(), 0);
+        let (words, _) = scratch.as_chunks_mut();
+        words[0] = (self.ends.len() as u32).to_le_bytes();
+        words[1..].iter_mut().zip(&self.ends).for_each(|(word, end)| *word = end.to_le_bytes());
         [scratch, &self.bytes]
     }
 
@@ -189,6 +191,7 @@ impl<'a> Batch<'a> {
         Self { ends: end, bytes: entry }
     }
 
+    #[inline]
     fn end(&self, at: usize) -> usize {
         let end = self.ends[4 * at..4 * at + 4].try_into().expect("four bytes");
         u32::from_le_bytes(end) as usize
@@ -208,6 +211,7 @@ impl<'a> Batch<'a> {
     ///
     /// # Panics
     /// If `at` is not less than [`Batch::len`].
+    #[inline]
     pub fn get(&self, at: usize) -> &'a [u8] {
         let start = if at == 0 { 0 } else { self.end(at - 1) };
         &self.bytes[start..self.end(at)]

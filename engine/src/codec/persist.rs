@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_summary_comes_back() {
-        let ballot = Ballot { round: 4, member: MemberId(2) };
+        let ballot = Ballot::new(4, MemberId(2));
         let summary = Summary {
             promised: ballot,
             chosen: Slot(0),

@@ -537,7 +537,7 @@ mod tests {
     use crate::state::sessions::command::Command;
 
     fn ballot(round: u64) -> Ballot {
-        Ballot { round, member: MemberId(3) }
+        Ballot::new(round, MemberId(3))
     }
 
     fn batch() -> Value<Payload> {

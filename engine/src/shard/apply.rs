@@ -37,9 +37,9 @@ impl Applier {
         &self.scheduler
     }
 
-    /// Takes the jobs for the apply threads. Each returns through [`on_apply_done`](super::Shard::on_apply_done).
-    pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
-        self.scheduler.jobs.drain(..)
+    /// The jobs for the apply threads. Each returns through [`on_apply_done`](super::Shard::on_apply_done).
+    pub(crate) fn jobs(&mut self) -> &mut Vec<ApplyJob> {
+        &mut self.scheduler.jobs
     }
 
     pub(crate) fn reassembly(&self) -> &Reassembly {

@@ -47,8 +47,8 @@ impl Catalog {
     }
 
     /// The readers' cursors that the driver must set or drop, after replicas have moved.
-    pub(crate) fn take_cursor_updates(&mut self) -> impl Iterator<Item = (GroupId, u128, String, Option<u64>)> {
-        self.placing.cursor_updates.drain(..)
+    pub(crate) fn cursor_updates(&mut self) -> &mut Vec<(GroupId, u128, String, Option<u64>)> {
+        &mut self.placing.cursor_updates
     }
 
     pub(crate) fn lookups(&mut self) -> &mut Lookups {

@@ -161,21 +161,21 @@ impl Shard {
 impl Shard {
     /// Passes all new work to the driver. Outputs of one kind keep their order.
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
-        self.applier.take_jobs().for_each(|job| take(Output::Job(job)));
+        drain(self.applier.jobs(), |job| take(Output::Job(job)));
         self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
-        self.catch_up.store_ops().drain(..).for_each(|op| take(Output::Store(op)));
-        self.peers.udp().outgoing.drain(..).for_each(|datagram| take(Output::Datagram(datagram)));
-        self.catalog
-            .take_cursor_updates()
-            .for_each(|(group, uid, name, index)| take(Output::Cursor { group, uid, name, index }));
+        drain(self.catch_up.store_ops(), |op| take(Output::Store(op)));
+        drain(&mut self.peers.udp().outgoing, |datagram| take(Output::Datagram(datagram)));
+        drain(self.catalog.cursor_updates(), |(group, uid, name, index)| {
+            take(Output::Cursor { group, uid, name, index })
+        });
         self.peers.take_needed_changes().into_iter().for_each(|(node, needs)| take(Output::Needs(node, needs)));
-        self.cx.notices.drain(..).for_each(|notice| take(Output::Notice(notice)));
+        drain(&mut self.cx.notices, |notice| take(Output::Notice(notice)));
     }
 
     /// Calls `send` for each connection that may have new bytes to send.
     pub(crate) fn flush_outboxes(&mut self, mut send: impl FnMut(u64, &mut PeerOutbox)) {
         for peer in self.peers.iter_mut() {
-            if let Some(connection) = peer.connection {
+            if let Some(connection) = peer.connection.filter(|_| !peer.outbox.is_empty()) {
                 send(connection, &mut peer.outbox);
             }
         }
@@ -192,6 +192,14 @@ impl Shard {
             return Some(&mut peer.outbox);
         }
         self.clients.outbox(connection)
+    }
+}
+
+/// Most queues are empty in most turns, and even an empty `Drain` costs a call.
+#[inline]
+fn drain<T>(queue: &mut Vec<T>, take: impl FnMut(T)) {
+    if !queue.is_empty() {
+        queue.drain(..).for_each(take);
     }
 }
 

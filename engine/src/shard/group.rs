@@ -18,7 +18,7 @@ use super::catch_up::divergence::DivergenceCheck;
 use super::catch_up::install::MissingEntries;
 use super::catch_up::limit::LearnState;
 use super::leadership::announcements::CommitAnnouncer;
-use super::leadership::elections::GroupElection;
+use super::leadership::elections::{GroupElection, LeaderHistory};
 use super::leadership::leases::GroupLease;
 use super::leadership::membership::PendingChange;
 use super::leadership::transfer::{LeaderTransfer, Preference};
@@ -210,7 +210,6 @@ pub(crate) struct Group {
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
     pub(crate) divergence: DivergenceCheck,
-    pub(crate) reads: GroupReads,
 
     // Used by proposals.
     /// The leadership transfer in progress.
@@ -231,6 +230,8 @@ pub(crate) struct Group {
 
     // Rarely used, like the last fields of the replica; except the first cache line of `checkpoints`.
     pub(crate) checkpoints: GroupCheckpoints,
+    pub(crate) reads: GroupReads,
+    pub(crate) leaders: LeaderHistory,
     /// Entries that peers have trimmed and this replica lacks.
     pub(crate) missing: MissingEntries,
     /// The state of the replica's catch-up requests.
@@ -295,6 +296,7 @@ impl Group {
             retention: _,
             // Work that the replica starts on its own, and for which no caller waits.
             election: _,
+            leaders: _,
             announcer: _,
             lease: _,
             preference: _,
@@ -329,6 +331,7 @@ impl Group {
             transfer: None,
             proposals: GroupProposals::new(machine.as_deref()),
             election: GroupElection::default(),
+            leaders: LeaderHistory::default(),
             announcer: CommitAnnouncer::default(),
             records: GroupRecords::new(replica.log().last(), machine.as_deref()),
             delivery: GroupDelivery::new(machine, apply.next_index, restored),
@@ -388,7 +391,7 @@ impl Group {
 
     /// The node that leads the group, if known.
     pub(crate) fn leader_node(&self) -> Option<u64> {
-        Some(self.replica.configuration().voter(self.replica.leader()?.member)?.node)
+        Some(self.replica.configuration().voter(self.replica.leader()?.member())?.node)
     }
 
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number

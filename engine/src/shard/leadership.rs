@@ -114,7 +114,7 @@ pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
     if group.election.reported_leader == epoch || !group.kind.is_user_group() {
         return;
     }
-    let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member)?.node));
+    let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member())?.node));
     listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
     group.election.reported_leader = epoch;
     cx.counters.leader_changes += u64::from(leader.is_some());
@@ -124,7 +124,7 @@ pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
 fn leading_ballot(group: &Group, cx: &Context) -> Option<Ballot> {
     let replica = &group.replica;
     let ballot = replica.leader()?;
-    let is_own = replica.configuration().voter(ballot.member).is_some_and(|voter| voter.node == cx.node);
+    let is_own = replica.configuration().voter(ballot.member()).is_some_and(|voter| voter.node == cx.node);
     if is_own { replica.epoch() } else { Some(ballot) }
 }
 

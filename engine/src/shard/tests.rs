@@ -203,9 +203,9 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     shard.peer_connected(2, 2, hello(22));
     shard.groups[GroupIdx::new(0)].follow(Some(0));
     shard.peer_connected(2, 4, hello(22));
-    assert_eq!(shard.groups[GroupIdx::new(0)].election.follows(), Some(0), "only its connection is another one");
+    assert_eq!(shard.groups[GroupIdx::new(0)].leaders.follows(), Some(0), "only its connection is another one");
     shard.peer_connected(2, 5, hello(23));
-    assert_eq!(shard.groups[GroupIdx::new(0)].election.follows(), None);
+    assert_eq!(shard.groups[GroupIdx::new(0)].leaders.follows(), None);
 }
 
 #[test]

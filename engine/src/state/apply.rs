@@ -24,28 +24,30 @@ const HAS_REQUESTS: u64 = 2;
 
 /// The replicated state of one group after applying slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[repr(C)]
 pub(crate) struct ApplyState {
+    // Rarely used fields first: see `HOT_START`.
+    /// The number of batches that were chosen but took no effect, as after a leader change.
+    pub(crate) void_batches: u64,
+    /// The last chosen configuration, if any.
+    pub(crate) configuration: Option<Configuration>,
+    /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
+    /// older releases must still be able to read.
+    pub(crate) keep: Option<Keep>,
+    /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
+    pub(crate) catalog: CatalogState,
     /// The last slot applied.
     pub(crate) slot: Slot,
     /// The index that the next entry gets; the first is 1.
     pub(crate) next_index: u64,
     /// A checksum chained over all applied slots, to detect diverging replicas.
     pub(crate) chain: u32,
-    /// The number of batches that were chosen but took no effect, as after a leader change.
-    pub(crate) void_batches: u64,
     epoch: EpochRun,
     /// A large entry of which only the first parts have been applied.
     unfinished: Option<PartialEntry>,
     pub(crate) sessions: Sessions,
     /// The deduplication table, from the first request with an id on. Earlier releases cannot read a state with it.
     pub(crate) requests: Option<Box<Requests>>,
-    /// The last chosen configuration, if any.
-    pub(crate) configuration: Option<Configuration>,
-    /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
-    pub(crate) catalog: CatalogState,
-    /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
-    /// older releases must still be able to read.
-    pub(crate) keep: Option<Keep>,
 }
 
 /// A partly applied large entry. Unless the next slot holds its next part, it never takes effect.
@@ -106,6 +108,9 @@ impl Default for ApplyState {
 }
 
 impl ApplyState {
+    /// The offset of the first field that every slot uses.
+    pub(crate) const HOT_START: usize = std::mem::offset_of!(Self, catalog) + CatalogState::HOT_START;
+
     /// Applies the next slot.
     pub(crate) fn apply(&mut self, slot: Slot, value: &Value<Payload>) -> Effect {
         let body = match &value.body {
@@ -331,7 +336,7 @@ mod tests {
     use super::*;
 
     fn value(body: Body<BatchHeader>) -> Value<BatchHeader> {
-        Value { origin: Ballot { round: 1, member: MemberId(1) }, body }
+        Value { origin: Ballot::new(1, MemberId(1)), body }
     }
 
     fn batch(client: u64, sequence: u64, entries: u32) -> Value<BatchHeader> {
@@ -411,7 +416,7 @@ mod tests {
         assert_eq!(run(&lone).1[1..], [Effect::Void, Effect::Void]);
         // The same ballot continues after an epoch start of another one: the entry was cut in two.
         let mut later = value(Body::EpochStart);
-        later.origin.round = 2;
+        later.origin = Ballot::new(2, later.origin.member());
         let cut = [value(Body::EpochStart), part(0, 2, 0, 0), later, part(1, 2, 0, 0)];
         assert_eq!(run(&cut).1[3], Effect::Void);
     }

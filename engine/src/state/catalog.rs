@@ -176,18 +176,22 @@ pub(crate) struct ShardAssignment {
 
 /// The catalog: a shard's replicated list of dynamic groups and shard assignments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[repr(C)]
 pub(crate) struct CatalogState {
-    /// The dynamic groups, by the slot of their create command.
-    made: BTreeMap<Slot, DynamicGroup>,
     /// The latest shard assignment of each static group that has one: its command's slot, and the target.
     placed: BTreeMap<GroupId, (Slot, TargetShard)>,
     /// The slot of each dynamic group's create command, by group id.
     slots: BTreeMap<GroupId, Slot>,
+    /// The dynamic groups, by the slot of their create command.
+    made: BTreeMap<Slot, DynamicGroup>,
     /// Which nodes hold which groups. While this is `None`, the encoding is the one that the first release reads.
     placements: Option<Box<Placements>>,
 }
 
 impl CatalogState {
+    /// The offset of the fields that enter every slot's chained checksum.
+    pub(super) const HOT_START: usize = std::mem::offset_of!(Self, made);
+
     /// Applies the command chosen in `slot`, under the configuration in force at that slot.
     pub(crate) fn apply(&mut self, slot: Slot, command: CatalogCommand, configuration: Option<&Configuration>) {
         match command {

@@ -76,7 +76,7 @@ impl State {
             if voter.replica.can_propose() && usize::from(self.proposals) < scope.proposals {
                 steps.push(Step::Propose(me));
             }
-            let leads = voter.replica.leader().is_some_and(|ballot| ballot.member == member(me));
+            let leads = voter.replica.leader().is_some_and(|ballot| ballot.member() == member(me));
             if leads && scope.heartbeats {
                 steps.push(Step::Heartbeat(me));
             }
@@ -96,7 +96,7 @@ impl State {
     fn syncs_first(&self, scope: &Scope) -> Option<usize> {
         let follows = |me: &usize| {
             let voter = &self.voters[*me].voter;
-            !voter.cache.is_empty() && voter.replica.promised().member != member(*me)
+            !voter.cache.is_empty() && voter.replica.promised().member() != member(*me)
         };
         (self.crashes == scope.crashes).then(|| (0..VOTERS).find(follows)).flatten()
     }
@@ -155,7 +155,7 @@ impl State {
     /// Whether the network, which forgets nothing, has a packet of ballot `begun`.
     fn has_begun(&self, begun: Ballot) -> bool {
         self.network.packets().iter().any(|packet| {
-            packet.from() == begun.member
+            packet.from() == begun.member()
                 && match packet.wire() {
                     Wire::Vote(Vote::Prepare { ballot, .. }) | Wire::Message(Message::Accept { ballot, .. }) => {
                         *ballot == begun

@@ -138,7 +138,7 @@ impl Turn {
             }
         }
         if let Some(Appended { record: Record::Promise { ballot }, .. }) = self.voter.cache.back()
-            && ballot.member == me
+            && ballot.member() == me
         {
             self.begun = Some(*ballot);
         }

@@ -12,12 +12,12 @@ use crate::model::Batch;
 fn candidate() -> (Replica<Batch>, Ballot, MemberId) {
     let genesis = Configuration::genesis((1..=3).map(|node| (node, ReplicaId(node.into()).of_kind(false))));
     let (replica, other) = (genesis.voters[0].replica, genesis.voters[1].member);
-    let [old, promised] = [1, 2].map(|round| Ballot { round, member: other });
+    let [old, promised] = [1, 2].map(|round| Ballot::new(round, other));
     let entries = vec![(old, Value { origin: old, body: Body::EpochStart }); 2];
     let config = Config { replica, genesis, peers: 2, window_slots: 64, window_bytes: 1 << 20 };
     let (mut replica, out) =
         (Replica::new(config, Recovered { promised, entries, ..Recovered::default() }), &mut Vec::new());
-    let ballot = Ballot { round: 3, member: replica.members()[0] };
+    let ballot = Ballot::new(3, replica.members()[0]);
     replica.timeout(out);
     replica.receive(other, Message::PreVoteReply { ballot, granted: true, promised }, out);
     replica.durable(RecordSeq(1), out);
@@ -28,7 +28,8 @@ fn candidate() -> (Replica<Batch>, Ballot, MemberId) {
 fn a_promise_for_an_earlier_ballot_elects_nobody() {
     let (mut replica, ballot, other) = candidate();
     for (round, is_elected) in [(1, false), (3, true)] {
-        let promise = Vote::Promise { ballot: Ballot { round, ..ballot }, attempt: 1, chosen: Slot::ZERO, reports: 0 };
+        let promise =
+            Vote::Promise { ballot: Ballot::new(round, ballot.member()), attempt: 1, chosen: Slot::ZERO, reports: 0 };
         replica.receive_vote(other, promise, &mut Vec::new());
         assert_eq!(replica.leads(), is_elected);
     }
@@ -36,7 +37,7 @@ fn a_promise_for_an_earlier_ballot_elects_nobody() {
 
 fn a_new_leader_sends_the_values_that_it_adopts_and_not_those_that_they_replace() {
     let ((mut replica, ballot, other), mut out) = (candidate(), Vec::new());
-    let accepted = Ballot { round: 2, member: other };
+    let accepted = Ballot::new(2, other);
     replica.receive_vote(other, Vote::Promise { ballot, attempt: 1, chosen: Slot::ZERO, reports: 2 }, &mut out);
     for slot in [1, 2].map(Slot) {
         let value = Value { origin: accepted, body: Body::EpochStart };

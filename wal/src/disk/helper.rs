@@ -149,7 +149,7 @@ impl FileThread {
     }
 
     pub(crate) fn poll(&mut self, done: &mut Vec<DiskDone>) {
-        loop {
+        while self.completions_due > 0 {
             match self.done.as_ref().expect("the helper is not being dropped").try_recv() {
                 Ok(completion) => {
                     self.completions_due -= 1;

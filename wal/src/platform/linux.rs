@@ -32,7 +32,7 @@ pub(crate) fn file_system(path: &Path) -> io::Result<FileSystem> {
     let kind = rustix::fs::statfs(path)?.f_type as u64 & 0xffff_ffff;
     Ok(FileSystem {
         is_in_memory: matches!(kind, TMPFS_MAGIC | RAMFS_MAGIC),
-        syncs_writes: matches!(kind, EXT_MAGIC | XFS_MAGIC | BTRFS_MAGIC),
+        syncs_writes: matches!(kind, EXT_MAGIC | XFS_MAGIC | BTRFS_MAGIC | TMPFS_MAGIC),
         copies_on_write: matches!(kind, BTRFS_MAGIC | ZFS_MAGIC | BCACHEFS_MAGIC),
         has_nocow: kind == BTRFS_MAGIC,
         keeps_reservations: matches!(kind, EXT_MAGIC | XFS_MAGIC | TMPFS_MAGIC),

@@ -102,7 +102,7 @@ fn quorums_from_two_configs() {
     w.act(1, Replica::quorum_lost);
     w.settle(&[1, 2]);
     w.act(2, Replica::timeout);
-    while w.node(2).replica.promised().member != member(2) {
+    while w.node(2).replica.promised().member() != member(2) {
         let packet = w.net.remove(0);
         w.receive(packet);
     }
@@ -186,7 +186,7 @@ fn removed_node_disrupts() {
     let epoch = w.node(1).replica.epoch();
     assert!(epoch.is_some() && w.node(3).replica.votes());
     for round in 0..20 {
-        let asked = Ballot { round: 100 + round, member: member(3) };
+        let asked = Ballot::new(100 + round, member(3));
         let prepare = Vote::Prepare { ballot: asked, attempt: 1, version: 0, order: Ballot::ZERO };
         let reject = Message::Reject { ballot: epoch.unwrap(), promised: asked };
         for to in [1, 2] {

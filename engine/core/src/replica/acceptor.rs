@@ -84,8 +84,8 @@ impl<P: Payload> Acceptor<P> {
 
 impl<P: Payload> Replica<P> {
     pub(crate) fn on_prepare(&mut self, from: MemberId, ballot: Ballot, attempt: u32, out: Out<'_, P>) {
-        if ballot.member != from
-            || ballot.round > self.promised().round + Ballot::ROUND_JUMP_MAX
+        if ballot.member() != from
+            || ballot.round() > self.promised().round() + Ballot::ROUND_JUMP_MAX
             || self.electorate.is_witness(from)
         {
             return;
@@ -96,7 +96,7 @@ impl<P: Payload> Replica<P> {
             out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
             return;
         }
-        self.round_seen = self.round_seen.max(ballot.round);
+        self.round_seen = self.round_seen.max(ballot.round());
         if ballot > self.promised() {
             self.step_down_below(ballot, out);
             self.acceptor.promised = ballot;
@@ -148,8 +148,8 @@ impl<P: Payload> Replica<P> {
         value: Value<P>,
         out: Out<'_, P>,
     ) {
-        if ballot.member != from
-            || ballot.round > self.promised().round + Ballot::ROUND_JUMP_MAX
+        if ballot.member() != from
+            || ballot.round() > self.promised().round() + Ballot::ROUND_JUMP_MAX
             || value.origin > ballot
             || slot < first
             || first == Slot::ZERO
@@ -211,7 +211,7 @@ impl<P: Payload> Replica<P> {
         let stable = self.chosen_recorded;
         debug_assert!(stable <= up_to, "the run covers the chosen prefix");
         debug_assert!(seq <= self.last_record(), "a vote waits for a record that exists");
-        out.push(Action::SendAfter { seq, to: ballot.member, vote: Vote::Accepted { ballot, up_to, stable } });
+        out.push(Action::SendAfter { seq, to: ballot.member(), vote: Vote::Accepted { ballot, up_to, stable } });
     }
 
     /// Stops leading or campaigning below `ballot`, and stops following a lower leader.

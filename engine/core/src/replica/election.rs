@@ -73,12 +73,12 @@ impl<P: Payload> Replica<P> {
     fn start_pre_vote(&mut self, out: Out<'_, P>) {
         assert!(!self.leads() && !self.is_witness(), "neither a leader nor a witness campaigns");
         // Reset `round_seen`, so that one stray message cannot inflate the rounds permanently.
-        let round = core::mem::take(&mut self.round_seen).max(self.promised().round) + 1;
+        let round = core::mem::take(&mut self.round_seen).max(self.promised().round()) + 1;
         if round > Ballot::ROUND_MAX {
             return; // The rounds are used up: refuse to lead rather than wrap around.
         }
-        let ballot = Ballot { round, member: self.electorate.own() };
-        let granted = 1 << self.electorate.index_of(ballot.member);
+        let ballot = Ballot::new(round, self.electorate.own());
+        let granted = 1 << self.electorate.index_of(ballot.member());
         self.following = None;
         self.learning = None;
         self.role = Role::Candidate(Candidate { ballot, order: Ballot::ZERO, stage: Stage::PreVote { granted } });
@@ -132,14 +132,14 @@ impl<P: Payload> Replica<P> {
             let message = leader.commit_message(self.log().chosen(), self.low);
             out.push(Action::Send { to: from, message });
         }
-        if self.following.is_some_and(|following| following.ballot.member == from) {
+        if self.following.is_some_and(|following| following.ballot.member() == from) {
             mark(Mark::PreVoteFromLeader);
             // A leader that campaigns has stepped down, and its Resign was lost.
             self.leader_lost(out);
         }
         let led = matches!(self.role, Role::Leader(_)) || self.following.is_some();
         let promised = self.promised();
-        let granted = !led && ballot > promised && ballot.round <= promised.round + Ballot::ROUND_JUMP_MAX;
+        let granted = !led && ballot > promised && ballot.round() <= promised.round() + Ballot::ROUND_JUMP_MAX;
         out.push(Action::Send { to: from, message: Message::PreVoteReply { ballot, granted, promised } });
     }
 
@@ -160,10 +160,10 @@ impl<P: Payload> Replica<P> {
         if granted {
             *voters |= 1 << index;
             self.conclude_pre_vote(out);
-        } else if promised.round <= self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
+        } else if promised.round() <= self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
             mark(Mark::PreVoteRefused);
             // The next campaign uses a ballot above the rejecting voter's promise.
-            self.round_seen = self.round_seen.max(promised.round);
+            self.round_seen = self.round_seen.max(promised.round());
         }
     }
 
@@ -189,11 +189,10 @@ impl<P: Payload> Replica<P> {
         assert!(!self.is_witness(), "a witness never leads");
         assert!(!self.leads(), "a leader steps down before it campaigns");
         assert!(ballot > self.promised(), "no ballot is used twice");
-        assert_eq!(ballot.member, self.electorate.own(), "a candidate uses its own ballot");
-        assert!(ballot.round <= Ballot::ROUND_MAX, "a ballot fits its packed form");
+        assert_eq!(ballot.member(), self.electorate.own(), "a candidate uses its own ballot");
         self.following = None;
         self.acceptor.promised = ballot;
-        self.round_seen = ballot.round;
+        self.round_seen = ballot.round();
         let unrecorded = is(Bug::BallotIsNotRecorded);
         let own = if unrecorded { self.last_record() } else { self.persist(Record::Promise { ballot }, out) };
         let promises = self.electorate.voters.iter().map(|_| None).collect();

@@ -366,6 +366,9 @@ impl<P: Payload> Replica<P> {
     /// Advances the chosen prefix, and sends witnesses the slots that enough non-witness voters now store.
     fn count_votes(&mut self, out: Out<'_, P>) {
         self.choose_acknowledged(out);
+        if !self.electorate.has_witnesses() {
+            return;
+        }
         for index in 0..self.electorate.voters.len() {
             let Role::Leader(leader) = &self.role else { return };
             if leader.peers[index].witness {
@@ -382,6 +385,11 @@ impl<P: Payload> Replica<P> {
         );
         let quorum = self.electorate.quorums.phase_2;
         let chosen = self.log().chosen();
+        // Most votes come too early or too late to choose a slot.
+        let votes = self.leader_mut().peers.iter().filter(|peer| peer.acked > chosen).count();
+        if votes < quorum && !is(Bug::SameVoteCountsTwice) && !is(Bug::WitnessesAloneChoose) {
+            return;
+        }
         let up_to = self.leader_mut().quorum_acked(quorum);
         if up_to <= chosen {
             return;
@@ -410,10 +418,10 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(crate) fn on_reject(&mut self, ballot: Ballot, promised: Ballot, out: Out<'_, P>) {
-        if promised <= ballot || promised.round > self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
+        if promised <= ballot || promised.round() > self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
             return;
         }
-        self.round_seen = self.round_seen.max(promised.round);
+        self.round_seen = self.round_seen.max(promised.round());
         match &self.role {
             Role::Leader(leader) if leader.ballot == ballot => {
                 mark(Mark::LeaderRejected);
@@ -488,7 +496,7 @@ impl<P: Payload> Replica<P> {
     /// prefix. `again` repeats the last announcement, in case it was lost. Returns true once the group is quiescent:
     /// all voters have persisted the whole chosen prefix.
     pub fn heartbeat(&mut self, again: bool, out: Out<'_, P>) -> bool {
-        if !self.electorate.witnesses.is_empty() && matches!(self.role, Role::Leader(_)) {
+        if self.electorate.has_witnesses() && matches!(self.role, Role::Leader(_)) {
             // A voter may have become unavailable, and witnesses must substitute for it.
             self.count_votes(out);
         }

@@ -132,7 +132,7 @@ impl<P: Payload> Replica<P> {
         }
         out.push(Action::Reconfigured);
         self.known_leader = None;
-        if self.following.is_some_and(|f| !self.electorate.is_voter(f.ballot.member)) {
+        if self.following.is_some_and(|f| !self.electorate.is_voter(f.ballot.member())) {
             self.following = None;
         }
         let is_removed = |from: MemberId| from.learner_peer().is_none() && !self.electorate.is_voter(from);
@@ -174,7 +174,7 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(crate) fn on_behind(&mut self, from: MemberId, chosen: Slot, ballot: Ballot, out: Out<'_, P>) {
-        if !self.votes() && ballot.member == from && self.known_leader.is_none_or(|known| known < ballot) {
+        if !self.votes() && ballot.member() == from && self.known_leader.is_none_or(|known| known < ballot) {
             self.known_leader = Some(ballot);
             out.push(Action::Follows { ballot });
         }
@@ -302,9 +302,9 @@ impl<P: Payload> Replica<P> {
 impl<P: Payload> Replica<P> {
     /// Starts phase 1 without a pre-vote: after a configuration change, or in a leadership transfer.
     pub(crate) fn campaign(&mut self, order: Ballot, out: Out<'_, P>) {
-        let round = self.round_seen.max(self.promised().round) + 1;
+        let round = self.round_seen.max(self.promised().round()) + 1;
         if round <= Ballot::ROUND_MAX {
-            self.begin_phase_1(Ballot { round, member: self.electorate.own() }, order, out);
+            self.begin_phase_1(Ballot::new(round, self.electorate.own()), order, out);
         }
     }
 }

@@ -33,7 +33,7 @@ impl<P: Payload> Replica<P> {
 
     pub(crate) fn on_campaign(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
         // A newer ballot makes the leadership transfer stale.
-        let follows = ballot.member == from && ballot == self.promised() && matches!(self.role, Role::Follower);
+        let follows = ballot.member() == from && ballot == self.promised() && matches!(self.role, Role::Follower);
         if follows && !self.is_witness() {
             mark(Mark::CampaignOrdered);
             self.learning = None;

@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn lists_come_back_and_their_bytes_stay() {
         let header = ListHeader { number: 1, sent_ns: 2, epoch: 3 };
-        let entry = ListEntry { uid: 4, ballot: Ballot { round: 5, member: MemberId(6) }, number: 7 };
+        let entry = ListEntry { uid: 4, ballot: Ballot::new(5, MemberId(6)), number: 7 };
         let bytes = encode(&header, &[entry, entry]);
         let (decoded, entries) = decode(&bytes).unwrap();
         assert_eq!((decoded, entries.collect::<Vec<_>>()), (header, vec![entry, entry]));

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::{Handle, Pending, nanoseconds, pending, read_error};
-use crate::api::binding::Binding;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::ReadError;

@@ -42,7 +42,7 @@ impl Shard {
                 self.applier.chosen.iter().rev().nth(later - step).copied()
             });
             let ids = self.applier.chosen.iter().rev().map(|idx| self.groups[*idx].ids.id);
-            self.writes.forwarding().prefetch(step, ids);
+            self.writes.forwarding().prefetch(step, ids, &self.groups);
             let Some(idx) = self.applier.chosen.pop() else { return };
             self.groups[idx].delivery.has_chosen_slots = false;
             let chosen = self.groups[idx].replica.log().chosen();

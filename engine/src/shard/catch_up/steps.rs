@@ -189,7 +189,7 @@ impl Shard {
                 self.catch_up.request_ahead(group, from, progress, &self.cx, &mut self.peers)
             }
             CatchUpProgress::Stalled(stalled) => {
-                let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member == from);
+                let is_from_leader = group.replica.leader().is_some_and(|ballot| ballot.member() == from);
                 match *pacing {
                     Pacing::Throttled | Pacing::Queued if is_from_leader && stalled && !is(Bug::LaggardsNeverHurry) => {
                         let was_queued = std::mem::replace(pacing, Pacing::Urgent) == Pacing::Queued;

@@ -10,18 +10,20 @@ use synod_core::{Body, Replica};
 
 use super::Groups;
 use crate::shard::group::{CHOSEN_FLAG, EVENT_START, Group};
+use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Fewer groups than this fit in the CPU cache anyway.
-pub(crate) const GROUPS_MIN: usize = 128;
+pub(super) const GROUPS_MIN: usize = 128;
 /// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
 const STAGE_GROUPS: usize = 3;
 const LINE_BYTES: usize = 64;
 /// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// The offset in `Group` at which the fields that a typical slot touches end.
+/// The part of `Group` that a typical slot touches.
+const HOT_START: usize = offset_of!(Group, apply) + ApplyState::HOT_START;
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
 const _: () = assert!(EVENT_START < HOT_END && HOT_END <= size_of::<Group>());
 
@@ -63,6 +65,13 @@ impl Groups {
             for idx in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
                 self[idx].prefetch(work, stage);
             }
+        }
+    }
+
+    /// Prefetches one field of each group, before a loop that does little else with them.
+    pub(crate) fn prefetch_all<T>(&self, indexes: impl Iterator<Item = GroupIdx>, field: impl Fn(&Group) -> &T) {
+        if self.are_many() {
+            indexes.for_each(|idx| fetch_one(field(&self[idx])));
         }
     }
 
@@ -110,7 +119,7 @@ impl Group {
                 }
             }
             (PrefetchFor::Apply, 0) => {
-                fields(0, HOT_END);
+                fields(HOT_START, HOT_END);
                 fetch_one(self.checkpoints.restore());
             }
             (PrefetchFor::Apply, 1) => {
@@ -118,6 +127,9 @@ impl Group {
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);
                 fetch_end(&self.indexes);
                 self.apply.sessions.visit_heap(fetch);
+                if self.apply.sessions.len() > 0 && self.replica.leads() {
+                    fetch(std::ptr::from_ref(self.delivery.responses()).cast(), LINE_BYTES);
+                }
                 self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
             }
             (PrefetchFor::Apply, 2) => {

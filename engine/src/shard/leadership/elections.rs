@@ -126,6 +126,21 @@ pub(crate) struct GroupElection {
     pub(super) reported_leader: Option<Ballot>,
     /// How many more elections start early because this node is the preferred leader.
     pub(super) early_tries: u32,
+}
+
+impl GroupElection {
+    pub(crate) fn timer(&self) -> Timer {
+        self.timer.0
+    }
+
+    pub(crate) fn set_early_tries(&mut self, tries: u32) {
+        self.early_tries = tries;
+    }
+}
+
+/// The results of a group's elections. Apart from [`GroupElection`], which every event reads.
+#[derive(Default)]
+pub(crate) struct LeaderHistory {
     /// The number of elections won.
     won: u64,
     /// The peer that this replica follows as leader.
@@ -134,21 +149,13 @@ pub(crate) struct GroupElection {
     pub(super) resigned: Option<Ballot>,
 }
 
-impl GroupElection {
+impl LeaderHistory {
     pub(crate) fn follows(&self) -> Option<usize> {
         self.follows
     }
 
     pub(crate) fn won(&self) -> u64 {
         self.won
-    }
-
-    pub(crate) fn timer(&self) -> Timer {
-        self.timer.0
-    }
-
-    pub(crate) fn set_early_tries(&mut self, tries: u32) {
-        self.early_tries = tries;
     }
 
     pub(crate) fn forget_leader(&mut self) {
@@ -168,9 +175,6 @@ impl Default for GroupElection {
             timer_queued: None,
             reported_leader: None,
             early_tries: 0,
-            won: 0,
-            follows: None,
-            resigned: None,
         }
     }
 }
@@ -183,12 +187,13 @@ impl Group {
 
     /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
     pub(crate) fn follow(&mut self, leader: Option<usize>) {
-        (self.election.follows, self.preference.transferred_here) = (leader, None);
+        (self.leaders.follows, self.preference.transferred_here) = (leader, None);
     }
 }
 
 impl Leadership {
     /// Arms the timer that the replica needs. A timer of that kind keeps its deadline unless `rearm` is set.
+    #[inline]
     pub(crate) fn arm_timer(
         &mut self,
         idx: GroupIdx,
@@ -197,11 +202,14 @@ impl Leadership {
         groups: &mut Groups,
         peers: &Peers,
     ) {
+        if rearm || groups[idx].replica.timer() != groups[idx].election.timer.0 {
+            self.restart_timer(idx, cx, groups, peers);
+        }
+    }
+
+    fn restart_timer(&mut self, idx: GroupIdx, cx: &mut Context, groups: &mut Groups, peers: &Peers) {
         let group = &mut groups[idx];
         let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);
-        if wanted == armed && !rearm {
-            return;
-        }
         let deadline = match wanted {
             Timer::Off => None,
             Timer::Election => {

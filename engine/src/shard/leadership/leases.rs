@@ -300,7 +300,7 @@ pub(crate) fn confirm_leader(
     peers: &Peers,
     storage: &Storage,
 ) -> Option<bool> {
-    let is_current = ballot.member == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
+    let is_current = ballot.member() == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
     if !is_current || !group.replica.votes() || storage.has_lost_votes() {
         return None;
     }

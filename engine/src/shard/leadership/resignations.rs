@@ -28,7 +28,7 @@ pub(super) struct Resignations(VecDeque<(u64, GroupIdx)>);
 impl Leadership {
     /// Records that this node no longer leads at `ballot`, for whatever reason.
     pub(crate) fn on_stepped_down(&mut self, idx: GroupIdx, ballot: Ballot, cx: &Context, groups: &mut Groups) {
-        groups[idx].election.resigned = Some(ballot);
+        groups[idx].leaders.resigned = Some(ballot);
         self.resignations.0.push_back((cx.now_ns + cx.timeouts.scaled(DELAY_NS), idx));
     }
 
@@ -45,7 +45,7 @@ impl Leadership {
 
 /// Sends a peer the group's last resignation, if any. A new connection needs it too: the old one may have lost it.
 pub(crate) fn send_resignation(group: &Group, peer: usize, peers: &mut Peers) {
-    if let Some(ballot) = group.election.resigned
+    if let Some(ballot) = group.leaders.resigned
         && !group.is_vacant()
         && !group.frozen
         && peers.peer_has_replica(group, peer)

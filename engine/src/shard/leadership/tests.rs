@@ -20,7 +20,7 @@ fn a_transfer_that_interrupts_a_queued_election_leaks_no_place_in_the_limit() {
     shard.leadership.cancel_election(GroupIdx::new(1), &mut shard.groups);
     shard.leadership.elections.max = 0;
     time_out(&mut shard, idx);
-    let ballot = |round| Ballot { round, member: MemberId(2) };
+    let ballot = |round| Ballot::new(round, MemberId(2));
     let prepare = Vote::Prepare { ballot: ballot(2), attempt: 0, version: 0, order: ballot(1) };
     shard.leadership.defer_to_transfer_target(&mut shard.groups[idx], &prepare);
     time_out(&mut shard, idx);

@@ -357,7 +357,7 @@ mod tests {
         const GROUPS: u128 = 50_000;
         let mut peer = Peer::new(2, 0, ShardOf { shard: 0, shards: 1 }, IssuedGrant::starting_at(7));
         peer.connection = Some(1);
-        let ballot = Ballot { round: 1, member: MemberId(1) };
+        let ballot = Ballot::new(1, MemberId(1));
         for uid in 0..GROUPS {
             peer.push_ack(&Ack { uid, ballot, up_to: Slot(1), stable: Slot(0), wal_us: 3 }, 9);
         }

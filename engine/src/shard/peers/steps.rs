@@ -250,8 +250,8 @@ impl Shard {
     /// Notifies the groups that follow a leader on this peer that the leader is gone.
     fn on_leader_peer_lost(&mut self, peer: usize) {
         for idx in self.groups.indexes() {
-            if self.groups[idx].election.follows() == Some(peer) {
-                self.groups[idx].election.forget_leader();
+            if self.groups[idx].leaders.follows() == Some(peer) {
+                self.groups[idx].leaders.forget_leader();
                 self.step_replica(idx, &[], Replica::leader_lost);
             }
         }

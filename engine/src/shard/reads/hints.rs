@@ -54,7 +54,7 @@ impl Reads {
         let group = &groups[idx];
         let log = group.replica.log();
         let is_awaited = log.last() > log.chosen() && !group.reads.is_empty();
-        let Some(leader) = group.election.follows().filter(|_| is_awaited) else { return };
+        let Some(leader) = group.leaders.follows().filter(|_| is_awaited) else { return };
         if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
             self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
             send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, peers);

@@ -338,7 +338,7 @@ pub(super) fn assign_read_indexes(
 pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
     let replica = &group.replica;
     if replica.votes() {
-        return replica.leader().and_then(|ballot| peers.peer_of(group, ballot.member)).into_iter().collect();
+        return replica.leader().and_then(|ballot| peers.peer_of(group, ballot.member())).into_iter().collect();
     }
     peers.replica_peers(group).into_iter().filter(|peer| peers[*peer].connection.is_some()).collect()
 }

@@ -291,7 +291,7 @@ impl Shard {
             next_index: group.apply.next_index,
             first_index: group.first_index(),
             chain: group.apply.chain,
-            elections: group.election.won(),
+            elections: group.leaders.won(),
             configuration: group.replica.configuration().version,
             votes: group.replica.votes(),
             witness: group.replica.is_witness(),

@@ -80,7 +80,7 @@ impl Storage {
                     self.formats.has_compression = true;
                     self.require_format(COMPRESSION, cx);
                 }
-                if group.records.has_unused_formats && !value.is_stub() && !is_command(header.client) {
+                if group.records.unused_formats.is_some() && !value.is_stub() && !is_command(header.client) {
                     self.guard_entries(group, payload, received, cx);
                 }
             }
@@ -101,14 +101,14 @@ impl Storage {
     }
 
     fn guard_entries(&mut self, group: &mut Group, payload: &Payload, received: &[u8], cx: &mut Context) {
-        debug_assert!(!group.records.unused_formats.is_empty(), "`has_unused_formats` is up to date");
-        let (unused, mut needed) = (&mut group.records.unused_formats, Vec::new());
+        let Some(unused) = &mut group.records.unused_formats else { return };
+        let mut needed = Vec::new();
         payload.with_parts(received, |parts| match (payload.header().part, parts) {
             (Some(part), [bytes]) if part.number == 0 => unused.take_needed(bytes, &mut needed),
             (Some(_), _) => {}
             (None, parts) => take_needed_by_batch(unused, parts, &mut needed),
         });
-        group.records.has_unused_formats = !group.records.unused_formats.is_empty();
+        group.records.unused_formats.take_if(|unused| unused.is_empty());
         needed.into_iter().for_each(|format| self.require_format(format, cx));
     }
 

@@ -32,6 +32,7 @@ const RELEASE_EVERY_NS: u64 = 5_000_000_000;
 #[derive(Debug)]
 pub(super) struct FramedValue {
     pub(super) group: GroupIdx,
+    pub(super) uid: u128,
     pub(super) slot: Slot,
     pub(super) ballot: Ballot,
     pub(super) span: RecordSpan,
@@ -150,6 +151,8 @@ pub(crate) struct WalFrames {
     pool: BufPool,
     release_due_ns: u64,
     frame_bytes_max: usize,
+    /// The sizes of the last two frames. A frame that grows takes the smaller at once, and is not copied again.
+    recent_bytes: [usize; 2],
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
     next_id: u64,
@@ -162,6 +165,7 @@ impl WalFrames {
             pool,
             release_due_ns: 0,
             frame_bytes_max,
+            recent_bytes: [0; 2],
             open: VecDeque::new(),
             in_flight: VecDeque::new(),
             next_id: 1,
@@ -181,6 +185,10 @@ impl WalFrames {
         }
     }
 
+    pub(super) fn record_size(&mut self, bytes: usize) {
+        self.recent_bytes = [bytes, self.recent_bytes[0]];
+    }
+
     /// Bytes in WAL frames that are not yet submitted.
     pub(crate) fn open_bytes(&self) -> usize {
         self.open.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
@@ -196,9 +204,10 @@ impl WalFrames {
 
     /// The WAL frame for the next record, opened or grown as needed.
     fn frame_for(&mut self, body_len: usize) -> &mut OpenFrame {
-        let needed = record_bytes(body_len);
+        let (needed, expected) = (record_bytes(body_len), self.recent_bytes[0].min(self.recent_bytes[1]));
         if self.open.is_empty() || !self.fits(body_len) {
-            let bytes = (FRAME_HEADER_BYTES + needed).max(FRAME_BYTES_MIN);
+            let bytes = Some(FRAME_HEADER_BYTES + needed).filter(|bytes| *bytes > FRAME_BYTES_MIN);
+            let bytes = bytes.map_or(FRAME_BYTES_MIN, |bytes| bytes.max(expected));
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             let SpareLists { waiters, values, sends } = std::mem::take(&mut self.spare);
             self.open.push_back(OpenFrame {
@@ -216,7 +225,7 @@ impl WalFrames {
         debug_assert_eq!(open.id + 1, self.next_id, "only the newest frame accepts records");
         if open.frame.remaining() < needed {
             let used = open.frame.with_bytes(<[u8]>::len);
-            let bytes = (used + needed).max(4 * used).min(self.frame_bytes_max);
+            let bytes = (used + needed).max(expected);
             let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             open.frame.grow(buf);
         }
@@ -310,7 +319,7 @@ mod tests {
     #[test]
     fn votes_waiting_on_a_stalled_disk_are_bounded() {
         let mut waiters = FrameWaiters::default();
-        let ballot = |round| Ballot { round, member: MemberId(2) };
+        let ballot = |round| Ballot::new(round, MemberId(2));
         let report = |round| Vote::Report {
             ballot: ballot(round),
             attempt: 1,

@@ -60,8 +60,6 @@ pub(crate) struct GroupRecords {
     /// counts them.
     pub(super) written: u64,
     pub(super) counted: Slot,
-    /// Caches `!unused_formats.is_empty()`.
-    pub(super) has_unused_formats: bool,
     pub(crate) expansion: Expansion,
     pub(super) appended: RecordSeq,
     pub(super) durable: RecordSeq,
@@ -72,22 +70,15 @@ pub(crate) struct GroupRecords {
     /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
     /// cannot be read back until that frame is durable.
     pub(super) reappended: Option<(Slot, u64)>,
-    /// The state machine's on-disk formats that no entry has needed since startup.
-    pub(super) unused_formats: Formats,
+    /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
+    pub(super) unused_formats: Option<Box<Formats>>,
 }
 
 impl GroupRecords {
     /// The record state of a group whose log ends at slot `last`.
     pub(crate) fn new(last: Slot, machine: Option<&dyn StateMachine>) -> Self {
-        let unused_formats = machine.map(StateMachine::formats).unwrap_or_default();
-        Self {
-            written: WRITTEN_AT_START,
-            counted: last,
-            last_recorded: last,
-            has_unused_formats: !unused_formats.is_empty(),
-            unused_formats,
-            ..Self::default()
-        }
+        let unused_formats = machine.map(StateMachine::formats).filter(|formats| !formats.is_empty()).map(Box::new);
+        Self { written: WRITTEN_AT_START, counted: last, last_recorded: last, unused_formats, ..Self::default() }
     }
 
     pub(crate) fn are_durable(&self) -> bool {
@@ -182,7 +173,7 @@ impl Storage {
         }
         if let Some((slot, ballot, _)) = stored {
             let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
-            open.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries });
+            open.values.push(FramedValue { group: idx, uid: header.uid, slot, ballot, span, has_user_entries });
             if slot <= group.records.last_recorded {
                 let lowest = group.records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
                 group.records.reappended = Some((lowest, open.id));
@@ -254,8 +245,14 @@ impl Storage {
         let mut open = self.frames.open.pop_front().expect("a frame is open");
         self.wal_end.idle_since = (cx.now_ns, open.is_marker);
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
+        self.frames.record_size(used as usize);
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
+        self.index.extend(open.values.iter().map(|FramedValue { uid, slot, ballot, span, .. }| {
+            let (offset, bytes) = (offset + u64::from(span.start), span.end - span.start);
+            (*uid, slot.0, SlotLocation { generation, offset, bytes, ballot: ballot.pack() })
+        }));
         let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
+        groups.prefetch_all(open.values.iter().map(|value| value.group), |group| &group.kind);
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
         let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
         let mut cached = CachedFrame::with_capacity(open.values.len());
@@ -266,9 +263,6 @@ impl Storage {
                 self.record_location(record, (generation, offset), sequence, groups);
             }
             let (group, bytes) = (&mut groups[value.group], value.span.end - value.span.start);
-            let offset = offset + u64::from(value.span.start);
-            let location = SlotLocation { generation, offset, bytes, ballot: value.ballot.pack() };
-            self.index.insert(group.ids.uid, value.slot.0, location);
             if counts(value, group) {
                 group.records.counted = value.slot;
                 group.records.written += u64::from(bytes) + padding;
@@ -351,7 +345,7 @@ impl Storage {
             let [slot, ballot, ..] = header.numbers;
             let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
             let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
-            open.values.push(FramedValue { group: idx, slot, ballot, span, has_user_entries });
+            open.values.push(FramedValue { group: idx, uid: header.uid, slot, ballot, span, has_user_entries });
         }
         open.id
     }

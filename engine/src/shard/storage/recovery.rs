@@ -459,7 +459,7 @@ mod tests {
     use crate::state::sessions::command::Command;
 
     fn ballot(round: u64) -> Ballot {
-        Ballot { round, member: MemberId(1) }
+        Ballot::new(round, MemberId(1))
     }
 
     fn batch(origin: Ballot, entry: &[u8]) -> Value<Payload> {

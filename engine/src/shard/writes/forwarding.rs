@@ -86,8 +86,8 @@ impl Forwarding {
 
     /// See [`Submitters::prefetch`].
     #[inline]
-    pub(crate) fn prefetch(&self, step: usize, groups: impl Iterator<Item = GroupId>) {
-        self.submitters.prefetch(step, groups);
+    pub(crate) fn prefetch(&self, step: usize, ids: impl Iterator<Item = GroupId>, groups: &Groups) {
+        self.submitters.prefetch(step, ids, groups);
     }
 
     pub(super) fn take_completed(&mut self) -> (u32, u64) {
@@ -252,7 +252,7 @@ fn route(
     let (peer, epoch) = match groups.find(group).filter(|idx| groups[*idx].replica.votes()) {
         Some(idx) => {
             let ballot = groups[idx].replica.leader()?;
-            (peers.peer_of(&groups[idx], ballot.member)?, ballot.pack())
+            (peers.peer_of(&groups[idx], ballot.member())?, ballot.pack())
         }
         None => locate(group, submitter, cx, groups, peers)?,
     };

@@ -90,6 +90,9 @@ impl Writes {
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
     /// batches queued behind them.
     pub(crate) fn abort_stale_large(&mut self, groups: &mut Groups) {
+        if self.large.waiting() == 0 {
+            return;
+        }
         let stale: Vec<GroupIdx> =
             self.proposals.dirty.iter().copied().filter(|idx| groups[*idx].is_large_stale()).collect();
         for idx in stale {

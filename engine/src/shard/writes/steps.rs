@@ -37,9 +37,8 @@ impl Shard {
             }
             let mut rest = completions.drain(..);
             for step in 0.. {
-                self.writes
-                    .forwarding
-                    .prefetch(step, rest.as_slice().iter().map(|(_, idx, _)| self.groups[*idx].ids.id));
+                let ids = rest.as_slice().iter().map(|(_, idx, _)| self.groups[*idx].ids.id);
+                self.writes.forwarding.prefetch(step, ids, &self.groups);
                 let Some((run, idx, outcome)) = rest.next() else { break };
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
@@ -118,6 +117,9 @@ impl Shard {
 
     /// Dispatches deferred requests whose state machine is back, or that have timed out.
     pub(crate) fn resume_deferred(&mut self) {
+        if !self.applier.scheduler().has_threads() {
+            return;
+        }
         for group in self.writes.deferred.groups() {
             self.resume_group(group);
         }

@@ -114,7 +114,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
     let last_configuration = newest(&mut [&before].into_iter().chain(kept.iter().filter_map(configuration_of)));
     let rounds = evidence.iter().flat_map(|of| {
         let values = of.accepted.iter().flat_map(|(ballot, value)| [*ballot, value.origin]);
-        values.chain([of.promised]).map(|ballot| ballot.round)
+        values.chain([of.promised]).map(|ballot| ballot.round())
     });
     let round = (rounds.max().unwrap_or(0) + ROUNDS_SKIPPED).min(Ballot::ROUND_MAX);
     // If member ids are exhausted, reuse one: the higher round keeps ballots unique.
@@ -131,7 +131,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: R
         base,
         dropped,
         lost,
-        ballot: Ballot { round, member },
+        ballot: Ballot::new(round, member),
         forced,
         voted: votes(&evidence[0]),
         quorum: !before.voters.is_empty() && sound >= before.quorums().both(),
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     fn ballot(round: u64) -> Ballot {
-        Ballot { round, member: MemberId(1) }
+        Ballot::new(round, MemberId(1))
     }
 
     fn batch(round: u64, payload: u32) -> Value<u32> {
@@ -207,7 +207,7 @@ mod tests {
         of.promised = ballot(40);
         assert!(plan(&[of.clone()]).ballot > ballot(40));
         of.promised = ballot(Ballot::ROUND_MAX);
-        assert_eq!(plan(&[of]).ballot.round, Ballot::ROUND_MAX);
+        assert_eq!(plan(&[of]).ballot.round(), Ballot::ROUND_MAX);
     }
 
     #[test]

@@ -19,7 +19,7 @@ const NEW_CLUSTER: u128 = 6;
 const GROUPS: u64 = 2;
 
 fn ballot(round: u64) -> Ballot {
-    Ballot { round, member: MemberId(1) }
+    Ballot::new(round, MemberId(1))
 }
 
 fn batch(round: u64, bytes: &[u8]) -> Value<Payload> {
@@ -178,7 +178,7 @@ fn check_repaired(room: &Room, chosen: u64, index: u64) {
     assert!(accepted.is_empty());
     assert_eq!(configuration.voters.len(), 1);
     assert_eq!(configuration.voter_on(2).unwrap().replica, ReplicaId(replica));
-    assert!(promised.round > 1 << 20);
+    assert!(promised.round() > 1 << 20);
     // The other group was empty.
     let empty = survivor.shards[0].group(room.into.group_uid(2));
     assert_eq!((empty.evidence.chosen, empty.apply.next_index), (Slot(1), 1));

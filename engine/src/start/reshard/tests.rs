@@ -24,7 +24,7 @@ const CLUSTER: u128 = 0xabc;
 const GROUPS: u64 = 6;
 
 fn ballot(round: u64) -> Ballot {
-    Ballot { round, member: MemberId(1) }
+    Ballot::new(round, MemberId(1))
 }
 
 fn batch(round: u64, entry: &[u8], (client, sequence): (u64, u64)) -> Value<Payload> {

@@ -313,7 +313,7 @@ impl Shard {
         self.fail_group_index_reads(idx, &ReadError::Moving);
         self.leadership.cancel_election(idx, &mut self.groups);
         let group = &mut self.groups[idx];
-        group.election.forget_leader();
+        group.leaders.forget_leader();
         // The checkpoint's sender may already have migrated.
         group.checkpoints.cancel_fetch();
         self.groups.set_frozen(idx, true);

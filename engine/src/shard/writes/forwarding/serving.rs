@@ -93,6 +93,12 @@ impl Writes {
         } else {
             verdict
         };
+        if origin == SubmitterOrigin::Here && self.forwarding.verdicts.is_empty() {
+            // No submitter is in a step, and this one is still in the CPU's cache.
+            return self
+                .forwarding
+                .notify(group, |submitter| submitter.on_verdict(attempt.number, &verdict, cx.now_ns));
+        }
         self.send_verdict(origin, group, attempt.number, verdict, peers);
     }
 

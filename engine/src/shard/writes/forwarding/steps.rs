@@ -25,17 +25,15 @@ impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
         let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
-        let verdicts = std::mem::take(&mut forwarding.verdicts);
-        for (step, (group, attempt, verdict)) in verdicts.iter().enumerate() {
-            forwarding.prefetch(step, verdicts[step..].iter().map(|(group, ..)| *group));
-            forwarding.notify(*group, |submitter| submitter.on_verdict(*attempt, verdict, now_ns));
+        for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
+            forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
         if self.writes.awaited_proposals(now_ns) > 0 {
             return;
         }
         for step in 0.. {
             let all = &mut self.writes.forwarding.submitters;
-            all.prefetch(step, all.due());
+            all.prefetch(step, all.due(), &self.groups);
             self.groups.prefetch(PrefetchFor::Close, step, |later| self.groups.find(all.due().nth(later - step)?));
             let Some((group, mut submitters)) = all.begin_step() else { return };
             let home = self.cx.placement.shard(group);

@@ -11,7 +11,8 @@ use smallvec::SmallVec;
 
 use super::submitter::Submitter;
 use crate::api::outcome::GroupId;
-use crate::shard::groups::prefetch::{GROUPS_MIN, fetch_one};
+use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::fetch_one;
 
 /// A tick polls this many groups, or one in [`POLL_TICKS`] if that is more.
 const POLLS_MIN: usize = 32;
@@ -122,12 +123,12 @@ impl Submitters {
     /// Call before each step of a loop, counting from 0, with the groups from that step on. A submitter is behind two
     /// pointers, so each is followed for several groups in a row: the CPU then overlaps their cache misses.
     #[inline]
-    pub(super) fn prefetch(&self, step: usize, groups: impl Iterator<Item = GroupId>) {
-        if self.by_group.len() < GROUPS_MIN || !step.is_multiple_of(PREFETCHED) {
+    pub(super) fn prefetch(&self, step: usize, ids: impl Iterator<Item = GroupId>, groups: &Groups) {
+        if !groups.are_many() || self.by_group.is_empty() || !step.is_multiple_of(PREFETCHED) {
             return;
         }
         let own = |group| self.by_group.get(&group)?.submitters.own.as_deref();
-        let submitters = SmallVec::<[_; PREFETCHED]>::from_iter(groups.take(PREFETCHED).filter_map(own));
+        let submitters = SmallVec::<[_; PREFETCHED]>::from_iter(ids.take(PREFETCHED).filter_map(own));
         submitters.iter().for_each(|submitter| fetch_one(*submitter));
         submitters.iter().for_each(|submitter| submitter.prefetch_queues());
         submitters.iter().for_each(|submitter| submitter.prefetch_entries());
