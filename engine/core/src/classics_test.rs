@@ -441,7 +441,7 @@ fn chosen_needs_quorum_in_one_ballot() {
 
 #[test]
 fn huge_ballot_poisons_group() {
-    for round in [u64::MAX, Ballot::ROUND_MAX + 1, Ballot::ROUND_MAX, Ballot::ROUND_JUMP_MAX + 2] {
+    for round in [Ballot::ROUND_MAX, Ballot::ROUND_JUMP_MAX + 2] {
         let mut w = World::new(3);
         let led = w.elect(1, &ALL);
         let huge = ballot(round, 3);

@@ -93,8 +93,9 @@ impl Writes {
         } else {
             verdict
         };
-        if origin == SubmitterOrigin::Here && self.forwarding.verdicts.is_empty() {
-            // No submitter is in a step, and this one is still in the CPU's cache.
+        if origin == SubmitterOrigin::Here && outcome.is_ok() && self.forwarding.verdicts.is_empty() {
+            // The submitter is still in the CPU's cache. A rejection must queue: it may come during the submitter's own
+            // step, in which no event reaches the submitter.
             return self
                 .forwarding
                 .notify(group, |submitter| submitter.on_verdict(attempt.number, &verdict, cx.now_ns));
