@@ -51,8 +51,8 @@ impl Rounds {
     /// WAL frames, if they overlap.
     pub(super) fn delay(&self, overlapping_ns: Option<u64>, now_ns: u64) -> Option<u64> {
         let wait_ns = match overlapping_ns {
-            // A little more than half a write, or the frames would queue at the followers.
-            Some(write_ns) => (self.chosen_ns / 2).min(write_ns / 5 * 3),
+            // More than half a write, or the frames would queue at the followers, and behind other shards' frames.
+            Some(write_ns) => (self.chosen_ns / 5 * 3).min(write_ns / 10 * 7),
             None if self.chosen_ns <= 2 * self.write_ns => 2 * self.chosen_ns,
             None => 0,
         };
@@ -80,7 +80,7 @@ mod tests {
     fn only_short_rounds_are_waited_for_and_not_for_long() {
         let near = rounds(500, 300);
         assert!(near.delay(None, 400_000).is_some_and(|until_ns| (900_000..=1_000_000).contains(&until_ns)));
-        assert_eq!(rounds(40_000, 2000).delay(Some(2_000_000), 400_000), Some(1_200_000), "frames overlap");
+        assert_eq!(rounds(40_000, 2000).delay(Some(2_000_000), 400_000), Some(1_400_000), "frames overlap");
         assert_eq!(near.delay(None, 1_100_000), None, "something is wrong with this round");
         assert_eq!(rounds(40_000, 300).delay(None, 400_000), None, "the others are far away");
         assert_eq!(Rounds::default().delay(None, 0), None);
