@@ -1,8 +1,9 @@
 //! Limits the bulk bytes in flight, so that they keep the disks and links busy but form only a short queue.
 //!
 //! The *base* latency is that of a bulk slot with nothing ahead of it. The budget grows while commits take less than the
-//! base plus an allowance, and shrinks otherwise. The base may change, so now and then a *probe* is sent alone. The
-//! budget is spread over one base latency: as a single burst it would queue behind itself, and then leave the link idle.
+//! base plus an allowance, and shrinks otherwise. The base may change, so now and then a *probe* is sent alone. On a
+//! slow path the budget is spread over one base latency: as a single burst it would queue behind itself, and then leave
+//! the link idle. On a fast path a burst is better, since it makes fewer and larger frames.
 //!
 //! Invariant: a slot that is never chosen does not hold the budget. The queues are FIFO, so its bytes have left them
 //! once any later slot is chosen; without such a slot, a timeout releases them.
@@ -12,7 +13,7 @@ use crate::shard::group::Ticket;
 
 const BYTES_MIN: usize = super::QUANTUM_BYTES;
 /// The shortest allowance. A shorter queue would run empty whenever a thread is preempted.
-const ALLOWANCE_NS_MIN: u64 = 1_000_000;
+const ALLOWANCE_NS_MIN: u64 = 1_250_000;
 /// The base is the shortest latency of this many probes.
 const PROBES: usize = 4;
 /// The interval of probes, in base latencies, while they agree and while they do not. A probe idles the pipeline for
@@ -95,13 +96,13 @@ impl Budget {
             self.progress_ns = now_ns;
         }
         (self.sent, self.newest_bytes) = (self.sent + bytes as u64, bytes);
-        if is_admitted {
+        if !is_admitted {
+            // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
+            self.bytes = self.bytes.max(self.in_flight());
+        } else if self.base_ns() > ALLOWANCE_NS_MIN {
             let burst_ns = self.base_ns().min(self.allowance_ns()) / 2;
             let spacing_ns = self.base_ns() * bytes as u64 / (self.bytes() + bytes) as u64;
             self.next_slot_ns = self.next_slot_ns.max(now_ns.saturating_sub(burst_ns)) + spacing_ns;
-        } else {
-            // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
-            self.bytes = self.bytes.max(self.in_flight());
         }
         Ticket {
             position: self.sent,
