@@ -113,3 +113,15 @@ fn a_range_stops_at_a_hole_and_at_its_bytes_but_gives_the_first() {
     assert_eq!(slots(6, u64::MAX), Vec::<u64>::new());
     assert_eq!(index.range(8, 0, u64::MAX).count(), 0);
 }
+
+#[test]
+fn a_frame_of_any_length_is_indexed_whole() {
+    let mut index = Index::new();
+    for (slot, groups) in (60..).zip([0, 1, 31, 32, 33, 64, 100]) {
+        let location = |uid: u32| place(u64::from(uid) + 1, slot);
+        index.extend((0..groups).map(|uid| (uid.into(), slot, location(uid))));
+        for uid in 0..=100 {
+            assert_eq!(index.get(uid.into(), slot), (uid < groups).then(|| location(uid)), "group {uid} of {groups}");
+        }
+    }
+}
