@@ -5,7 +5,7 @@
 
 use std::{
     fs::{File, OpenOptions},
-    io::{self, Read, Seek, SeekFrom, Write},
+    io::{self, BufReader, Read, Seek, SeekFrom, Write},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -15,7 +15,9 @@ use rustix::io::Errno;
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
+    codec::{u32_at, u64_at},
     disk::DiskConfig,
+    frame::{FRAME_BYTES_MAX, FRAME_MAGIC, FrameHeader},
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
@@ -27,8 +29,8 @@ const UNFINISHED: &str = ".seg.tmp";
 /// On copy-on-write file systems, a segment is preallocated only if there is free space for this many segments: the
 /// existing spare segments and the new one.
 const UNRESERVED_SEGMENTS: u64 = 3;
-/// The read size when scanning a segment's end for zeros.
-const ZEROS_READ_BYTES: usize = 1 << 20;
+/// The read size when scanning a segment for frames.
+const SCAN_READ_BYTES: usize = 1 << 20;
 
 /// Syncs the newest segment and the directory. Must be called after recovery and before any write: the recovered tail
 /// may not be durable yet.
@@ -104,27 +106,18 @@ impl SegmentFiles {
         }
         // Every start of the node needs a new segment. On a full disk, the newest one's tail may be the only space.
         if 0 < newest && generations.iter().all(|generation| *generation <= newest) {
-            self.punch_trailing_zeros(newest);
+            self.punch_unused_tail(newest);
         }
         Ok(())
     }
 
-    /// Punches a hole over the zeros at a segment's end. The file keeps its size and contents, so this is crash-safe.
-    fn punch_trailing_zeros(&self, generation: u64) {
+    /// Punches a hole behind a segment's last frame. Recovery uses nothing there, and the file keeps its size, so this
+    /// is crash-safe.
+    fn punch_unused_tail(&self, generation: u64) {
         let free = || {
             let file = File::options().read(true).write(true).open(self.path(generation))?;
             let size = file.metadata()?.len();
-            let (mut piece, mut used) = (vec![0; ZEROS_READ_BYTES], size);
-            while 0 < used {
-                let start = (used - 1) / ZEROS_READ_BYTES as u64 * ZEROS_READ_BYTES as u64;
-                let read = &mut piece[..(used - start) as usize];
-                file.read_exact_at(read, start)?;
-                if let Some(last) = read.iter().rposition(|byte| *byte != 0) {
-                    used = (start + last as u64 + 1).next_multiple_of(PAGE_BYTES as u64);
-                    break;
-                }
-                used = start;
-            }
+            let used = end_of_frames(&file, size, generation)?;
             if sealed_disk_usage(size, used) < size {
                 platform::punch_hole(&file, used, size - used)?;
             }
@@ -265,6 +258,21 @@ impl SegmentFiles {
         let flags = if self.direct { DIRECT_FLAG } else { 0 };
         OpenOptions::new().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
     }
+}
+
+/// The end of the last frame of `generation`, even if that frame is torn or follows damage. Behind that frame, a recycled
+/// file has older frames instead of zeros.
+fn end_of_frames(file: &File, size: u64, generation: u64) -> io::Result<u64> {
+    let (mut reader, mut page) = (BufReader::with_capacity(SCAN_READ_BYTES, file), [0; PAGE_BYTES]);
+    let mut end = PAGE_BYTES as u64;
+    for offset in (0..size).step_by(PAGE_BYTES) {
+        reader.read_exact(&mut page)?;
+        if u32_at(&page, 0) == FRAME_MAGIC && u64_at(&page, 8) == generation {
+            let bytes = FrameHeader::decode(&page, generation).map_or(FRAME_BYTES_MAX, |header| header.frame_bytes());
+            end = end.max(offset + bytes as u64);
+        }
+    }
+    Ok(end.min(size))
 }
 
 /// Durably writes a segment with this header, and with the frames of `source`, which end at `bytes`.

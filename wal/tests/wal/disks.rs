@@ -239,6 +239,32 @@ fn the_empty_end_of_the_newest_segment_is_room_for_the_next_one() {
 }
 
 #[test]
+fn the_stale_end_of_a_recycled_segment_is_room_too() {
+    with_each_disk(|open, directory| {
+        let mut log = RealLog::open(open, directory, SyncMode::Durable);
+        let fill_until = |log: &mut RealLog, generation| {
+            while log.writer.newest_generation() < generation {
+                log.append_all(&[vec![7; 9000]]);
+            }
+        };
+        fill_until(&mut log, 2);
+        log.with_ops(|writer, ops| writer.release(1, ops));
+        let recycled = 3 + config().spare_segments as u64;
+        fill_until(&mut log, recycled);
+        log.append_all(&[vec![8; 5000]]);
+        drop(log);
+        let (before, file) = (recovered(directory), directory.join(segment_name(recycled)));
+        let used = before.0.last.unwrap().offset as usize;
+        let has_stale_end = || fs::read(&file).unwrap()[used..].contains(&7);
+        assert!(has_stale_end());
+        before.0.free.iter().for_each(|spare| fs::remove_file(directory.join(segment_name(*spare))).unwrap());
+        drop(open(disk_config(directory, SyncMode::Durable)).expect("the disk starts"));
+        assert!(!has_stale_end() && fs::metadata(&file).unwrap().blocks() * 512 < SEGMENT_BYTES / 2);
+        assert_eq!(recovered(directory).1, before.1);
+    });
+}
+
+#[test]
 fn without_sync_the_system_has_the_frames() {
     with_each_disk(|open, directory| {
         let mut log = RealLog::open(open, directory, SyncMode::Os);
