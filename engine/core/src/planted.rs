@@ -305,6 +305,8 @@ RepairsStayOnTheirShard,
     FollowersTakeTheReserve,
     /// A follower reserves WAL space only after a segment allocation has failed.
     FreeSpaceIsIgnored,
+    /// A node with a full disk copies whole segments right after each restart.
+    FullDisksCompactAtStart,
     /// A witness drops the leader's Commit messages that arrive before it may vote.
     WitnessesMissTheirLeader,
     /// A proposer is answered while an apply thread has yet to apply its entry.

@@ -92,6 +92,7 @@ tests! {
     a_full_group_leaves_room_for_a_window,
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start,
+    a_crash_loop_on_a_full_disk_wastes_no_space_on_copies,
     a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment,
     a_leader_refuses_what_full_voters_cannot_choose,
     a_group_moves_whole_or_not_at_all,

@@ -14,6 +14,7 @@
 
 use std::collections::VecDeque;
 
+use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Slot};
 use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
@@ -46,6 +47,9 @@ const COPY_COST: i64 = 3;
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The retry delay after a failed copy.
 const RETRY_NS: u64 = 5_000_000_000;
+/// For this long after a restart, a full disk is no reason to compact. A crash wastes the copies of an unfinished
+/// segment, so a crash loop would use up the space that a start needs.
+const AFTER_RESTART_NS: u64 = 30_000_000_000;
 
 /// The copy plan for one group with live records in the oldest WAL segment.
 #[derive(Clone, Copy, Debug)]
@@ -151,9 +155,12 @@ impl Storage {
             return;
         }
         let total = self.writer.bytes_live();
-        let is_full =
-            total >= self.writer.bytes_max() / 8 * 7 || self.writer.out_of_space().is_some() || self.is_shrinking();
-        let needs_space = is_full || self.is_trim_requested(oldest.generation, groups);
+        let is_full = match self.writer.out_of_space() {
+            Some(_) if self.wal_end.recovered_end == 0 || is(Bug::FullDisksCompactAtStart) => true,
+            Some(_) => cx.now_ns >= cx.counters.started_ns + AFTER_RESTART_NS,
+            None => total >= self.writer.bytes_max() / 8 * 7,
+        };
+        let needs_space = is_full || self.is_shrinking() || self.is_trim_requested(oldest.generation, groups);
         let (mut plans, mut bytes, mut live, mut is_cheap) = (VecDeque::new(), 0, 0, true);
         for idx in retaining {
             let Some(plan) = self.plan_copy(*idx, oldest.generation, window, cx, groups) else { return };
