@@ -141,8 +141,10 @@ fn part_of_what_was_copied_can_be_trimmed() {
 #[test]
 fn full_disks_and_starts_on_them_lose_nothing() {
     let dir = temporary();
-    let mount = |node: u64| SmallDisk::mount_or_skip(dir.path().join(format!("disk-{node}")), 64);
+    let mount = |node: u64| SmallDisk::mount_or_skip(dir.path().join(format!("disk-{node}")), 64 + 32);
     let Some(disks) = (1..=3).map(mount).collect::<Option<Vec<_>>>() else { return };
+    let other_files = Vec::from_iter(disks.iter().map(|disk| disk.path().join("other")));
+    other_files.iter().for_each(|file| std::fs::write(file, vec![1; 32 << 20]).unwrap());
     let mut cluster = TestCluster::start_with(3, 2, 1, |config| {
         config.dir = disks[config.node as usize - 1].path().join("data");
         (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
@@ -170,10 +172,14 @@ fn full_disks_and_starts_on_them_lose_nothing() {
     }
     cluster.wait_leaders();
     cluster.check_tails(1, &few);
-    for node in 1..=3 {
+    let check_tail = |node| {
         let tail = cluster.tail(node, 2, &[]);
         assert!(tail.len() >= 1000 * acknowledged && lines.starts_with(&tail), "{} bytes on node {node}", tail.len());
-    }
+    };
+    check_tail(cluster.leader(2).0);
+    // A follower whose disk filled first catches up only when there is space.
+    other_files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    (1..=3).for_each(check_tail);
 }
 
 /// On a copy-on-write disk, each write needs new blocks, even in a segment that was prepared before the disk was full: so
