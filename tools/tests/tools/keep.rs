@@ -47,21 +47,15 @@ fn starts_cost_a_log_nothing() {
     let lines = input(1, 50_000);
     cluster.append_all(1, &lines).success();
     let dir = cluster.node_dir(1);
-    let mut after_first = 0;
-    for start in 0..20 {
+    for _ in 0..20 {
         cluster.kill(1);
         cluster.serve(1);
         cluster.wait_leaders();
-        if start == 0 {
-            after_first = disk_bytes(&dir);
-        }
     }
     cluster.check_tails(1, &lines);
-    // The directory does not grow, except by one segment that is just being created or deleted.
-    let segment = 4 << 20;
-    wait_for("a directory as large as after the first start", || {
-        (disk_bytes(&dir) <= after_first + segment).then_some(())
-    });
+    // The open segment, two spare ones, and half a segment for headers and padding.
+    let bytes_max = lines.len() as u64 + 7 * (synod_sim::SEGMENT_MIB << 20) / 2;
+    wait_for("a directory without the starts' segments", || (disk_bytes(&dir) <= bytes_max).then_some(()));
 }
 
 #[test]
