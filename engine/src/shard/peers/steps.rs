@@ -260,15 +260,14 @@ impl Shard {
     /// Applies the heartbeat and connection timeouts.
     pub(crate) fn check_peer_timeouts(&mut self) {
         for peer in 0..self.peers.len() {
-            if !self.peers[peer].lost
-                && self.cx.now_ns
-                    > self.peers[peer].heartbeat_ns + self.peers[peer].timeouts(&self.cx).scaled(PEER_LOST_NS)
-            {
+            let lost_ns = self.peers[peer].timeouts(&self.cx).scaled(PEER_LOST_NS);
+            if !self.peers[peer].lost && self.cx.now_ns > self.peers[peer].heartbeat_ns + lost_ns {
                 self.mark_peer_down(peer);
             }
+            // In proportion to the round trip, one late heartbeat would keep a dead connection for 25 s.
+            let silent_ns = self.cx.timeouts.over(0).scaled(PEER_SILENT_NS).max(2 * lost_ns);
             if let Some(connection) = self.peers[peer].connection
-                && self.cx.now_ns
-                    > self.peers[peer].received_ns + self.peers[peer].timeouts(&self.cx).scaled(PEER_SILENT_NS)
+                && self.cx.now_ns > self.peers[peer].received_ns + silent_ns
             {
                 mark(Mark::PeerSilent);
                 self.peers[peer].close_reason = Some("receive timeout: the peer is connected but is not sending");
