@@ -9,6 +9,7 @@ pub(crate) mod formats;
 pub(crate) mod groups;
 pub(crate) mod keep;
 pub mod limits;
+pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod membership;
 pub(crate) mod oneshot;

@@ -8,11 +8,13 @@
 mod admin;
 mod appender;
 mod async_client;
+pub(crate) mod background;
 mod connector;
 mod depth;
 mod error;
 mod incarnation;
 mod leaders;
+pub(crate) mod log;
 pub mod log_requests;
 mod logs;
 pub(crate) mod message;
@@ -54,7 +56,7 @@ use read_ahead::ReadAhead;
 use retry::Deadline;
 
 /// The default timeout of a call, including retries.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The response timeout, on top of the wait time specified in the request.
@@ -207,6 +209,10 @@ pub(crate) fn client_hello(cluster: u128, node: NodeId, group: GroupId, shards: 
         shard_count: shards.max(1) as u32,
         ..Hello::bare(Role::Client, cluster, node)
     }
+}
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
 }
 
 /// A duration in milliseconds, as requests encode it; saturates.

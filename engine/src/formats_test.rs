@@ -4,19 +4,25 @@ use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use synod_core::Slot;
+use synod_core::{Ballot, Body, MemberId, Slot, Value};
 use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
 use crate::api::keep::Keep;
+use crate::api::log::{Bounds, LogError};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, Order, Policy, Replicas};
 use crate::checkpoint::{format, packs};
 use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::codec::wire;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
+use crate::state::apply::ApplyState;
 use crate::state::catalog::{self, CatalogState, placing};
 use crate::state::compact;
+use crate::state::control::LogCommand;
+use crate::state::kind::BatchKind;
+use crate::state::payload::BatchHeader;
 use crate::state::placements::Command;
 
 #[test]
@@ -146,4 +152,57 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
     ]);
     assert_eq!(replies, "00\n010161\n02\n030906\n0401\n050104\n");
     assert_eq!(lines(&[Order::DrainBeside { directory: 2, node: 3, drained: vec![3, 4] }]), "040203020304\n");
+}
+
+#[test]
+fn writers_have_the_bytes_of_their_first_version() {
+    let commands =
+        [LogCommand::Fence { epoch: 1, token: 300 }, LogCommand::Truncate { epoch: 1, before: 2 }, LogCommand::Seal];
+    let stamps = [
+        Stamp::Session { session: 4, sequence: 5 },
+        Stamp::Conditional { session: 4, index: 5 },
+        Stamp::Exclusive { epoch: 1, index: 1 },
+    ];
+    let ([fence, truncate, seal], mut state, mut bytes) =
+        (commands.map(BatchKind::Log), ApplyState::default(), Vec::new());
+    let batches = [fence, stamps[2].into(), truncate, seal].map(BatchKind::header);
+    let batches = batches
+        .map(|(client, sequence)| Body::Batch(BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() }));
+    for body in [Body::EpochStart].into_iter().chain(batches) {
+        state.apply_header(state.slot.next(), &Value { origin: Ballot::new(1, MemberId(1)), body });
+    }
+    state.encode(&mut bytes);
+    let words = Vec::from_iter(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+    assert_eq!(ApplyState::decode(&mut words.iter().copied()), Some(state));
+
+    let operations =
+        [Operation::Bounds, Operation::Read { from_index: 3 }, Operation::OpenSession, Operation::CloseSession(4)];
+    let operations =
+        operations.into_iter().chain(commands.map(Operation::Command)).chain(stamps.map(Operation::Append));
+    let text = [
+        format!("{words:x?}\n"),
+        lines(&Vec::from_iter(operations.map(|operation| LogCall { uid: Some(9), wait_ms: 6, operation }))),
+        lines(&[
+            LogOutcome::Done(3),
+            LogOutcome::Bounds(Bounds { first_index: 2, next_index: 3, writer_epoch: 4, is_sealed: true, uid: 9 }),
+            LogOutcome::Entries { next_index: 3, is_sealed: true },
+            LogOutcome::Trimmed { first_index: 2 },
+            LogOutcome::NotLeader(Some(2)),
+            LogOutcome::retry("a"),
+            LogOutcome::Unknown,
+            LogOutcome::Rejected(LogError::Unavailable("a".into())),
+            LogOutcome::Failed(LogError::Fenced { epoch: 4 }),
+        ]),
+        lines(&[
+            LogError::Sealed,
+            LogError::UnexpectedIndex { expected: 5 },
+            LogError::SessionExpired,
+            LogError::Pinned("a".into()),
+            LogError::NotFound,
+            LogError::TooLarge,
+            LogError::Refused,
+            LogError::NeedsUpgrade(2),
+        ]),
+    ];
+    assert_eq!(text.join("\n"), include_str!("../tests/golden/writers-1.txt"));
 }

@@ -15,6 +15,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, body_crc};
 
 use crate::api::batch::Entries;
 use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
+use crate::api::log::LogError;
 use crate::api::outcome::Committed;
 use crate::api::submit::RequestId;
 use crate::checkpoint::format::{Decoder, Encoder, Extension, Head};
@@ -22,6 +23,7 @@ use crate::checkpoint::packs;
 use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers};
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
 };
@@ -87,17 +89,25 @@ pub fn recode_submission(body: &[u8]) -> Option<Vec<u8>> {
     request.or_else(|| SubmitResponse::decode(body).map(|response| response.encode()))
 }
 
+const APPEND: LogCall =
+    LogCall { uid: Some(7), wait_ms: 5, operation: Operation::Append(Stamp::Exclusive { epoch: 2, index: 3 }) };
+
 /// Valid submissions, and responses to them.
 pub fn submission_specimens() -> Vec<Vec<u8>> {
     let (id, committed) = (RequestId { client: 7, sequence: 1 }, Committed { slot: 5, first_index: 6, count: 3 });
     let entries = Entries::one(b"an entry").expect("it is small");
-    let requests =
-        [SubmitRequest::Submit { group: 9, uid: None, id, deadline_ns: 4, entries }, SubmitRequest::Terms { group: 9 }];
+    let requests = [
+        SubmitRequest::Log { group: 9, call: APPEND, entries: entries.clone() },
+        SubmitRequest::Fragment { total: 9, offset: 2, bytes: b"part".into() },
+        SubmitRequest::Submit { group: 9, uid: None, id, deadline_ns: 4, entries },
+        SubmitRequest::Terms { group: 9 },
+    ];
     let responses = [
         SubmitResponse::Executed(committed, vec![Answer::Bytes(b"an answer".to_vec()), Answer::None, Answer::Omitted]),
         SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2, knows_uids: false }),
         SubmitResponse::AnswersLost(Some(committed)),
         SubmitResponse::NeedsUpgrade(2),
+        SubmitResponse::Log(LogOutcome::Rejected(LogError::Pinned("a reader".into()))),
         SubmitResponse::Part { is_last: false, bytes: b"a part".to_vec() },
     ];
     requests.iter().map(SubmitRequest::encode).chain(responses.iter().map(SubmitResponse::encode)).collect()
@@ -116,6 +126,9 @@ pub fn forwarding_specimens() -> Vec<Vec<u8>> {
     [
         (ForwardMessage::Propose(attempt), Entries::one(b"entry").expect("it is small")),
         (ForwardMessage::Outcome { attempt: 1, verdict }, Entries::new()),
+        (ForwardMessage::Call { number: 1, call: APPEND }, Entries::one(b"entry").expect("it is small")),
+        (ForwardMessage::Return { number: 1, outcome: LogOutcome::Done(3) }, Entries::new()),
+        (ForwardMessage::Fragment { total: 9 }, Entries::one(b"part").expect("it is small")),
         (applied, pack_answers(&[None, Some(b"answer".into())])),
     ]
     .map(body)

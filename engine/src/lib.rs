@@ -22,6 +22,7 @@
 //!
 //! [`Handle::submit`] works on any node: it waits for a leader and forwards the entry. On the leader,
 //! [`Handle::propose`] is faster, and a [`Producer`] on the shard's thread is fastest. Remote callers use [`client`].
+//! A primary that streams its own write-ahead log uses a fenced [`log::Writer`].
 //!
 //! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
 //! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
@@ -78,6 +79,14 @@ pub use start::{inspect, repair};
 
 /// The interface for custom connections between nodes; see [`Options::transport`](crate::Options::transport).
 pub use synod_transport::net::transport;
+
+/// A group as a database's write-ahead log: ordered and fenced writers, truncation, and seals. Begin at [`Log`](log::Log).
+pub mod log {
+    pub use crate::api::log::{Bounds, LogError};
+    pub use crate::client::log::Log;
+    pub use crate::client::log::commit::Commit;
+    pub use crate::client::log::writer::Writer;
+}
 
 /// Certificate identities and roles, and a CA for development. [`TlsConfig`] enables TLS.
 pub mod tls {

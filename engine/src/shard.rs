@@ -54,9 +54,9 @@ use crate::data_dir::seen::PeerWatermarks;
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::is_command;
 use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
-use crate::state::sessions::command::is_command;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
@@ -229,6 +229,7 @@ impl Shard {
             // A stopping node has just rejected proposals that can no longer reach a quorum.
             self.deliver_completions();
         }
+        self.finish_log_calls();
         self.groups.recycle(|idx| self.catalog.is_arriving(idx));
         Ok(())
     }
@@ -246,6 +247,7 @@ impl Shard {
 
         // Send: one batch of messages per peer.
         self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);
+        self.writes.send_fragments(&mut self.peers);
         (0..self.peers.len()).for_each(|peer| self.flush_peer(peer));
     }
 
@@ -295,6 +297,7 @@ impl Shard {
         self.writes.expire_queues(&self.cx, &mut self.groups);
         self.step_repairs();
         self.expire_reads();
+        self.expire_relayed();
         self.reads.expire_hint_subscriptions(self.cx.now_ns);
         self.clients.expire_uploads(&self.cx);
         self.step_membership_changes();

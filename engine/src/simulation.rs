@@ -12,10 +12,12 @@ mod files;
 pub mod memory_logs;
 mod node;
 pub mod pipes;
+mod writers;
 
 pub use self::embedding::{SimBinding, SimJob};
 pub use self::files::SimFiles;
 pub use self::node::{SimStoreDone, SimStoreOp};
+pub use self::writers::{SimCall, SimOutcome, SimWriter};
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::requests::census::Bound;
 use std::convert::Infallible;
@@ -49,7 +51,7 @@ use crate::shard::clients::ClientLiveness;
 use crate::shard::group::ProposalReply;
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{ReplyTo, ShardRequest};
+use crate::shard::request::{ReadRequest, ReplyTo, ShardRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
@@ -418,16 +420,8 @@ impl SimShard {
         reply: impl FnOnce(Result<CommittedEntries, ReadError>) + Send + 'static,
     ) {
         let (bytes_max, client, reply) = (1 << 10, ClientLiveness::default(), ReplyTo::Callback(Box::new(reply)));
-        let request = ShardRequest::Read {
-            binding: Binding::default(),
-            from_index,
-            bytes_max,
-            wait_ns: 0,
-            whole: true,
-            client,
-            reply,
-        };
-        self.shard.on_request(group, request);
+        let request = ReadRequest { from_index, bytes_max, wait_until_ns: 0, whole: true, client, reply };
+        self.shard.read(group, &Binding::default(), request);
     }
 
     /// Transfers a group's leadership to another node.

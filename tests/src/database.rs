@@ -8,6 +8,7 @@
 //! - `cluster` and `network`: the nodes, and the schedule of their events.
 //! - `machine`: the state machines, and the history against which they are checked.
 //! - `calls`: the callers, and the checks of their outcomes.
+//! - `writers`: ordered and exclusive writers, seals and truncations, and their checks.
 //! - `script`: the phases of a run, its admin commands and its faults.
 
 mod calls;
@@ -16,16 +17,21 @@ mod features;
 mod machine;
 mod network;
 mod script;
+mod writers;
 
 pub use features::{EXCLUSIONS, Feature};
 pub use script::{Report, run};
 use synod_core::planted::Bug;
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [Bug; 5] = [
+pub const BUGS: [Bug; 9] = [
     Bug::MachinesOutliveTheirGroups,
     Bug::DroppedMachinesKeepTheirData,
     Bug::SubmissionsFollowTheId,
     Bug::SubscriptionsFollowTheId,
     Bug::StaleCatalogsAnswer,
+    Bug::CheckpointsForgetFences,
+    Bug::WritersLeaveGaps,
+    Bug::FirstIndexesGoBack,
+    Bug::SealsAdmitTheirWriter,
 ];

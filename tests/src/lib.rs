@@ -46,6 +46,8 @@ mod pages {
     mod embedding {}
     #[doc = include_str!("../../docs/testing.md")]
     mod testing {}
+    #[doc = include_str!("../../docs/writers.md")]
+    mod writers {}
     #[doc = include_str!("../../README.md")]
     mod readme {}
 }

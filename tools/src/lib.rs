@@ -20,6 +20,7 @@ mod kv;
 mod lines;
 mod local;
 mod lock;
+mod log;
 mod member;
 mod meta;
 mod output;
@@ -89,6 +90,7 @@ enum Command {
     Import(import::Args),
     Member(member::Args),
     Group(group::Args),
+    Log(log::Args),
     Balance(balance::Args),
     Read(read::Args),
     Repair(repair::Args),
@@ -117,6 +119,7 @@ pub fn main() -> ExitCode {
         Command::Import(args) => import::run(&args),
         Command::Member(args) => member::run(&args),
         Command::Group(args) => group::run(&args),
+        Command::Log(args) => log::run(&args),
         Command::Balance(args) => balance::run(&args),
         Command::Read(args) => read::run(&args),
         Command::Repair(args) => repair::run(&args),

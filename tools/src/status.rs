@@ -57,6 +57,8 @@ Problems are printed first, on stderr. The table has one line per replica:
   first       the first index that the node retains
   keep        the log's retention setting (`synod group keep`); `-` if the
               node runs an older release
+  writer      the exclusive writer's epoch, or `sealed` (`synod help log`);
+              shown if any group has either
 
 --wait returns once any one node can be stopped without making a group or catalog unavailable. That requires that all \
 nodes and voters are up and caught up; each voter can vote, receives heartbeats from the other voters, and has WAL and \
@@ -169,6 +171,18 @@ struct LogStatus {
     /// Why the replica rejects proposals, and for how many seconds it has done so.
     refuses: Option<(Overload, u64)>,
     health: Option<ReplicaHealth>,
+    writer_epoch: u64,
+    is_sealed: bool,
+}
+
+impl LogStatus {
+    fn writer(&self) -> Option<String> {
+        if self.is_sealed {
+            Some("sealed".into())
+        } else {
+            (self.writer_epoch > 0).then(|| self.writer_epoch.to_string())
+        }
+    }
 }
 
 /// One message per node that rejects proposals for lack of space: the duration, the largest group, and the remedy.
@@ -194,8 +208,10 @@ fn out_of_space_messages(logs: &Logs) -> Vec<String> {
 }
 
 fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
+    let has_writers = logs.values().any(|log| log.writer().is_some());
+    let last_column = |text: &str| if has_writers { format!(" {text:>6}") } else { String::new() };
     let mut out = format!(
-        "{:>7} {:>6} {:>5} {:>8} {:>5} {:>10} {:>10} {:>9} {:>7} {:>6} {:>10} {:>5} {:>10} {:>6} {:>9} {:>10} {:>13}\n",
+        "{:>7} {:>6} {:>5} {:>8} {:>5} {:>10} {:>10} {:>9} {:>7} {:>6} {:>10} {:>5} {:>10} {:>6} {:>9} {:>10} {:>13}{}\n",
         "group",
         "leader",
         "node",
@@ -212,7 +228,8 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
         "quorum",
         "log_mib",
         "first",
-        "keep"
+        "keep",
+        last_column("writer")
     );
     let mut line = |text: std::fmt::Arguments| writeln!(out, "{text}").expect("a string takes all");
     let mut groups = Vec::from_iter(survey.groups(cluster));
@@ -229,7 +246,7 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
                     let keep = log.and_then(|log| log.keep);
                     line(format_args!(
                         "{head} {node:>5} {:>8} {:>5} {:>10} {:>10}  {:08x} {:>7} {:>6} {:>10} {:>5} {:>10} {:>6} {:>9} {:>10} \
-                     {:>13}",
+                     {:>13}{}",
                         up.process,
                         info.shard,
                         info.applied_slot,
@@ -251,7 +268,8 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
                         format!("{}+{}", info.phase_1, info.phase_2),
                         format!("{}/{}", info.log_bytes >> 20, info.log_bytes_max >> 20),
                         first_index,
-                        keep.map_or("-".into(), |keep| keep.to_string())
+                        keep.map_or("-".into(), |keep| keep.to_string()),
+                        last_column(log.and_then(LogStatus::writer).as_deref().unwrap_or("-"))
                     ))
                 }
                 (Ok(up), None) => line(format_args!("{head} {node:>5} {:>8}    missing", up.process)),

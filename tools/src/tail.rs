@@ -36,7 +36,7 @@ Examples:
 Entries are written verbatim, without separators, so lines appended with `synod append` come out unchanged.
 
 With --until-end, the command exits after the last entry that was committed when it started. Otherwise it follows the \
-log until you stop it or its output is closed.
+log until you stop it, its output is closed, or the log is sealed.
 
 Without --node, the command follows the group when it moves to other nodes.
 
@@ -254,6 +254,12 @@ impl<'a> Copier<'a> {
     fn wait_for_entries(&mut self, next: u64) -> Result<(), ToolError> {
         if self.timeout.is_none() {
             (self.last_entries, self.reported) = (Instant::now(), None);
+            // The next read reports any error.
+            if let Ok(Some(log)) = self.client.log(self.node, self.group, self.response_timeout)
+                && log.is_sealed
+            {
+                self.end = log.next_index;
+            }
             return Ok(());
         }
         let info = match self.client.group_info(self.node, self.group, self.response_timeout) {

@@ -8,6 +8,7 @@ use synod::client::{Client, ClientError, Connector};
 use synod::{ClusterConfig, GroupId, NodeId, TlsConfig, directory_group};
 
 use crate::error::ToolError;
+use crate::terminal::complain;
 use crate::waiting::{WaitFor, Waiting};
 
 /// The flags shared by all client commands.
@@ -157,6 +158,9 @@ pub(crate) struct Source {
     /// The node to read from [default: the group's leader]
     #[arg(long)]
     pub(crate) node: Option<NodeId>,
+    /// Read from a replica in this zone, if one is up
+    #[arg(long, conflicts_with = "node")]
+    zone: Option<String>,
     /// The group
     #[arg(long)]
     pub(crate) group: GroupId,
@@ -173,7 +177,19 @@ impl Source {
         }
         let _waiting = Waiting::new(&cluster, WaitFor::Leader(self.group), "to answer");
         let (leader, _) = client.leader(self.group)?;
-        Ok((client, leader))
+        let Some(zone) = &self.zone else { return Ok((client, leader)) };
+        let nodes = client.layout(leader, LIST_TIMEOUT)?.nodes;
+        let mut near = nodes.iter().filter(|node| node.zone == self.zone && !node.witness).map(|node| node.node);
+        let near = near.find(
+            |node| matches!(client.group_info(*node, self.group, LIST_TIMEOUT), Ok(Some(info)) if info.leader > 0),
+        );
+        if near.is_none() {
+            complain(format_args!(
+                "zone {zone:?} has no running replica of group {}: reading from node {leader}",
+                self.group
+            ));
+        }
+        Ok((client, near.unwrap_or(leader)))
     }
 }
 

@@ -17,8 +17,8 @@ Space is reclaimed in whole WAL segments, which the groups of a shard share, so 
 requested index. Entries that a reader, crash recovery or another replica still needs are not deleted. The node \
 checkpoints the state machine if that allows more trimming.
 
-With retention `until_trimmed`, this is the only way that entries are deleted. With `window`, old entries are also \
-deleted when the WAL exceeds `retain_mib`. See `synod help group`.";
+With retention `until_trimmed`, only this and `synod log truncate` delete entries. With `window`, old entries are \
+also deleted when the WAL exceeds `retain_mib`. See `synod help group`.";
 
 /// Delete old entries from a node's log
 #[derive(clap::Args)]

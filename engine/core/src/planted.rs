@@ -325,6 +325,14 @@ RepairsStayOnTheirShard,
     CheckpointsWaitForTheLog,
     /// An on-demand checkpoint is deleted before the state machine has persisted its effects.
     CheckpointsGoBeforeTheMachineSyncs,
+    /// A checkpoint or a summary omits the exclusive writer's epoch.
+    CheckpointsForgetFences,
+    /// An exclusive writer's batch takes effect although the batch before it was lost.
+    WritersLeaveGaps,
+    /// A truncation moves a log's first index back.
+    FirstIndexesGoBack,
+    /// A sealed log takes the entries of exclusive writers.
+    SealsAdmitTheirWriter,
 }
 
 #[cfg(feature = "planted")]

@@ -3,9 +3,11 @@
 //! `[count u32][end u32 x count][bytes]`, little-endian. Each end offset is relative to the start of `bytes`. The
 //! overhead is 4 bytes per entry, and an open batch's entries are always copied as one contiguous block.
 
+use std::time::Duration;
+
 use smallvec::SmallVec;
 
-use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
+use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 
 /// An owned list of entries that fits into one batch.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +70,21 @@ impl Entries {
     /// The size of these entries when encoded as the body of a batch.
     pub(crate) fn body_bytes(&self) -> usize {
         4 + 4 * self.ends.len() + self.bytes.len()
+    }
+
+    /// Whether this is one entry that is too large for a slot.
+    pub(crate) fn is_large(&self) -> bool {
+        self.len() == 1 && (ENTRY_BYTES_MAX + 1..=LARGE_ENTRY_BYTES_MAX).contains(&self.bytes.len())
+    }
+
+    /// Whether a leader can take these entries from another process.
+    pub(crate) fn is_proposable(&self) -> bool {
+        !self.is_empty() && self.body_bytes() <= ENTRY_BYTES_MAX + 8 || self.is_large()
+    }
+
+    /// How much longer an attempt with a large entry may take: enough for a link of 1 MiB/s.
+    pub(crate) fn transfer_time(&self) -> Duration {
+        Duration::from_secs(self.bytes.len().saturating_sub(1) as u64 >> 20)
     }
 
     /// Whether `entries` more entries, totalling `bytes`, fit into the batch without exceeding `entries_max`.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Keep {
-    /// Entries are removed only by an explicit trim. When the WAL is full, proposals are rejected.
+    /// Entries are removed only by an explicit trim or truncation. When the WAL is full, proposals are rejected.
     UntilTrimmed,
     /// The group retains its newest entries, up to an equal share of `retain_mib` among its shard's groups, however
     /// much the other groups write.

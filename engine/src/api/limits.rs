@@ -9,6 +9,10 @@ pub(crate) const MIB: u64 = 1 << 20;
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The largest entry: 64 MiB. An entry too large for one slot is split into parts, and is alone in its batch.
 pub const LARGE_ENTRY_BYTES_MAX: usize = 64 << 20;
+/// The largest body of a client's wire frame: a full batch plus the request's other fields.
+pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
+/// The largest message that is sent in fragments: the largest entry, and the fields of its request.
+pub(crate) const MESSAGE_BYTES_MAX: usize = LARGE_ENTRY_BYTES_MAX + 4096;
 /// Maximum size of one part of a large entry; each part takes a slot. A WAL frame with one part, plus some room for
 /// other groups, fits a 256 KiB buffer.
 pub const PART_BYTES_MAX: usize = 240 << 10;

@@ -183,7 +183,11 @@ pub enum Rejection {
     #[error("the group is being dropped, and accepts no more proposals")]
     GroupDropped,
     /// The state machine rejected the entry: see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
-    #[error("the group's state machine refuses the entry: the leader's log at level debug says why")]
+    /// Or the log is sealed or has an exclusive writer, which its [bounds](crate::log::Log::bounds) show.
+    #[error(
+        "the group's state machine refuses the entry: the leader's log at level debug says why. Or the group is sealed or \
+         has an exclusive writer: see `synod status`"
+    )]
     Refused,
 }
 

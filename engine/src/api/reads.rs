@@ -42,6 +42,15 @@ pub struct CommittedEntries {
     pub next_index: u64,
     /// If the first entry is so large that it must be fetched in parts, their number; otherwise 0.
     pub(crate) parts: u32,
+    pub(crate) is_sealed: bool,
+}
+
+impl CommittedEntries {
+    /// Whether the log is [sealed](crate::log::Log::seal), and no entry follows these. Only a [`Handle`](crate::Handle)'s
+    /// reads report that; a client has the log's [bounds](crate::log::Log::bounds), and the end of its subscription.
+    pub fn ends_log(&self) -> bool {
+        self.is_sealed && self.first_index.saturating_add(self.entries.len() as u64) >= self.next_index
+    }
 }
 
 /// Why a read failed.
@@ -77,8 +86,8 @@ pub enum ReadError {
     /// Too many reads are pending.
     #[error("too many reads wait: read again later")]
     Overloaded,
-    /// The group is migrating to another shard of this node.
-    #[error("the group is migrating to another shard of this node: retry shortly")]
+    /// The group is migrating to another shard of this node, or its replica has just left this node.
+    #[error("the group is migrating to another shard of this node, or to other nodes: retry shortly")]
     Moving,
     /// This node is a witness and stores no entries.
     #[error("this node is a witness: it keeps no entries and answers no reads; ask another")]

@@ -21,7 +21,8 @@ pub enum SubmitError {
     /// The entry never takes effect. After a timeout, this is the last rejection: no leader, or overload.
     #[error("rejected: {0}")]
     Rejected(#[from] Rejection),
-    /// The entry never takes effect: the leader's release does not accept forwarded entries. With a request id: some
+    /// The entry never takes effect: the leader's release does not accept forwarded entries, or none above 1 MiB.
+    /// With a request id: some
     /// replica's release does not support it, or this is the group's first request id and a replica is down that
     /// has not been seen with a release that does.
     #[error(
@@ -44,4 +45,10 @@ pub enum SubmitError {
     /// A later request of this client has taken effect. This request either took effect before it, or never will.
     #[error("a later request of this client has taken effect, and the outcome of this one is no longer known")]
     IdOutdated,
+    /// The entry never takes effect: the log has an [exclusive writer](crate::log::Log::exclusive_writer).
+    #[error("fenced: only the group's exclusive writer can append")]
+    Fenced,
+    /// The entry never takes effect: the log is [sealed](crate::log::Log::seal).
+    #[error("the log is sealed, and takes no more entries")]
+    Sealed,
 }

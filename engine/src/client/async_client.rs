@@ -6,29 +6,29 @@
 mod batching;
 mod connection;
 mod error;
+mod log_link;
 mod pool;
 mod reading;
 mod routing;
 mod socket;
 mod submitting;
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
-use tokio::runtime::{Builder, Runtime};
 
 use self::batching::Batcher;
 pub use self::error::CallError;
+use self::log_link::ClientLink;
 use self::routing::Router;
 use self::submitting::{Answered, Submission};
+use super::background::Background;
+use super::log::Log;
 use super::retry::Deadline;
 use super::submissions::{Answer, fits};
-use super::{Connector, DEFAULT_TIMEOUT};
+use super::{Connector, DEFAULT_TIMEOUT, lock};
 use crate::api::batch::Entries;
-use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::api::submit::RequestId;
@@ -50,6 +50,8 @@ use crate::api::submit::RequestId;
 #[derive(Clone)]
 pub struct AsyncClient {
     router: Arc<Router>,
+    /// The router of reads and subscriptions.
+    readers: Arc<Router>,
     batcher: Arc<Batcher>,
     background: Arc<Background>,
     timeout: Duration,
@@ -62,10 +64,10 @@ impl AsyncClient {
     /// # Errors
     /// If the background runtime cannot be created.
     pub fn new(cluster: impl Into<Connector>) -> std::io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("synod-client").enable_all().build()?;
+        let background = Arc::new(Background::start("synod-client")?);
         let router = Arc::new(Router::new(cluster.into()));
         let batcher = Arc::new(Batcher::new(Arc::clone(&router)));
-        Ok(Self { router, batcher, background: Arc::new(Background(Some(runtime))), timeout: DEFAULT_TIMEOUT })
+        Ok(Self { readers: Arc::clone(&router), router, batcher, background, timeout: DEFAULT_TIMEOUT })
     }
 
     /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.
@@ -74,7 +76,19 @@ impl AsyncClient {
         Self { timeout, ..self.clone() }
     }
 
-    /// Commits one entry of at most 1 MiB, and returns its position and the state machine's
+    /// Returns a clone that reads and tails from a replica in this [zone](crate::Config::zone), while one is up and
+    /// follows a leader. Writes still go to the leader.
+    #[must_use]
+    pub fn with_zone(&self, zone: &str) -> Self {
+        Self { readers: Arc::new(self.router.for_zone(zone)), ..self.clone() }
+    }
+
+    /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing.
+    pub fn open_log(&self, group: GroupId) -> Log {
+        Log::new(ClientLink::new(Arc::clone(&self.router), group), Arc::clone(&self.background), self.timeout)
+    }
+
+    /// Commits one entry of at most 64 MiB, and returns its position and the state machine's
     /// [answer](crate::CommittedBatch::answer). The entry takes effect at most once, even if nodes or connections fail
     /// or the future is dropped. Concurrent calls take effect in any order.
     ///
@@ -108,7 +122,7 @@ impl AsyncClient {
     /// # Errors
     /// If there is no such group, or no replica catches up in time.
     pub async fn read_index(&self, group: GroupId, consistency: Consistency) -> Result<u64, CallError> {
-        self.background.enter(reading::read_index(&self.router, group, consistency, self.deadline())).await
+        self.background.enter(reading::read_index(&self.readers, group, consistency, self.deadline())).await
     }
 
     /// Reads up to about 1 MiB of committed entries (or one larger entry), starting at `from_index`, from a replica
@@ -122,12 +136,15 @@ impl AsyncClient {
         from_index: u64,
         consistency: Consistency,
     ) -> Result<CommittedEntries, CallError> {
-        self.background.enter(reading::read(&self.router, group, from_index.max(1), consistency, self.deadline())).await
+        self.background
+            .enter(reading::read(&self.readers, group, from_index.max(1), consistency, self.deadline()))
+            .await
     }
 
     /// Streams a group's committed entries from `from_index` on, in order and once each, in non-empty chunks.
     ///
-    /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica responded in time.
+    /// The stream ends after a sealed log's last entry, or after its first error:
+    /// the log was trimmed, the group is gone, or no replica responded in time.
     /// The stream stays with the group that it reads first, and never continues in a later group with the same id.
     pub fn subscribe(
         &self,
@@ -136,8 +153,8 @@ impl AsyncClient {
     ) -> impl Stream<Item = Result<CommittedEntries, CallError>> + Send + Unpin + use<> {
         let start = (self.clone(), reading::Cursor::new(group, from_index.max(1)));
         Box::pin(futures_util::stream::try_unfold(start, |(client, mut cursor)| async move {
-            let entries = client.background.enter(cursor.next(&client.router, client.timeout)).await?;
-            Ok(Some((entries, (client, cursor))))
+            let entries = client.background.enter(cursor.next(&client.readers, client.timeout)).await?;
+            Ok(entries.map(|entries| (entries, (client, cursor))))
         }))
     }
 
@@ -177,37 +194,10 @@ impl std::fmt::Debug for AsyncClient {
     }
 }
 
-/// Checks the size first, to avoid copying an entry that would be rejected.
 fn one(entry: &[u8]) -> Result<Entries, CallError> {
-    (entry.len() <= ENTRY_BYTES_MAX).then(|| Entries::one(entry).ok()).flatten().ok_or_else(CallError::too_large)
+    Entries::one(entry).map_err(|_| CallError::too_large())
 }
 
 fn only(ExecutedBatch { committed, mut answers }: ExecutedBatch) -> Executed {
     Executed { committed, answer: answers.pop().flatten() }
-}
-
-/// The runtime for a client's connections and timers. Its own tasks must never own it.
-struct Background(Option<Runtime>);
-
-impl Background {
-    /// Runs a future on the caller's executor, with this runtime's timers and tasks.
-    async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
-        let mut future = pin!(future);
-        poll_fn(|context| {
-            let _entered = self.0.as_ref().map(Runtime::enter);
-            future.as_mut().poll(context)
-        })
-        .await
-    }
-}
-
-impl Drop for Background {
-    /// Dropping a `Runtime` normally blocks, which panics in an async task.
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
-    }
-}
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -28,6 +28,11 @@ impl Depth {
         self.requests
     }
 
+    /// The base, if the link is long.
+    pub(super) fn long_base(&self) -> Option<Duration> {
+        (LONG_BASE..Duration::MAX).contains(&self.base).then_some(self.base)
+    }
+
     /// A request that was sent behind `ahead` others got its response after `took`.
     pub(super) fn on_response(&mut self, ahead: usize, took: Duration) {
         // A lone request may also show that the link has become longer.

@@ -56,6 +56,10 @@ pub enum ErrorKind {
     Damaged,
     /// Any other failure. Later releases may give it a kind of its own.
     Other,
+    /// The log has an [exclusive writer](crate::log::Log::exclusive_writer).
+    Fenced,
+    /// The log is [sealed](crate::log::Log::seal).
+    Sealed,
 }
 
 impl ErrorKind {

@@ -297,10 +297,14 @@ pub struct LogInfo {
     pub room_bytes: Option<u64>,
     /// The replica's health.
     pub health: Option<ReplicaHealth>,
+    /// The epoch of the log's [exclusive writer](crate::log::Log::exclusive_writer); 0 if it has none.
+    pub writer_epoch: u64,
+    /// Whether the log is [sealed](crate::log::Log::seal).
+    pub is_sealed: bool,
 }
 
 impl LogInfo {
-    fn numbers(&self) -> [u64; 14] {
+    fn numbers(&self) -> [u64; 16] {
         let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Keep::number);
         // The position of the `Overload` variant plus 1; 0 means none.
@@ -325,12 +329,14 @@ impl LogInfo {
             flags,
             voters,
             available,
+            self.writer_epoch,
+            self.is_sealed.into(),
         ]
     }
 
-    fn of_numbers(numbers: [u64; 14]) -> Self {
+    fn of_numbers(numbers: [u64; 16]) -> Self {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
-        let [machine, reservation, flags, voters, available] = later;
+        let [machine, reservation, flags, voters, available, writer_epoch, sealed] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
         let (keep, refuses) = (Keep::of_number(keep), why.map(|why| (why, seconds)));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
@@ -340,7 +346,20 @@ impl LogInfo {
             voters_available: available as usize,
         });
         let (uid, has_machine, room_bytes) = (join_u128(low, high), optional_flag(machine), reservation.checked_sub(1));
-        Self { group, uid, keep, first_index, next_index, bytes, refuses, has_machine, room_bytes, health }
+        Self {
+            group,
+            uid,
+            keep,
+            first_index,
+            next_index,
+            bytes,
+            refuses,
+            has_machine,
+            room_bytes,
+            health,
+            writer_epoch,
+            is_sealed: sealed != 0,
+        }
     }
 }
 
@@ -673,6 +692,8 @@ mod tests {
         let health = Some(ReplicaHealth { catching_up: true, stopping: false, voters: 3, voters_available: 2 });
         let (has_machine, room_bytes) = (Some(false), Some(0));
         LogInfo {
+            writer_epoch: 3,
+            is_sealed: true,
             group: 7,
             uid: u128::MAX - 5,
             keep,
@@ -750,7 +771,8 @@ mod tests {
         };
         let later = [&log().numbers()[..], &[1, 2, 3]].concat();
         assert_eq!(reply(&later), Some(LogReply::Logs { logs: vec![log(); 2] }));
-        let released = LogInfo { has_machine: None, room_bytes: None, health: None, ..log() };
+        let released =
+            LogInfo { has_machine: None, room_bytes: None, health: None, writer_epoch: 0, is_sealed: false, ..log() };
         assert_eq!(reply(&log().numbers()[..9]), Some(LogReply::Logs { logs: vec![released, log()] }));
         let earlier = LogInfo { uid: 0, keep: None, next_index: 0, bytes: 0, refuses: None, ..released };
         assert_eq!(reply(&[7, 3]), Some(LogReply::Logs { logs: vec![earlier, log()] }));

@@ -74,12 +74,12 @@ impl Client {
                     Err(reply) => return Err(unexpected(node, &reply)),
                 };
                 let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
-                Ok(CommittedEntries { first_index: index, entries, next_index, parts: 0 })
+                Ok(CommittedEntries { first_index: index, entries, next_index, ..Default::default() })
             }
             ReplyV1::Entries { first_index, next_index, ends, bytes } => {
                 let entries = Entries::from_parts(ends, bytes)
                     .ok_or_else(|| ClientError::Failed(format!("node {node} sent malformed entries")))?;
-                Ok(CommittedEntries { first_index, entries, next_index, parts: 0 })
+                Ok(CommittedEntries { first_index, entries, next_index, ..Default::default() })
             }
             ReplyV1::Trimmed { first_index } => Err(ClientError::Trimmed { group, first_index }),
             ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),

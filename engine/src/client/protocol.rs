@@ -22,7 +22,7 @@ pub use crate::api::shard_map::SHARDS;
 use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
 use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
-use crate::state::sessions::command::is_session;
+use crate::state::kind::is_session;
 
 const APPEND: u8 = 1;
 const READ: u8 = 2;

@@ -165,8 +165,12 @@ mod tests {
 
     /// The requests that follow the entry with this index.
     fn fill(pipeline: &mut ReadPipeline<()>, index: u64) -> Vec<Option<u64>> {
-        let read =
-            CommittedEntries { first_index: index, entries: Entries::one(b"7").unwrap(), next_index: 100, parts: 0 };
+        let read = CommittedEntries {
+            first_index: index,
+            entries: Entries::one(b"7").unwrap(),
+            next_index: 100,
+            ..Default::default()
+        };
         let requests = std::iter::from_fn(|| pipeline.next_request(1, &read).inspect(|_| pipeline.push(())));
         requests.map(|request| StreamRead::of(&request).map(|read| read.from_index)).collect()
     }

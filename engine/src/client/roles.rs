@@ -6,6 +6,7 @@ use super::log_requests::{AdminRequest, LogRequest};
 use super::protocol::Request;
 use super::submissions::SubmitRequest;
 use super::texts::DENIED;
+use crate::codec::wire::log_calls::Operation;
 
 impl Request {
     pub(crate) fn needs(&self) -> Access {
@@ -50,7 +51,13 @@ impl LogRequest {
 impl SubmitRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
-            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } => Access::Write,
+            Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => Access::Write,
+            Self::Log { call, .. } => match call.operation {
+                Operation::Bounds | Operation::Read { .. } => Access::Read,
+                Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,
+                // None of them can be undone.
+                Operation::Command(_) => Access::Admin,
+            },
         }
     }
 }

@@ -2,15 +2,20 @@
 //! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
 use super::log_requests::{MAGIC, join_u128, put, split_u128, take};
+use super::protocol::{RejectionV1, ReplyV1};
 use crate::api::batch::{Batch, Entries};
-use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
+use crate::api::limits::{APPEND_PART_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::api::submit::RequestId;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::state::compact;
 
 const TERMS: u64 = 111;
 const SUBMIT: u64 = 112;
 const SUBMIT_TO: u64 = 113;
 const UID: u64 = 114;
+const LOG_CALL: u64 = 115;
+const FRAGMENT: u64 = 116;
 
 /// As the group of [`SubmitRequest::Terms`]: the client understands [`Terms::knows_uids`]. Release `4b983c3` ignores it.
 pub(crate) const KNOWS_UIDS: GroupId = GroupId::MAX;
@@ -23,6 +28,11 @@ const ID_REUSED: u64 = 12;
 const ID_OUTDATED: u64 = 13;
 const PART: u64 = 14;
 const REPLY_UID: u64 = 32;
+const LOG_OUTCOME: u64 = 33;
+
+/// The rejections by a closed log. Clients of release 0.1.0 ignore `leader` here, and report a refusal.
+pub(crate) const FENCED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 1 };
+pub(crate) const SEALED: ReplyV1 = ReplyV1::Rejected { rejection: RejectionV1::Refused, leader: 2 };
 
 /// Maximum total size of the state machine's results for one batch.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
@@ -34,14 +44,35 @@ const RESPONSE_PART_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
     /// Requests the node's clock and retry window ([`Terms`]). The group is ignored, except [`KNOWS_UIDS`].
-    Terms { group: GroupId },
+    Terms {
+        group: GroupId,
+    },
     /// The deadline is absolute, on the node's clock. A relative timeout would restart at a node that resumes from a
     /// pause with the request in its socket, possibly after the group has forgotten the request id.
     ///
     /// With a uid, any other group with the id rejects the entries.
-    Submit { group: GroupId, uid: Option<u128>, id: RequestId, deadline_ns: u64, entries: Entries },
+    Submit {
+        group: GroupId,
+        uid: Option<u128>,
+        id: RequestId,
+        deadline_ns: u64,
+        entries: Entries,
+    },
     /// Requests a dynamic group's uid, from any node.
-    Uid { group: GroupId },
+    Uid {
+        group: GroupId,
+    },
+    Log {
+        group: GroupId,
+        call: LogCall,
+        entries: Entries,
+    },
+    /// The next bytes of a request that exceeds a wire frame. The last fragment gets that request's response.
+    Fragment {
+        total: u32,
+        offset: usize,
+        bytes: Vec<u8>,
+    },
 }
 
 /// A node's clock and retry window, which a client needs in order to submit there.
@@ -50,7 +81,7 @@ pub(crate) struct Terms {
     pub(crate) clock_ns: u64,
     /// How long after its first attempt a request may be retried.
     pub(crate) repeat_ns: u64,
-    /// The node accepts [`SubmitRequest::Uid`], and submissions with a uid.
+    /// The node accepts [`SubmitRequest::Uid`], submissions with a uid, log calls and fragments.
     pub(crate) knows_uids: bool,
 }
 
@@ -75,6 +106,7 @@ pub(crate) enum SubmitResponse {
     NeedsUpgrade(NodeId),
     IdReused,
     IdOutdated,
+    Log(LogOutcome),
     /// A chunk of a long response. Chunks of different responses are never interleaved.
     Part {
         is_last: bool,
@@ -85,7 +117,10 @@ pub(crate) enum SubmitResponse {
 impl SubmitRequest {
     pub(crate) fn group(&self) -> GroupId {
         match self {
-            Self::Terms { group } | Self::Uid { group } | Self::Submit { group, .. } => *group,
+            Self::Terms { group } | Self::Uid { group } | Self::Submit { group, .. } | Self::Log { group, .. } => {
+                *group
+            }
+            Self::Fragment { .. } => 0,
         }
     }
 
@@ -94,6 +129,11 @@ impl SubmitRequest {
         match self {
             Self::Terms { group } => put(&mut out, &[TERMS, *group]),
             Self::Uid { group } => put(&mut out, &[UID, *group]),
+            Self::Log { group, call, entries } => return encode_log_call(*group, call, entries),
+            Self::Fragment { total, offset, bytes } => {
+                put(&mut out, &[FRAGMENT, 0, (*total).into(), *offset as u64]);
+                out.extend_from_slice(bytes);
+            }
             Self::Submit { group, uid, id, deadline_ns, entries } => {
                 put(&mut out, &[if uid.is_some() { SUBMIT_TO } else { SUBMIT }, *group]);
                 uid.iter().for_each(|uid| put(&mut out, &split_u128(*uid)));
@@ -110,6 +150,22 @@ impl SubmitRequest {
         match (take(rest)?, take(rest)?) {
             (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
             (UID, group) if rest.is_empty() => Some(Self::Uid { group }),
+            (LOG_CALL, group) => {
+                let length = usize::try_from(take(rest)?).ok()?;
+                let (call, mut entries): (LogCall, _) = (compact::decode(rest.split_off(..length)?)?, Entries::new());
+                if !rest.is_empty() {
+                    entries.append_batch(Batch::decode(rest).ok()?, 0);
+                }
+                let is_valid = call.is_valid_with(&entries) && !matches!(call.operation, Operation::Read { .. });
+                is_valid.then_some(Self::Log { group, call, entries })
+            }
+            (FRAGMENT, 0) => {
+                let (total, offset) = (usize::try_from(take(rest)?).ok()?, usize::try_from(take(rest)?).ok()?);
+                // A request of one fragment could nest without limit.
+                let is_valid =
+                    (1..total).contains(&rest.len()) && offset <= total - rest.len() && total <= MESSAGE_BYTES_MAX;
+                is_valid.then(|| Self::Fragment { total: total as u32, offset, bytes: rest.to_vec() })
+            }
             (kind @ (SUBMIT | SUBMIT_TO), group) => {
                 let uid = if kind == SUBMIT_TO { Some(join_u128(take(rest)?, take(rest)?)) } else { None };
                 let id =
@@ -123,9 +179,27 @@ impl SubmitRequest {
     }
 }
 
+pub(super) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
+    let (head, mut out) = (compact::encode(call), Vec::with_capacity(entries.body_bytes() + 128));
+    put(&mut out, &[LOG_CALL, group, head.len() as u64]);
+    out.extend_from_slice(&head);
+    if !entries.is_empty() {
+        entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+    }
+    out
+}
+
+/// The fragments of a long request.
+pub(super) fn fragments(body: &[u8]) -> impl ExactSizeIterator<Item = Vec<u8>> {
+    body.chunks(APPEND_PART_BYTES_MAX).enumerate().map(|(number, bytes)| {
+        let offset = number * APPEND_PART_BYTES_MAX;
+        SubmitRequest::Fragment { total: body.len() as u32, offset, bytes: bytes.to_vec() }.encode()
+    })
+}
+
 /// Whether these entries can be submitted together.
-pub(super) fn fits(entries: &Entries) -> bool {
-    !entries.is_empty() && entries.bytes.len() <= ENTRY_BYTES_MAX
+pub(crate) fn fits(entries: &Entries) -> bool {
+    !entries.is_empty() && entries.bytes.len() <= ENTRY_BYTES_MAX || entries.is_large()
 }
 
 impl Answer {
@@ -194,6 +268,10 @@ impl SubmitResponse {
             Self::NeedsUpgrade(node) => put(&mut out, &[NEEDS_UPGRADE, *node]),
             Self::IdReused => put(&mut out, &[ID_REUSED]),
             Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
+            Self::Log(outcome) => {
+                put(&mut out, &[LOG_OUTCOME]);
+                out.extend(compact::encode(outcome));
+            }
             Self::Part { is_last, bytes } => {
                 put(&mut out, &[PART, u64::from(*is_last)]);
                 out.extend_from_slice(bytes);
@@ -221,6 +299,7 @@ impl SubmitResponse {
             NEEDS_UPGRADE => Self::NeedsUpgrade(take(rest)?),
             ID_REUSED => Self::IdReused,
             ID_OUTDATED => Self::IdOutdated,
+            LOG_OUTCOME => Self::Log(compact::decode(std::mem::take(rest))?),
             PART => {
                 Self::Part { is_last: take(rest).filter(|flag| *flag <= 1)? == 1, bytes: std::mem::take(rest).to_vec() }
             }
@@ -281,8 +360,10 @@ mod tests {
             assert_eq!(SubmitRequest::decode(&golden).unwrap().encode(), golden);
             assert!(Request::decode(&golden).is_err() && LogRequest::decode(&golden).is_none());
         }
-        for entries in [Entries::new(), Entries::one(&vec![0; ENTRY_BYTES_MAX + 1]).unwrap()] {
-            assert!(SubmitRequest::decode(&submit(None, entries).encode()).is_none());
+        assert!(SubmitRequest::decode(&submit(None, Entries::new()).encode()).is_none());
+        for (total, offset, is_valid) in [(5, 1, true), (5, 2, false), (4, 0, false), (u32::MAX, 0, false)] {
+            let fragment = SubmitRequest::Fragment { total, offset, bytes: vec![0; 4] };
+            assert_eq!(SubmitRequest::decode(&fragment.encode()).is_some(), is_valid, "{fragment:?}");
         }
     }
 

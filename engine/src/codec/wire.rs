@@ -19,6 +19,7 @@ use crate::state::payload::{
 
 pub(crate) mod condition;
 pub(crate) mod forwarding;
+pub(crate) mod log_calls;
 pub(crate) mod placement;
 pub(crate) mod read_index;
 pub(crate) mod registrations;

@@ -4,6 +4,7 @@ pub(super) mod alarms;
 mod calls;
 mod groups;
 mod leaders;
+mod log;
 mod membership;
 pub(super) mod pending;
 mod placement;

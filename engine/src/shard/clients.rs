@@ -20,7 +20,7 @@ use synod_transport::tls::Access;
 use super::context::Context;
 use super::peers::peer::PeerOutbox;
 use super::request::{Notice, ReplyTo};
-use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX, ENTRY_BYTES_MAX};
+use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX};
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::ReadError;
 use crate::client::message::Response;
@@ -31,9 +31,6 @@ use crate::codec::wire::CLIENT_REPLY;
 use crate::state::large::LargePermit;
 use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;
-
-/// The largest body of a client's wire frame: a full batch plus the request's other fields.
-pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 
 /// The upload of a large entry is dropped if no part has arrived for this long.
 const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
@@ -223,6 +220,10 @@ impl Clients {
             ReplyTo::Client(connection, request) => self.reply(connection, request, &response.into(), cx),
             ReplyTo::Callback(reply) => reply(response),
         }
+    }
+
+    pub(crate) fn has_upload(&self, connection: u64) -> bool {
+        self.uploads.contains_key(&connection)
     }
 
     pub(crate) fn cancel_upload(&mut self, connection: u64) {

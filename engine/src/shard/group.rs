@@ -37,8 +37,8 @@ use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
 use crate::state::apply::ApplyState;
 use crate::state::indexes::Indexes;
+use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::Payload;
-use crate::state::sessions::command::is_session;
 
 /// Where to deliver a proposal's outcome.
 pub(crate) enum ProposalReply {
@@ -379,9 +379,21 @@ impl Group {
         self.placed.is_some() || self.apply.catalog.followed() > 0
     }
 
-    /// The first index that is still readable on this node.
+    /// The first index that this node still stores.
     pub(crate) fn first_index(&self) -> u64 {
         self.indexes.front().map_or(self.apply.next_index, |(_, index)| *index)
+    }
+
+    /// The first index that is stored and not truncated.
+    pub(crate) fn visible_first_index(&self) -> u64 {
+        self.first_index().max(self.apply.control().first_index())
+    }
+
+    /// Whether a proposal could never take effect, because the log is sealed or has an exclusive writer.
+    #[inline]
+    pub(crate) fn refuses(&self, session: Option<(u64, u64)>, entries: usize) -> bool {
+        let kind = || BatchKind::of(self.convert_session_id(session).unwrap_or_default());
+        self.apply.has_control() && self.apply.refusal(kind(), entries).is_some()
     }
 
     /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.

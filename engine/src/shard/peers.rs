@@ -142,6 +142,11 @@ impl Peers {
         self.supports_forwarding(peer).or_else(|| was_upgraded().then_some(true))
     }
 
+    /// Like [`Self::supports_forwarding`], for releases after 0.1.0.
+    pub(crate) fn supports_log_calls(&self, peer: usize) -> Option<bool> {
+        self.supports_forwarding(peer).map(|_| self.all[peer].fitness.supports_log_calls())
+    }
+
     /// Whether all peers that this shard works with are known to read compressed batches. Any may get a replica later.
     pub(crate) fn support_compression(&self) -> bool {
         let mut peers = self.iter().filter(|peer| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));

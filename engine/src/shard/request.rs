@@ -13,6 +13,7 @@ use super::clients::ClientLiveness;
 use super::group::ProposalReply;
 use super::reads::read_index::IndexReadReply;
 use super::storage::pins::CursorStep;
+use super::writes::forwarding::relay::CallRequest;
 use super::writes::forwarding::submission::Submission;
 use super::writes::sessions::SessionRequest;
 use crate::api::batch::Entries;
@@ -73,6 +74,8 @@ pub(crate) enum ShardRequest {
     },
     /// Forward entries to the group's leader.
     Submit(Submission),
+    /// Serve a writer's append or a log command, or relay it to the leader.
+    LogCall(Box<CallRequest>),
     /// Open or close a session, or set the log's retention.
     Session { request: SessionRequest, submitted_ns: u64, reply: ProposalReply },
     /// Bind later calls to the group that has the id now, if there is one.
@@ -85,7 +88,7 @@ pub(crate) enum ShardRequest {
         from_index: u64,
         bytes_max: usize,
         wait_ns: u64,
-        /// Whether to reassemble a large entry, or only report its number of parts.
+        /// Set for a handle: reassemble a large entry, and read at the leader if this node stores no entries.
         whole: bool,
         client: ClientLiveness,
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
@@ -149,6 +152,7 @@ impl ShardRequest {
             Self::Propose { entries, permit: None, .. } if entries.bytes.len() > MAIL_BYTES_UNCOUNTED => {
                 entries.bytes.len()
             }
+            Self::LogCall(request) if request.permit.is_none() => request.entries.body_bytes(),
             Self::Submit(submission) if submission.bytes() > MAIL_BYTES_UNCOUNTED => submission.bytes(),
             _ => 0,
         }

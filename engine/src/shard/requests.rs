@@ -7,7 +7,9 @@ pub(crate) mod admin;
 #[cfg(feature = "simulation")]
 pub(crate) mod census;
 pub(crate) mod connections;
+mod log_calls;
 pub(crate) mod producers;
+mod relaying;
 pub(crate) mod sleepers;
 pub(crate) mod status;
 pub(crate) mod translation;
@@ -49,6 +51,7 @@ impl Shard {
         match catalog.lookups().start((group, request), call, cx, groups, peers, reads) {
             None => {}
             Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),
+            Some(ShardRequest::LogCall(request)) => self.respond_to(request.caller, Overload::Group.rejection().into()),
             Some(ShardRequest::Read { reply, .. }) => clients.send_response(reply, Err(ReadError::Overloaded), cx),
             Some(ShardRequest::ReadPoint { reply, .. }) => {
                 self.complete_index_read(None, reply, Err(ReadError::Overloaded))
@@ -100,6 +103,7 @@ impl Shard {
                 self.report_rejection(proposed);
             }
             ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx, &self.groups),
+            ShardRequest::LogCall(request) => self.on_log_call(group, *request),
             ShardRequest::Uid { reply } => {
                 let is_live = self.groups.is_listed(group)
                     || self.groups.find(group).is_some_and(|idx| !self.groups[idx].dropping);
@@ -119,8 +123,9 @@ impl Shard {
                 self.report_rejection(proposed);
             }
             ShardRequest::Read { binding, from_index, bytes_max, wait_ns, whole, client, reply } => {
-                let wait_until_ns = deadline(wait_ns);
-                self.read(group, &binding, ReadRequest { from_index, bytes_max, wait_until_ns, whole, client, reply });
+                let request =
+                    ReadRequest { from_index, bytes_max, wait_until_ns: deadline(wait_ns), whole, client, reply };
+                if whole { self.read_anywhere(group, binding, request) } else { self.read(group, &binding, request) }
             }
             ShardRequest::ReadPart { index, part, reply } => self.read_part(group, index, part, reply),
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply } => {

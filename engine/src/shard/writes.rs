@@ -126,6 +126,7 @@ impl Writes {
             || self.large.waiting() > 0
             || self.deferred.has_requests()
             || self.forwarding.is_busy()
+            || self.forwarding.is_relaying()
     }
 
     /// Drops all undelivered outcomes and deferred requests, and fails all submissions, because the shard stops.

@@ -9,18 +9,23 @@ use synod_wal::crc32c_append;
 use synod_wal::record::body_crc;
 
 use crate::api::keep::Keep;
+use crate::api::log::LogError;
 use crate::marks::{Mark, mark};
-use crate::state::catalog::{CatalogCommand, CatalogState};
+use crate::state::catalog::CatalogState;
 use crate::state::configuration;
+use crate::state::control::LogControl;
+use crate::state::kind::BatchKind;
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::requests::{RequestKey, RequestStatus, Requests};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
-/// Flags in the encoded state: the leader's epoch has no gap; a request deduplication table follows at the end.
+/// Flags in the encoded state: the leader's epoch has no gap; a request deduplication table follows at the end;
+/// the log's control state follows after that.
 const EPOCH_OPEN: u64 = 1;
 const HAS_REQUESTS: u64 = 2;
+const HAS_CONTROL: u64 = 4;
 
 /// The replicated state of one group after applying slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,6 +53,8 @@ pub(crate) struct ApplyState {
     pub(crate) sessions: Sessions,
     /// The deduplication table, from the first request with an id on. Earlier releases cannot read a state with it.
     pub(crate) requests: Option<Box<Requests>>,
+    /// Likewise, from the first log command or conditional append on.
+    control: Option<Box<LogControl>>,
 }
 
 /// A partly applied large entry. Unless the next slot holds its next part, it never takes effect.
@@ -77,12 +84,14 @@ pub(crate) enum Effect {
     Part,
     /// A duplicate batch, with the original's slot and first index if they are still cached.
     Duplicate(Option<(Slot, u64)>),
-    /// A batch whose sequence number is out of order, or a request whose id is rejected.
+    /// A batch whose sequence number or index is out of order, or a request whose id is rejected.
     OutOfSession,
     /// A batch of a client session that has ended or never existed.
     UnknownSession,
-    /// A session, retention or catalog command. A newly opened session's id is the command's slot.
-    Sessions,
+    /// Entries that the log [refuses](ApplyState::refusal).
+    Refused,
+    /// Any command. A newly opened session's id is the command's slot.
+    Command,
     /// A batch that does not take effect, because a leader change left a gap before it.
     Void,
     /// A no-op, a new leader's epoch start, or a membership change: no entries.
@@ -100,6 +109,7 @@ impl Default for ApplyState {
             unfinished: None,
             sessions: Sessions::default(),
             requests: None,
+            control: None,
             configuration: None,
             catalog: CatalogState::default(),
             keep: None,
@@ -154,8 +164,9 @@ impl ApplyState {
         link[..8].copy_from_slice(&slot.0.to_le_bytes());
         link[8..16].copy_from_slice(&value.origin.pack().to_le_bytes());
         link[16] = u8::from(matches!(effect, Effect::Entries { .. }));
-        // An older release that skips placement commands must get a different checksum.
+        // An older release that skips placement or log commands must get a different checksum.
         link[16] |= u8::from(self.catalog.placements().is_some()) << 1;
+        link[16] |= u8::from(self.has_control()) << 2;
         link[17] = self.catalog.len() as u8;
         // There are at most 1024 sessions, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
@@ -225,43 +236,102 @@ impl ApplyState {
         }
     }
 
-    /// Exactly-once: within a session only the next sequence number takes effect.
-    fn sequence(&mut self, slot: Slot, batch: &BatchHeader) -> Effect {
-        let first_index = self.next_index;
-        if batch.client == 0 {
-            return Effect::Entries { first_index };
+    pub(crate) fn control(&self) -> &LogControl {
+        self.control.as_deref().unwrap_or(&LogControl::UNUSED)
+    }
+
+    pub(crate) fn has_control(&self) -> bool {
+        self.control.is_some()
+    }
+
+    /// Why a batch of `entries` can never take effect. A retry of a session's or a request's batch that may have taken
+    /// effect is not refused.
+    #[inline]
+    pub(crate) fn refusal(&self, kind: BatchKind, entries: usize) -> Option<LogError> {
+        let (control, sessions) = (self.control.as_deref()?, &self.sessions);
+        match kind {
+            BatchKind::Plain => control.refusal(0),
+            BatchKind::Exclusive { epoch, .. } => control.refusal(epoch),
+            BatchKind::Session { session, sequence } => (control.refusal(0))
+                .filter(|_| sessions.contains(session) && !sessions.has_committed(session, sequence, entries)),
+            BatchKind::Request(key) => (control.refusal(0))
+                .filter(|_| matches!(self.request_status(key), RequestStatus::First | RequestStatus::Follows(_))),
+            BatchKind::Conditional { session, index } => {
+                sessions.next_sequence_at(session, index)?;
+                control
+                    .refusal(0)
+                    .or((index < self.next_index).then_some(LogError::UnexpectedIndex { expected: index }))
+            }
+            BatchKind::Command(_) | BatchKind::Log(_) | BatchKind::Catalog(_) | BatchKind::Unknown(..) => None,
         }
-        if let Some(key) = RequestKey::of(batch.client, batch.sequence) {
-            return match self.requests.get_or_insert_default().append(key, slot, first_index) {
+    }
+
+    /// Decides the effect of a batch that is not void.
+    fn sequence(&mut self, slot: Slot, batch: &BatchHeader) -> Effect {
+        let (first_index, kind) = (self.next_index, batch.kind());
+        if self.refusal(kind, batch.entries as usize).is_some() {
+            return Effect::Refused;
+        }
+        match kind {
+            BatchKind::Plain => Effect::Entries { first_index },
+            BatchKind::Session { session, sequence } => self.append_in(session, sequence, slot, batch),
+            BatchKind::Request(key) => match self.requests.get_or_insert_default().append(key, slot, first_index) {
                 Ok(()) => Effect::Entries { first_index },
                 Err(RequestStatus::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
                 Err(_) => Effect::OutOfSession,
-            };
-        }
-        match Command::of(batch.client, batch.sequence) {
-            Some(Command::ForgetRequests { through }) => {
-                self.requests.iter_mut().for_each(|requests| requests.forget_through(through));
-                return Effect::Sessions;
+            },
+            BatchKind::Exclusive { epoch, .. } if epoch != self.control().epoch() => Effect::OutOfSession,
+            BatchKind::Exclusive { index, .. } if index < first_index => Effect::Duplicate(None),
+            BatchKind::Exclusive { index, .. } if index > first_index && !is(Bug::WritersLeaveGaps) => {
+                Effect::OutOfSession
             }
-            Some(Command::Keep(keep)) => {
-                self.keep = Some(keep);
-                return Effect::Sessions;
+            BatchKind::Exclusive { .. } => Effect::Entries { first_index },
+            BatchKind::Conditional { session, index } => self.append_at(session, index, slot, batch),
+            BatchKind::Command(command) => {
+                match command {
+                    Command::ForgetRequests { through } => {
+                        self.requests.iter_mut().for_each(|requests| requests.forget_through(through));
+                    }
+                    Command::Keep(keep) => self.keep = Some(keep),
+                    command => self.sessions.command(slot, command),
+                }
+                Effect::Command
             }
-            Some(command) => {
-                self.sessions.command(slot, command);
-                return Effect::Sessions;
+            BatchKind::Log(command) => {
+                self.control.get_or_insert_default().apply(command, first_index);
+                Effect::Command
             }
-            None => {}
+            BatchKind::Catalog(command) => {
+                self.catalog.apply(slot, command, self.configuration.as_ref());
+                Effect::Command
+            }
+            BatchKind::Unknown(..) => Effect::UnknownSession,
         }
-        if let Some(command) = CatalogCommand::of(batch.client, batch.sequence) {
-            self.catalog.apply(slot, command, self.configuration.as_ref());
-            return Effect::Sessions;
-        }
-        match self.sessions.append(batch.client, batch.sequence, batch.entries, (slot, first_index)) {
+    }
+
+    /// Exactly-once: within a session only the next sequence number takes effect.
+    fn append_in(&mut self, session: u64, sequence: u64, slot: Slot, batch: &BatchHeader) -> Effect {
+        let first_index = self.next_index;
+        match self.sessions.append(session, sequence, batch.entries, (slot, first_index)) {
             SequenceCheck::Next => Effect::Entries { first_index },
             SequenceCheck::Duplicate(position) => Effect::Duplicate(position),
             SequenceCheck::Gap => Effect::OutOfSession,
             SequenceCheck::Unknown => Effect::UnknownSession,
+        }
+    }
+
+    fn append_at(&mut self, session: u64, index: u64, slot: Slot, batch: &BatchHeader) -> Effect {
+        self.control.get_or_insert_default();
+        match self.sessions.next_sequence_at(session, index) {
+            None if self.sessions.contains(session) => Effect::Duplicate(Some((slot, index))),
+            None => Effect::UnknownSession,
+            Some(sequence) if index == self.next_index => self.append_in(session, sequence, slot, batch),
+            Some(_) if index < self.next_index => Effect::Refused,
+            Some(_) => {
+                // Otherwise a delayed attempt could take effect once the log has grown.
+                self.sessions.command(slot, Command::Close { session });
+                Effect::OutOfSession
+            }
         }
     }
 
@@ -285,13 +355,16 @@ impl ApplyState {
         {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        let flags = (EPOCH_OPEN * u64::from(self.epoch.open)) | (HAS_REQUESTS * u64::from(self.requests.is_some()));
+        let flags = (EPOCH_OPEN * u64::from(self.epoch.open))
+            | (HAS_REQUESTS * u64::from(self.requests.is_some()))
+            | (HAS_CONTROL * u64::from(self.has_control()));
         out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
         out.extend(configuration::numbers(&configuration).flat_map(u64::to_le_bytes));
         out.extend(self.catalog.encode_words().flat_map(u64::to_le_bytes));
         out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
+        out.extend(self.control.iter().flat_map(|control| control.numbers()).flat_map(u64::to_le_bytes));
     }
 
     /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
@@ -313,6 +386,10 @@ impl ApplyState {
             0 => None,
             _ => Some(Box::new(Requests::take(slot, next_index, numbers)?)),
         };
+        let control = match flags & HAS_CONTROL {
+            0 => None,
+            _ => Some(Box::new(LogControl::take(next_index, numbers)?)),
+        };
         Some(Self {
             slot,
             next_index,
@@ -322,6 +399,7 @@ impl ApplyState {
             unfinished: None,
             sessions,
             requests,
+            control,
             configuration,
             catalog,
             keep: None,
@@ -371,7 +449,7 @@ mod tests {
             effects,
             [
                 Effect::Nothing,
-                Effect::Sessions,
+                Effect::Command,
                 Effect::Entries { first_index: 1 },
                 Effect::Duplicate(Some((Slot(3), 1))),
                 Effect::Entries { first_index: 4 },

@@ -448,7 +448,7 @@ mod tests {
             let (client, sequence) = command.header();
             assert_eq!(CatalogCommand::of(client, sequence), Some(command));
             assert_eq!(crate::state::sessions::command::Command::of(client, sequence), None);
-            assert!(!crate::state::sessions::command::is_session(client), "no client can have it");
+            assert!(!crate::state::kind::is_session(client), "no client can have it");
         }
         let catalog = ordered(&commands);
         assert_eq!(catalog.get(Slot(1)).unwrap().initial.genesis().unwrap().voters, configuration().voters);

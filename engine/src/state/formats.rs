@@ -2,7 +2,7 @@
 
 use crate::api::formats::Format;
 use crate::state::apply::ApplyState;
-use crate::state::requests::RequestKey;
+use crate::state::kind::BatchKind;
 
 /// The format of batches with a request id, and of apply states with a request deduplication table.
 const REQUESTS: Format = Format::new("synod.requests", 1);
@@ -13,15 +13,22 @@ pub(crate) const EXTENDED_CHECKPOINTS: Format = Format::new("synod.checkpoint", 
 /// The format of [compressed](super::compression) batches.
 pub(crate) const COMPRESSION: Format = Format::new("synod.compression", 1);
 
-/// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION];
+/// The format of log commands, of exclusive and conditional appends, and of apply states after any of them.
+const WRITERS: Format = Format::new("synod.writers", 1);
 
-/// The format that a batch requires, given the session and sequence fields of its header.
-pub(crate) fn of_header(session: u64, sequence: u64) -> Option<Format> {
-    RequestKey::of(session, sequence).map(|_| REQUESTS)
+/// The highest version of each format that this release reads. The names begin with `synod.`.
+pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION, WRITERS];
+
+/// The format that a batch requires.
+pub(crate) fn of_batch(kind: BatchKind) -> Option<Format> {
+    match kind {
+        BatchKind::Request(_) => Some(REQUESTS),
+        BatchKind::Exclusive { .. } | BatchKind::Conditional { .. } | BatchKind::Log(_) => Some(WRITERS),
+        _ => None,
+    }
 }
 
-/// The format that a group's state requires in a summary or a checkpoint.
-pub(crate) fn of_state(state: &ApplyState) -> Option<Format> {
-    state.requests.as_ref().map(|_| REQUESTS)
+/// The formats that a group's state requires in a summary or a checkpoint.
+pub(crate) fn of_state(state: &ApplyState) -> impl Iterator<Item = Format> + use<> {
+    state.requests.as_ref().map(|_| REQUESTS).into_iter().chain(state.has_control().then_some(WRITERS))
 }

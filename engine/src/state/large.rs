@@ -65,12 +65,16 @@ impl SplitLimits {
 
 /// Counts the bytes of a node's pending large entries, for backpressure.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LargeBudget(Arc<AtomicUsize>);
+pub(crate) struct LargeBudget {
+    proposed: Arc<AtomicUsize>,
+    /// Counted apart, since a submitted entry is kept until a leader has had the budget to propose a copy.
+    submitted: Arc<AtomicUsize>,
+}
 
 /// A reservation in the [`LargeBudget`], released on drop.
 #[derive(Debug)]
 pub(crate) struct LargePermit {
-    budget: LargeBudget,
+    taken: Arc<AtomicUsize>,
     bytes: usize,
 }
 
@@ -83,10 +87,21 @@ impl LargeBudget {
         if entries.bytes.len() <= ENTRY_BYTES_MAX { Ok(None) } else { self.take(entries.bytes.len()).map(Some) }
     }
 
+    /// Like [`Self::admit`], for a submission.
+    pub(crate) fn admit_submitted(&self, entries: &Entries) -> Result<Option<LargePermit>, Rejection> {
+        entries.is_large().then(|| LargePermit::take(&self.submitted, entries.bytes.len())).transpose()
+    }
+
     pub(crate) fn take(&self, bytes: usize) -> Result<LargePermit, Rejection> {
+        LargePermit::take(&self.proposed, bytes)
+    }
+}
+
+impl LargePermit {
+    fn take(taken: &Arc<AtomicUsize>, bytes: usize) -> Result<Self, Rejection> {
         let more = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= LARGE_BYTES_MAX);
-        match self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {
-            Ok(_) => Ok(LargePermit { budget: self.clone(), bytes }),
+        match taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {
+            Ok(_) => Ok(Self { taken: Arc::clone(taken), bytes }),
             Err(_) => Err(Overload::Large.rejection()),
         }
     }
@@ -94,7 +109,7 @@ impl LargeBudget {
 
 impl Drop for LargePermit {
     fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.taken.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

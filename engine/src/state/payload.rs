@@ -11,6 +11,7 @@ use synod_wal::frame::{RecordSpan, SharedFrame};
 
 use crate::api::batch::Entries;
 use crate::state::compression;
+use crate::state::kind::BatchKind;
 use crate::state::large::PartOf;
 
 /// The kinds of Paxos value in a slot, as encoded in records and messages.
@@ -48,15 +49,19 @@ pub(crate) struct BatchHeader {
     pub(crate) entries: u32,
     pub(crate) bytes: u32,
     pub(crate) crc: u32,
-    /// The client session, or 0.
+    /// These two fields encode the [`BatchKind`].
     pub(crate) client: u64,
-    /// The first sequence number of the batch in its session.
     pub(crate) sequence: u64,
     /// Set if the batch is one part of a large entry.
     pub(crate) part: Option<PartOf>,
 }
 
 impl BatchHeader {
+    #[inline]
+    pub(crate) fn kind(&self) -> BatchKind {
+        BatchKind::of((self.client, self.sequence))
+    }
+
     /// The number of slots occupied by the entries that end in this batch.
     pub(crate) fn slots(&self) -> u64 {
         self.part.map_or(1, |part| u64::from(part.count))

@@ -113,6 +113,12 @@ impl Sessions {
         self.find(id).is_ok_and(|position| end <= self.by_id[position].last)
     }
 
+    /// A session's next sequence number, unless the session is unknown or has a batch at `index` or later.
+    pub(crate) fn next_sequence_at(&self, id: u64, index: u64) -> Option<u64> {
+        let session = &self.by_id[self.find(id).ok()?];
+        session.positions.back().is_none_or(|last| last.first_index < index).then_some(session.last + 1)
+    }
+
     /// Applies the session command chosen in `slot`.
     pub(crate) fn command(&mut self, slot: Slot, command: Command) {
         match command {

@@ -17,14 +17,15 @@ use synod::{
     SubmitError,
 };
 
-use super::cluster::{At, Cluster};
+use super::cluster::{At, Cluster, PART_BYTES};
 use super::features::Feature;
 use super::machine::{Machine, Row, row_of};
 use crate::shards::MS;
 
 /// An idle shard checks timeouts once per tick.
 const LATE_NS_MAX: u64 = 110 * MS;
-/// A read's timeout is for new entries. `Handle::read` allows this long for existing ones, which may need a repair;
+/// A read's timeout is for new entries. `Handle::read` allows this long for existing ones, which may need a repair or
+/// be on other nodes;
 /// `Subscription::next` returns on time, and leaves the read in flight.
 const REPAIR_NS_MAX: u64 = 10_000 * MS;
 
@@ -82,6 +83,8 @@ pub(super) struct Calls {
     paused: Vec<(usize, GroupId, Subscription)>,
     /// Each row that a subscription has yielded, with its index and the row before it.
     yielded: Vec<(Row, u64, Option<Row>)>,
+    /// The rows with which subscriptions to sealed logs have ended.
+    last_rows: Vec<Row>,
     /// The groups whose creation was acknowledged, and which nobody has tried to drop since.
     created: BTreeSet<GroupId>,
     drops: BTreeMap<GroupId, u64>,
@@ -100,6 +103,7 @@ impl Calls {
             rejected: Vec::new(),
             paused: Vec::new(),
             yielded: Vec::new(),
+            last_rows: Vec::new(),
             created: BTreeSet::new(),
             drops: BTreeMap::new(),
         }
@@ -118,7 +122,7 @@ impl Calls {
         self.open.is_empty()
     }
 
-    /// Whether a write has succeeded, with the state machine's response.
+    /// Whether a write has succeeded with the state machine's response, or the leader says that the log is closed.
     pub(super) fn is_answered(&self, row: Row) -> bool {
         self.answered.contains(&row)
     }
@@ -135,7 +139,9 @@ impl Calls {
         }
         let (number, sender) = (self.next_number(), self.sender.clone());
         let timeout_ns = cluster.failover_ns() * [1, 3, 8][cluster.below(3) as usize];
-        let repair_ns = if name == "subscribe" && cluster.has_rotted(at.0) { REPAIR_NS_MAX } else { 0 };
+        let may_be_remote = || cluster.allows(Feature::Placement) || cluster.allows(Feature::ReplicaMoves);
+        let repair_ns =
+            if name == "subscribe" && (cluster.has_rotted(at.0) || may_be_remote()) { REPAIR_NS_MAX } else { 0 };
         let (deadline_ns, boot) = (cluster.now_ns + timeout_ns.max(repair_ns), cluster.boot(at.0));
         let (acknowledged, drops) = (self.acknowledged.len(), self.drops(id));
         tracing::debug!(ms = cluster.now_ms(), number, node = at.0 + 1, id, name);
@@ -149,7 +155,13 @@ impl Calls {
         let (row, is_repeated, binding) = (self.next_number(), nodes.len() > 1, SimBinding::default());
         let write = Write { row, is_repeated, expects_group: !is_repeated && self.created.contains(&id) };
         let request_id = has_request_id.then_some(RequestId { client: row.into(), sequence: 1 });
-        let copies = if cluster.allows(Feature::Compression) && row % 2 == 0 { 32 } else { 1 };
+        let copies = if row % 32 == 1 && cluster.allows(Feature::LargeEntries) {
+            PART_BYTES / 2
+        } else if cluster.allows(Feature::Compression) && row % 2 == 0 {
+            32
+        } else {
+            1
+        };
         for node in nodes {
             let entries = Entries::one(&row.to_le_bytes().repeat(copies)).expect("it is small");
             self.call(cluster, ("submit", cluster.host_of(*node, id), id), |shard, timeout_ns, respond| {
@@ -289,6 +301,10 @@ impl Calls {
                 assert!(!exists || rejection != Rejection::UnknownGroup, "unknown after its creation: {call:?}");
                 self.rejected.extend((!write.is_repeated).then_some(write.row));
             }
+            Response::Written(Write { row, .. }, Err(SubmitError::Fenced | SubmitError::Sealed)) => {
+                self.rejected.push(row);
+                self.answered.insert(row);
+            }
             Response::Queried(Some((uid, rows))) => {
                 let database = cluster.shared.lock();
                 for (row, index) in &self.acknowledged[..call.acknowledged] {
@@ -303,9 +319,12 @@ impl Calls {
                             self.yielded.push((row, subscription.next_index, subscription.last_row.replace(row)));
                             subscription.next_index += 1;
                         }
+                        if read.ends_log() {
+                            return self.last_rows.extend(read.entries.iter().last().map(row_of));
+                        }
                     }
                     Err(ReadError::Trimmed { first_index }) => subscription.next_index = first_index,
-                    Err(ReadError::Moving) => {}
+                    Err(ReadError::Moving | ReadError::TimedOut) => {}
                     Err(_) => return,
                 }
                 self.paused.push((call.node, call.id, subscription));
@@ -328,6 +347,9 @@ impl Calls {
                 database.position(row).is_none_or(|(_, found)| found == index),
                 "row {row} is not at index {index}"
             );
+        }
+        for (uid, index) in self.last_rows.iter().filter_map(|row| database.position(*row)) {
+            assert_eq!(database.history(uid).len() as u64, index, "a subscription ends before its log");
         }
         for row in &self.rejected {
             assert_eq!(database.position(*row), None, "row {row} was rejected");

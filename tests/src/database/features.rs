@@ -87,6 +87,14 @@ features! {
     Compression,
     /// Bursts of writes make some groups bulk groups, beside light ones.
     BulkWrites,
+    /// Shared writers append in order, sometimes at an expected index.
+    Writers,
+    /// Exclusive writers take one group over from each other.
+    Fencing,
+    /// That group is sealed.
+    Seals,
+    /// Logs are truncated.
+    Truncation,
 }
 
 /// The pairs that no run has. `docs/internals/simulator.md` explains each.

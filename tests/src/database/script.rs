@@ -15,10 +15,13 @@ use synod::{GroupId, MadeGroup};
 use super::calls::Calls;
 use super::cluster::{At, Cluster, PART_BYTES};
 use super::features::Feature;
+use super::writers::{Goal, Writers};
 
 const STATIC: GroupId = 1;
 const DYNAMIC: RangeInclusive<GroupId> = 2..=3;
 const GROUPS: RangeInclusive<GroupId> = STATIC..=*DYNAMIC.end();
+/// Only this group is fenced and sealed, so that the others still take submissions.
+const FENCED: GroupId = 2;
 /// A step lasts this fraction of the failover time.
 const STEPS_PER_FAILOVER: u64 = 30;
 const FAULTY_STEPS: u64 = 15 * STEPS_PER_FAILOVER;
@@ -44,12 +47,13 @@ pub struct Report {
 /// If a promise is broken.
 pub fn run(seed: u64) -> Report {
     let mut cluster = Cluster::new(seed);
-    let mut run = Run { victim: cluster.any_node(), cluster, calls: Calls::new() };
+    let mut run = Run { victim: cluster.any_node(), cluster, calls: Calls::new(), writers: Writers::default() };
     run.under_faults();
     run.with_a_healthy_quorum();
     run.without_faults();
     run.drop_everything();
     run.calls.check_histories(&run.cluster);
+    run.writers.check_histories(&run.cluster);
     let database = run.cluster.shared.lock();
     Report {
         features: database.features.occurred(),
@@ -62,6 +66,7 @@ pub fn run(seed: u64) -> Report {
 struct Run {
     cluster: Cluster,
     calls: Calls,
+    writers: Writers,
     /// The only node that loses data, and the one that stays faulty in the second phase.
     victim: usize,
 }
@@ -70,6 +75,7 @@ impl Run {
     fn step(&mut self) {
         self.cluster.run_for(self.cluster.failover_ns() / STEPS_PER_FAILOVER);
         self.calls.check(&mut self.cluster);
+        self.writers.step(&mut self.cluster);
     }
 
     /// True once in `times`, if the run has the feature.
@@ -117,6 +123,7 @@ impl Run {
         let (fault_steps, admin_steps) = (15 + self.cluster.below(60), 5 + self.cluster.below(25));
         for _ in 0..FAULTY_STEPS {
             self.load();
+            self.write_logs();
             self.administer(admin_steps);
             if self.cluster.below(fault_steps) == 0 {
                 self.inject_fault();
@@ -130,6 +137,7 @@ impl Run {
         // A state machine's error may be about to stop its node.
         self.step();
         self.calls.check_histories(&self.cluster);
+        self.writers.check_histories(&self.cluster);
     }
 
     fn load(&mut self) {
@@ -158,6 +166,23 @@ impl Run {
         if self.cluster.below(4) == 0 {
             self.calls.resume_subscriber(&mut self.cluster);
         }
+    }
+
+    fn write_logs(&mut self) {
+        let any = self.any_group();
+        for (feature, steps, id, goal) in [
+            (Feature::Writers, 30, any, Goal::Share),
+            (Feature::Fencing, 60, FENCED, Goal::Fence),
+            (Feature::Seals, 400, FENCED, Goal::Seal),
+            (Feature::Truncation, 30, any, Goal::Truncate),
+            (Feature::Reads, 10, any, Goal::Bounds),
+        ] {
+            if self.draws(feature, steps) {
+                // Rivals start at the same time.
+                (0..=self.cluster.below(2)).for_each(|_| self.writers.start(&mut self.cluster, id, goal));
+            }
+        }
+        self.writers.append(&mut self.cluster);
     }
 
     fn any_replicas(&mut self) -> Replicas {
@@ -282,6 +307,8 @@ impl Run {
     fn without_faults(&mut self) {
         self.heal();
         self.commit_at(&Vec::from_iter(0..self.cluster.nodes()), &Vec::from_iter(GROUPS));
+        GROUPS.for_each(|id| self.writers.start(&mut self.cluster, id, Goal::Bounds));
+        self.wait(|run, _| (!run.writers.are_done()).then(|| "a writer or a log command never ends".into()));
         self.converge();
     }
 
@@ -330,7 +357,11 @@ impl Run {
         let is_complete = |node: usize| {
             let shard = cluster.shard((node, at.1)).filter(|shard| shard.uid(id) == Some(uid));
             match shard.and_then(|shard| shard.info(id)) {
-                Some(info) => info.votes && database.hosts[node].rows(id) == database.history(uid),
+                Some(info) => {
+                    info.votes
+                        && info.first_index >= self.writers.first_index(uid)
+                        && database.hosts[node].rows(id) == database.history(uid)
+                }
                 None => layout.policy.is_some() && !layout.is_on(node as u64 + 1),
             }
         };

@@ -209,7 +209,7 @@ async fn a_refusal_a_huge_answer_or_a_dropped_future_harms_no_other_call() {
 async fn bad_input_gets_an_error_of_its_kind() {
     let mut cluster = start(1, |config| (config.groups, config.shards) = (2, 2));
     let client = client_of(cluster.configs[0].cluster()).with_timeout(Duration::MAX);
-    assert_eq!(kind(client.submit(1, &vec![0; (1 << 20) + 1]).await), ErrorKind::TooLarge);
+    assert_eq!(kind(client.submit(1, &vec![0; (64 << 20) + 1]).await), ErrorKind::TooLarge);
     assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::TooLarge);
     let node = cluster.leader(1);
     (0..2).for_each(|shard| drop(cluster.leader(synod::directory_group(shard))));

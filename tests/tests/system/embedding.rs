@@ -124,7 +124,7 @@ fn bad_input_gets_an_error() {
     let cluster = Cluster::start(1, |_| {});
     let (node, entry) = (cluster.leader(1), || Entries::one(b"x").unwrap());
     let rejection = |group, entry: &[u8]| node.submit(group, entry, PATIENCE).wait().unwrap_err();
-    assert_eq!(rejection(1, &vec![0; (1 << 20) + 1]), Rejection::TooLarge.into());
+    assert_eq!(rejection(1, &vec![0; (64 << 20) + 1]), Rejection::TooLarge.into());
     cluster.leader(synod::directory_group(0));
     node.create_group(9, PATIENCE).wait().unwrap();
     node.submit(9, &vec![0; 1 << 20], Duration::MAX).wait().unwrap();

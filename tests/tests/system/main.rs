@@ -42,3 +42,4 @@ mod transport;
 mod wal_crash;
 mod wal_recycling;
 mod wal_rot;
+mod writers;

@@ -5,7 +5,8 @@ use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
 
 use synod::client::protocol::{ReplyV1, Request};
-use synod::client::{Client, Connector};
+use synod::client::{AsyncClient, Client, Connector};
+use synod::log::LogError;
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{ClusterConfig, Config, Entries, Keep, MembershipChange, TlsConfig};
 use synod_sim::{Cluster, PATIENCE, hello, http_get, wait_until};
@@ -74,6 +75,22 @@ fn each_role_may_do_its_part_and_no_more() {
     says(writer.create_group(9, 0), "`admin`");
     admin.create_group(9, 0).unwrap();
     says(writer.drop_group(9), "`admin`");
+}
+
+#[tokio::test]
+async fn only_an_admin_may_fence_seal_or_truncate() {
+    let cluster = start(1);
+    let [reader, writer, admin] = [Access::Read, Access::Write, Access::Admin]
+        .map(|role| AsyncClient::new(connector(&cluster, role)).unwrap().with_timeout(PATIENCE).open_log(1));
+    let denied = [
+        reader.writer().await.err(),
+        writer.exclusive_writer().await.err(),
+        writer.seal().await.err(),
+        writer.truncate(2).await.err(),
+    ];
+    assert!(denied.iter().all(|error| matches!(error, Some(LogError::Denied(_)))), "{denied:?}");
+    assert_eq!(writer.writer().await.unwrap().append(&vec![0; 2 << 20]).await.unwrap().await, Ok(2));
+    assert_eq!(admin.exclusive_writer().await.map(|writer| writer.opened_at()), reader.bounds().await);
 }
 
 #[test]

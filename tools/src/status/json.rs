@@ -78,5 +78,7 @@ fn replica(report: &Report, node: NodeId, group: GroupId) -> Option<Value> {
         "shard_log_bytes": info.log_bytes,
         "shard_log_limit_bytes": info.log_bytes_max,
         "keep": log.and_then(|log| log.keep).map(|keep| keep.to_string()),
+        "writer_epoch": log.and_then(|log| index(log.writer_epoch)),
+        "sealed": log.is_some_and(|log| log.is_sealed),
     }))
 }

@@ -73,8 +73,8 @@ impl Snapshot {
             logs.extend(client.log(node, name, TIMEOUT)?);
         }
         self.logs.extend(logs.into_iter().map(
-            |LogInfo { group, first_index, keep, bytes, refuses, health, .. }| {
-                ((node, group), LogStatus { first_index, keep, bytes, refuses, health })
+            |LogInfo { group, first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, .. }| {
+                ((node, group), LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed })
             },
         ));
         self.peers.insert(node, client.peers(node, TIMEOUT)?);

@@ -21,6 +21,7 @@ mod kills;
 mod kv;
 mod local;
 mod lock;
+mod log;
 mod member;
 mod network;
 mod old_log;

@@ -13,6 +13,7 @@ use std::process::Command;
 
 use synod::Consistency;
 use synod::client::ErrorKind;
+use synod::log::LogError;
 
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
@@ -123,6 +124,30 @@ fn the_async_client_reads_from_older_nodes_and_submits_once_all_are_upgraded() {
         cluster.wait_whole();
     }
     assert_eq!(block_on(client.submit(4, b"now")).unwrap().committed.first_index, last_index + 1);
+}
+
+#[test]
+fn a_log_is_fenced_only_once_all_replicas_are_upgraded() {
+    let Some(Releases { previous, .. }) = releases() else { return };
+    let mut cluster = TestCluster::unpack_as(&previous, "log-bb8ef8d.tar.xz");
+    for node in cluster.nodes() {
+        cluster.wait_whole();
+        let log = client_of(&cluster).open_log(4);
+        for error in
+            [block_on(log.exclusive_writer()).err(), block_on(log.seal()).err(), block_on(log.truncate(2)).err()]
+        {
+            assert!(matches!(error, Some(LogError::NeedsUpgrade(outdated)) if outdated >= node), "{error:?}");
+        }
+        cluster.append_all(4, b"still open\n").success();
+        cluster.stop(node);
+        cluster.serve(node);
+    }
+    cluster.wait_whole();
+    cluster.run("log fence --group 4").success();
+    assert!(!cluster.append_as(&previous, 4, b"late\n").status.success());
+    let (leader, _) = cluster.leader(4);
+    cluster.stop(leader);
+    run_as(&previous, &["serve", "--config", arg(&cluster.config_file(leader))], b"").check_failure(&["synod.writers"]);
 }
 
 #[test]

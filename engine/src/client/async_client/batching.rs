@@ -112,7 +112,8 @@ impl Batcher {
         entries: Entries,
         deadline: Deadline,
     ) -> Result<Answered, CallError> {
-        let memory = Arc::clone(&self.memory).acquire_many_owned((entries.body_bytes() + OVERHEAD_BYTES) as u32);
+        let memory = Arc::clone(&self.memory)
+            .acquire_many_owned((entries.body_bytes() + OVERHEAD_BYTES).min(PENDING_BYTES_MAX) as u32);
         let Ok(Ok(memory)) = timeout(deadline.left(), memory).await else {
             return Err(CallError::new(ErrorKind::Overloaded, "this client already has 64 MiB of pending submissions"));
         };

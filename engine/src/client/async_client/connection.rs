@@ -16,13 +16,13 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::CallError;
 use super::socket::AsyncSocket;
-use crate::api::limits::CLIENT_OUTBOX_BYTES_MAX;
+use crate::api::limits::{CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
-use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
@@ -160,7 +160,12 @@ impl Connection {
         self.start(Reservation { _permit: permit }, request.encode(), Duration::ZERO).ok()
     }
 
-    fn start(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<PendingResponse, Lost> {
+    pub(super) fn start(
+        &self,
+        reservation: Reservation,
+        body: Vec<u8>,
+        wait: Duration,
+    ) -> Result<PendingResponse, Lost> {
         let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + RESPONSE_TIMEOUT);
         let waiter = Waiter { respond, due, request_bytes: body.len(), _reservation: reservation };
         self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
@@ -182,6 +187,10 @@ impl Connection {
 
     pub(super) fn unexpected(&self, response: &Response) -> CallError {
         CallError::unexpected(self.member.node, response)
+    }
+
+    pub(super) fn older_release(&self) -> CallError {
+        older_release(self.member.node).into()
     }
 
     fn failure(&self) -> CallError {
@@ -212,6 +221,8 @@ async fn dial(
 
 /// The request id of all pings.
 const PING: u64 = 0;
+/// The request id of all fragments but a request's last. Their responses only show that the node is alive.
+const FRAGMENT: u64 = u64::MAX;
 
 /// The socket task's end of a [`Connection`].
 struct Callers {
@@ -293,11 +304,22 @@ impl<'a> Task<'a> {
         while let Poll::Ready(outgoing) = self.callers.queue.poll_recv(context) {
             let Some(Outgoing { body, waiter }) = outgoing else { return Poll::Ready(Ok(())) };
             (self.last_tag, self.idle_ticks) = (self.last_tag + 1, 0);
-            append_frame(&mut self.output, CLIENT_REQUEST, self.last_tag, &body);
+            self.queue_request(&body);
             self.callers.in_flight.insert(self.last_tag, waiter);
         }
         self.transmit(context)?;
         if self.idle_ticks > IDLE_INTERVALS_MAX { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn queue_request(&mut self, body: &[u8]) {
+        if body.len() <= CLIENT_BODY_BYTES_MAX as usize {
+            return append_frame(&mut self.output, CLIENT_REQUEST, self.last_tag, body);
+        }
+        let mut fragments = fragments(body);
+        while let Some(fragment) = fragments.next() {
+            let tag = if fragments.len() == 0 { self.last_tag } else { FRAGMENT };
+            append_frame(&mut self.output, CLIENT_REQUEST, tag, &fragment);
+        }
     }
 
     fn failed(&self, reason: impl ToString) -> CallError {
@@ -312,6 +334,7 @@ impl<'a> Task<'a> {
         self.sent = self.output.len() - unsent.len();
         if self.sent >= unsent.len() {
             self.output.drain(..std::mem::take(&mut self.sent));
+            self.output.shrink_to(4 * WINDOW_BYTES);
         }
         Ok(())
     }

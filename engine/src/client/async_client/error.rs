@@ -61,7 +61,10 @@ impl CallError {
     }
 
     pub(super) fn too_large() -> Self {
-        Self::new(ErrorKind::TooLarge, "a submission must have at least one entry, and at most 1 MiB")
+        Self::new(
+            ErrorKind::TooLarge,
+            "a submission must have one entry of at most 64 MiB, or several of at most 512 KiB in total",
+        )
     }
 
     pub(super) fn outcome_unknown(cause: &Self) -> Self {

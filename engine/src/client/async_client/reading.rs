@@ -15,7 +15,7 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::client::depth::Depth;
 use crate::client::incarnation::{check_uid, uid_request};
-use crate::client::log_requests::LogReply;
+use crate::client::log_requests::{LogInfo, LogReply};
 use crate::client::message::Response;
 use crate::client::node_client::PARTS_IN_FLIGHT;
 use crate::client::protocol::{ReplyV1, Request};
@@ -81,8 +81,12 @@ impl Cursor {
         Self { group, next_index, is_at_end: false, incarnation: Mutex::default(), ahead: None }
     }
 
-    /// Returns at least one entry. Fails if no node responds for `timeout`.
-    pub(super) async fn next(&mut self, router: &Router, timeout: Duration) -> Result<CommittedEntries, CallError> {
+    /// Returns at least one entry, or `None` at the end of a sealed log. Fails if no node responds for `timeout`.
+    pub(super) async fn next(
+        &mut self,
+        router: &Router,
+        timeout: Duration,
+    ) -> Result<Option<CommittedEntries>, CallError> {
         loop {
             let deadline = Deadline::after(timeout);
             // The other half of the time is for the other nodes.
@@ -94,7 +98,9 @@ impl Cursor {
             self.is_at_end = read.entries.is_empty() || self.next_index >= read.next_index;
             if !read.entries.is_empty() {
                 self.send_ahead(&read);
-                return Ok(read);
+                return Ok(Some(read));
+            } else if read.ends_log() {
+                return Ok(None);
             }
         }
     }
@@ -117,7 +123,13 @@ impl Cursor {
             } else {
                 entries(&connection, group, next_index).await
             };
-            Ok((read?, connection, sent_at.elapsed()))
+            let (mut read, took) = (read?, sent_at.elapsed());
+            if read.entries.is_empty()
+                && let Some(end) = cursor.sealed_end(&connection).await?
+            {
+                (read.is_sealed, read.next_index) = (true, end);
+            }
+            Ok((read, connection, took))
         };
         let (read, connection, took) = router.call(group, Purpose::Reads, deadline, attempt).await?;
         let mut pipeline = earlier.filter(|(last, _)| last.is_same(&connection)).map(|(_, of)| of).unwrap_or_default();
@@ -171,10 +183,24 @@ impl Cursor {
         read.inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, connection))
     }
 
-    /// The group's uid at a node. Fails permanently if it is not the `bound` one.
+    /// The log's end, if a node knows that the log is sealed.
+    async fn sealed_end(&self, connection: &Connection) -> Attempted<Option<u64>> {
+        let bound = match *lock(&self.incarnation) {
+            Incarnation::Unreported => return Ok(None),
+            Incarnation::Unbound => None,
+            Incarnation::Bound(uid, _) => Some(uid),
+        };
+        self.log_at(connection, bound).await.map(|log| log.is_sealed.then_some(log.next_index))
+    }
+
     async fn uid_at(&self, connection: &Connection, bound: Option<u128>) -> Attempted<u128> {
+        self.log_at(connection, bound).await.map(|log| log.uid)
+    }
+
+    /// The group's log at a node. Fails permanently if its uid is not the `bound` one.
+    async fn log_at(&self, connection: &Connection, bound: Option<u128>) -> Attempted<LogInfo> {
         let found = match connection.query(uid_request(self.group).encode(), 0, Duration::ZERO).await {
-            Ok(Response::Log(LogReply::Logs { logs })) => logs.first().map(|log| log.uid),
+            Ok(Response::Log(LogReply::Logs { logs })) => logs.first().copied(),
             Ok(response) => return Err(Failure::transient(connection.unexpected(&response))),
             Err(error) => {
                 if error.kind() == ErrorKind::NeedsUpgrade {
@@ -183,7 +209,7 @@ impl Cursor {
                 return Err(Failure::transient(error));
             }
         };
-        check_uid(self.group, bound, found).map_err(CallError::from)?;
+        check_uid(self.group, bound, found.map(|log| log.uid)).map_err(CallError::from)?;
         found.ok_or_else(|| Failure::transient(CallError::no_group(self.group)))
     }
 }
@@ -223,7 +249,12 @@ async fn entries_in(
         reply => return Err(unexpected(connection, reply)),
     };
     let malformed = || Failure::transient(CallError::new(ErrorKind::Other, "a node has sent malformed entries"));
-    Ok(CommittedEntries { first_index: from_index, entries: entries.ok_or_else(malformed)?, next_index, parts: 0 })
+    Ok(CommittedEntries {
+        first_index: from_index,
+        entries: entries.ok_or_else(malformed)?,
+        next_index,
+        ..Default::default()
+    })
 }
 
 /// Fetches a large entry part by part; `None` if the parts add up to more than the entry size limit.

@@ -11,6 +11,7 @@ use super::pool::Pool;
 use super::{CallError, lock};
 use crate::api::groups::{CATALOG_IDS_START, directory_group};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::Layout;
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
@@ -30,7 +31,9 @@ const NODES_BYTES: usize = 16 << 10;
 pub(super) type Attempted<T> = Result<T, Failure<CallError>>;
 
 pub(super) struct Router {
-    pool: Pool,
+    pool: Arc<Pool>,
+    /// A replica in this zone goes before the leader.
+    zone: Option<String>,
     static_groups: u64,
     routes: Mutex<HashMap<GroupId, Arc<Route>>>,
 }
@@ -69,7 +72,30 @@ enum View {
 
 impl Router {
     pub(super) fn new(connector: Connector) -> Self {
-        Self { static_groups: connector.groups, pool: Pool::new(connector), routes: Mutex::default() }
+        Self {
+            static_groups: connector.groups,
+            pool: Pool::new(connector).into(),
+            zone: None,
+            routes: Mutex::default(),
+        }
+    }
+
+    pub(super) fn for_zone(&self, zone: &str) -> Self {
+        Self { pool: Arc::clone(&self.pool), zone: Some(zone.into()), routes: Mutex::default(), ..*self }
+    }
+
+    /// The node for a group's next attempt.
+    pub(super) async fn preferred_node(&self, group: GroupId) -> Attempted<NodeId> {
+        self.next_node(group, &self.route(group)).await
+    }
+
+    /// Sends a group's next attempts to other nodes.
+    pub(super) fn avoid(&self, group: GroupId, node: NodeId) {
+        self.route(group).avoid(|other| other == node);
+    }
+
+    pub(super) fn connection(&self, node: NodeId, group: GroupId, purpose: Purpose) -> Result<Connection, CallError> {
+        self.pool.connection(node, group, purpose)
     }
 
     /// Tries one node after another, until an attempt succeeds or fails permanently, or the deadline passes.
@@ -80,9 +106,6 @@ impl Router {
         deadline: Deadline,
         attempt: impl Fn(Connection) -> F,
     ) -> Result<T, CallError> {
-        if !(1..CATALOG_IDS_START).contains(&group) {
-            return Err(CallError::no_group(group));
-        }
         let (route, attempt) = (&self.route(group), &attempt);
         let at_next_node = || async move {
             let node = self.next_node(group, route).await?;
@@ -121,6 +144,9 @@ impl Router {
     }
 
     async fn next_node(&self, group: GroupId, route: &Route) -> Attempted<NodeId> {
+        if !(1..CATALOG_IDS_START).contains(&group) {
+            return Err(CallError::no_group(group).into());
+        }
         if let Some(node) = route.best(ROUTE_TTL) {
             return Ok(node);
         }
@@ -128,7 +154,9 @@ impl Router {
         if let Some(node) = route.best(ROUTE_TTL) {
             return Ok(node);
         }
-        let nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
+        let mut nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
+        let near = Box::pin(self.replica_in_zone(group, nodes[0])).await;
+        nodes.splice(..0, near);
         let best = nodes[0];
         *lock(&route.nodes) = Some((nodes, Instant::now()));
         Ok(best)
@@ -182,6 +210,25 @@ impl Router {
         Ok([found, others].concat())
     }
 
+    /// A replica in the router's zone that follows a leader. `informant` is asked for the nodes' zones.
+    async fn replica_in_zone(&self, group: GroupId, informant: NodeId) -> Option<NodeId> {
+        self.zone.as_ref()?;
+        let connection = self.pool.connection(informant, group, Purpose::Reads).ok()?;
+        let layout = layout_known_to(&connection, group).await.ok()?;
+        let placed = layout.group(group).filter(|placed| placed.policy.is_some());
+        let near = layout.nodes.iter().filter(|node| node.zone == self.zone && !node.witness).map(|node| node.node);
+        let near = Vec::from_iter(near.filter(|node| placed.is_none_or(|placed| placed.is_on(*node))));
+        self.learn_addresses(&connection, &near).await;
+        for node in near {
+            if self.is_usable(node, group)
+                && matches!(self.view(node, group).await, Ok(View::Replica { leader: Some(_) }))
+            {
+                return Some(node);
+            }
+        }
+        None
+    }
+
     /// Whether a node has no recorded failure. A failed node is redialed in the background, for later lookups.
     fn is_usable(&self, node: NodeId, group: GroupId) -> bool {
         let has_failed = self.pool.failed_at(node).is_some();
@@ -203,13 +250,17 @@ impl Router {
             View::Elsewhere(nodes) => nodes,
             View::MissingInFirstRelease => &[],
         };
-        if named.iter().any(|other| self.pool.lacks_address(*other))
+        self.learn_addresses(&connection, named).await;
+        Ok(view)
+    }
+
+    async fn learn_addresses(&self, connection: &Connection, nodes: &[NodeId]) {
+        if nodes.iter().any(|other| self.pool.lacks_address(*other))
             && let Ok(Response::Log(LogReply::Peers { peers })) =
                 connection.query(LogRequest::Peers.encode(), NODES_BYTES, Duration::ZERO).await
         {
             self.pool.learn(&peers);
         }
-        Ok(view)
     }
 }
 
@@ -224,11 +275,17 @@ async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Opti
     }
 }
 
-async fn view_without_replica(connection: &Connection, group: GroupId) -> Result<View, CallError> {
+async fn layout_known_to(connection: &Connection, group: GroupId) -> Result<Layout, CallError> {
     let request = LogRequest::Layout { group, from: group, count: 1 };
-    let layout = match connection.query(request.encode(), NODES_BYTES, Duration::ZERO).await {
-        Ok(Response::Log(LogReply::Layout { layout })) => layout,
-        Ok(response) => return Err(connection.unexpected(&response)),
+    match connection.query(request.encode(), NODES_BYTES, Duration::ZERO).await? {
+        Response::Log(LogReply::Layout { layout }) => Ok(layout),
+        response => Err(connection.unexpected(&response)),
+    }
+}
+
+async fn view_without_replica(connection: &Connection, group: GroupId) -> Result<View, CallError> {
+    let layout = match layout_known_to(connection, group).await {
+        Ok(layout) => layout,
         Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::MissingInFirstRelease),
         Err(error) => return Err(error),
     };

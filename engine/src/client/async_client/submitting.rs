@@ -11,13 +11,14 @@ use super::connection::{Connection, Lost, Purpose};
 use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
+use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, Overload, Rejection};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::client::ErrorKind;
 use crate::client::message::Response;
 use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::client::retry::{Deadline, Failure, PAUSE};
-use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 
 /// The estimated size of a state machine's result when none has been observed.
@@ -54,7 +55,7 @@ struct Progress {
 impl Submission {
     /// `answer_bytes` is the expected size of the state machine's result for each entry.
     pub(super) fn new(group: GroupId, id: RequestId, entries: Entries, answer_bytes: usize) -> Self {
-        let reserved_bytes = entries.body_bytes().max(entries.len() * answer_bytes);
+        let reserved_bytes = entries.body_bytes().min(ENTRY_BYTES_MAX).max(entries.len() * answer_bytes);
         Self { group, id, entries, reserved_bytes, progress: Mutex::default() }
     }
 
@@ -69,8 +70,8 @@ impl Submission {
         let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
         outcome.map_err(|error| match *lock(&self.progress) {
             Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
-            // The request id was used for other entries, so no attempt with these entries took effect.
-            _ if error.kind() == ErrorKind::IdReused => error,
+            // The group reports these only if no attempt with these entries took effect.
+            _ if matches!(error.kind(), ErrorKind::IdReused | ErrorKind::Fenced | ErrorKind::Sealed) => error,
             Progress { in_doubt_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
             Progress { in_doubt_since_ns: None, .. } => error,
         })
@@ -117,13 +118,17 @@ impl Submission {
         let uid = self.bind(router, &connection).await?;
         let reservation = connection.reserve(self.reserved_bytes).await.map_err(not_connected)?;
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
-        let Terms { clock_ns, repeat_ns, .. } = connection.terms().map_err(not_connected)?;
+        let Terms { clock_ns, repeat_ns, knows_uids } = connection.terms().map_err(not_connected)?;
+        if self.entries.is_large() && !knows_uids {
+            return Err(connection.older_release().into());
+        }
         let (sent_ns, earlier) = (now_ns(), lock(&self.progress).in_doubt_since_ns);
         let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
             let text = "no node has given the outcome within half of `request_id_seconds`";
             return Err(CallError::new(ErrorKind::Unavailable, text).into());
         };
-        let wait = deadline.left().min(ATTEMPT_TIMEOUT).min(Duration::from_nanos(left_ns));
+        let wait =
+            deadline.left().min(ATTEMPT_TIMEOUT + self.entries.transfer_time()).min(Duration::from_nanos(left_ns));
         let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
         let request =
             SubmitRequest::Submit { group: self.group, uid, id: self.id, deadline_ns, entries: self.entries.clone() };
@@ -158,6 +163,8 @@ impl Submission {
             Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.unbind(router) => {
                 Failure::Transient(CallError::no_group(self.group), Duration::ZERO)
             }
+            Response::V1(FENCED) => CallError::new(ErrorKind::Fenced, SubmitError::Fenced).into(),
+            Response::V1(SEALED) => CallError::new(ErrorKind::Sealed, SubmitError::Sealed).into(),
             Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(self.group, rejection),
             Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(self.group)),
             response => Failure::transient(connection.unexpected(&response)),

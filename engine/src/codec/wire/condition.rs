@@ -15,6 +15,7 @@ const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
 const APPLY_DELAYS: u64 = 1 << 39;
 const REFUSALS_SHIFT: u32 = 40;
+const LOG_CALLS: u64 = 1 << 42;
 const UNREACHABLE_SHIFT: u32 = 44;
 
 /// Flags of [`Condition::refusals`]: groups with `until_trimmed` retention, and all other groups.
@@ -56,6 +57,8 @@ pub(crate) struct Condition {
     pub(crate) wide_windows: bool,
     /// The sender reads compressed batches.
     pub(crate) compression: bool,
+    /// The sender accepts [log calls](super::log_calls) and fragments, and applies their batches.
+    pub(crate) log_calls: bool,
     /// The typical latency of a durable write to the sender's WAL, in microseconds; 0 before the first write.
     pub(crate) sync_us: u32,
     pub(crate) disk: DiskSpeed,
@@ -86,6 +89,7 @@ impl Condition {
             | flag(self.forwards_uids, FORWARDS_UIDS)
             | flag(self.wide_windows, WIDE_WINDOWS)
             | flag(self.compression, COMPRESSION)
+            | flag(self.log_calls, LOG_CALLS)
             | u64::from(self.sync_us)
             | refusals
             | u64::from(self.unreachable.0) << UNREACHABLE_SHIFT
@@ -109,6 +113,7 @@ impl Condition {
             forwards_uids: has(FORWARDS_UIDS),
             wide_windows: has(WIDE_WINDOWS),
             compression: has(COMPRESSION),
+            log_calls: has(LOG_CALLS),
             sync_us: number as u32,
             disk,
             leaving: has(LEAVING),
@@ -133,6 +138,7 @@ mod tests {
             (Condition { apply_delays: true, ..Condition::default() }, 0x8000_0080_0000_0000),
             (Condition { wide_windows: true, ..Condition::default() }, 0xa000_0000_0000_0000),
             (Condition { compression: true, ..Condition::default() }, 0x9000_0000_0000_0000),
+            (Condition { log_calls: true, ..Condition::default() }, 0x8000_0400_0000_0000),
             (
                 Condition {
                     sync_us: 7,
@@ -145,6 +151,7 @@ mod tests {
                     forwards_uids: false,
                     wide_windows: false,
                     compression: false,
+                    log_calls: false,
                     apply_delays: false,
                 },
                 0x8000_0105_0000_0007,
@@ -161,6 +168,7 @@ mod tests {
                     forwards_uids: true,
                     wide_windows: false,
                     compression: false,
+                    log_calls: false,
                     apply_delays: false,
                 },
                 0xc000_021a_ffff_ffff,

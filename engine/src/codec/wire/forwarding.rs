@@ -7,13 +7,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::Malformed;
+use super::log_calls::{LogCall, LogOutcome};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::state::compact;
+use crate::state::kind::is_session;
 use crate::state::requests::RequestKey;
-use crate::state::sessions::command::is_session;
 
 /// Wire frame kind: a [`ForwardMessage`].
 pub(crate) const FORWARDING: u8 = 52;
@@ -38,6 +39,12 @@ pub(crate) enum ForwardMessage {
     Watch { session: u64 },
     /// A batch of a watched session, or with a request id, is applied. Its responses follow, unless too large or lost.
     Applied { session: u64, sequence: u64, position: Position },
+    /// To the leader: a log call, with an append's entries. This message and the following ones are not in release 0.1.0.
+    Call { number: u64, call: LogCall },
+    /// The response to a log call, with a read's entries.
+    Return { number: u64, outcome: LogOutcome },
+    /// The next bytes of a message of `total` bytes follow, as one entry.
+    Fragment { total: u32 },
 }
 
 /// One attempt to have a batch proposed.
@@ -96,9 +103,17 @@ pub(crate) enum Obstacle {
     OldReplica(NodeId),
     /// The group has not used request ids yet, and a replica's release is unknown.
     UnseenReplica(NodeId),
+    /// The log has an exclusive writer. This obstacle and the next are final at any epoch, and not in release 0.1.0.
+    Fenced,
+    Sealed,
 }
 
 impl Obstacle {
+    /// Whether the log takes no submission ever again.
+    pub(crate) fn closes_log(&self) -> bool {
+        matches!(self, Self::Fenced | Self::Sealed)
+    }
+
     /// The submission's error, and the retry delay in nanoseconds if the obstacle may be transient.
     pub(crate) fn error_and_delay(&self) -> (SubmitError, Option<u64>) {
         match *self {
@@ -110,6 +125,8 @@ impl Obstacle {
             Self::Refused(_) => (Rejection::Refused.into(), None),
             Self::TooLarge => (Rejection::TooLarge.into(), None),
             Self::GroupDropped => (Rejection::GroupDropped.into(), None),
+            Self::Fenced => (SubmitError::Fenced, None),
+            Self::Sealed => (SubmitError::Sealed, None),
             Self::OldReplica(node) => (SubmitError::NeedsUpgrade(node), None),
             Self::UnseenReplica(node) => (SubmitError::NeedsUpgrade(node), Some(100_000_000)),
         }
@@ -136,9 +153,7 @@ impl ForwardMessage {
                 with_uid.or_else(|| compact::decode(head).map(|(group, message)| ((group, None), message)))?;
             let mut entries = Entries::new();
             if !tail.is_empty() {
-                let batch = Batch::decode(tail).ok()?;
-                entries.bytes.reserve(tail.len());
-                batch.iter().for_each(|entry| entries.append_one(entry));
+                entries.append_batch(Batch::decode(tail).ok()?, 0);
             }
             message.may_have(&entries).then_some((group, message, entries))
         };
@@ -150,9 +165,11 @@ impl ForwardMessage {
             Self::Propose(Attempt { session: 0, .. }) => tail.is_empty(),
             Self::Propose(attempt) => {
                 let is_named = is_session(attempt.session) && attempt.sequence > 0 || attempt.request().is_some();
-                is_named && !tail.is_empty() && tail.body_bytes() <= ENTRY_BYTES_MAX + 8
+                is_named && tail.is_proposable()
             }
-            Self::Applied { .. } => true,
+            Self::Call { call, .. } => call.is_valid_with(tail),
+            Self::Fragment { .. } => tail.len() == 1,
+            Self::Applied { .. } | Self::Return { .. } => true,
             _ => tail.is_empty(),
         }
     }

@@ -10,7 +10,7 @@ use crate::clock::now_ns;
 
 impl Handle {
     /// Sends a request to another node's [handler](Handle::on_call), and resolves to its response. Use it for any
-    /// communication between your nodes outside the log, such as reading a group that has no replica on this node.
+    /// communication between your nodes outside the log, such as querying a group that has no replica on this node.
     ///
     /// Calls use the nodes' ports and the cluster's TLS, on separate connections. Requests from one node are delivered
     /// in order, at most once. Dropping the future does not cancel the call, so drop it to send a one-way notification.

@@ -23,6 +23,8 @@ impl Handle {
     /// Reads the entries that this node has applied, from `from_index` on: up to about 1 MiB, or a single larger entry.
     /// If there are none yet, it long-polls for up to `wait`, then returns an empty result. If the shard does not
     /// respond within `wait`, or 10 s if that is longer, the read fails with [`ReadError::TimedOut`].
+    ///
+    /// A witness, or a node without a replica of the group, reads from the leader.
     pub fn read(
         &self,
         group: GroupId,

@@ -15,8 +15,8 @@ use crate::clock::now_ns;
 use crate::shard::group::ProposalReply;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::sessions::SessionRequest;
+use crate::state::kind::is_session;
 use crate::state::sessions::NUMBER_MAX;
-use crate::state::sessions::command::is_session;
 
 /// A client session with a group, in which each batch takes effect once, however often it is proposed; see
 /// [`Handle::open_session`].

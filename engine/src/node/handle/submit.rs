@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use super::{Handle, Pending, answered, nanoseconds};
 use crate::api::batch::Entries;
-use crate::api::limits::{ENTRY_BYTES_MAX, MAIL_BYTES_UNCOUNTED};
+use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
+use crate::client::submissions::fits;
 use crate::clock::now_ns;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 impl Handle {
-    /// Commits one entry of at most 1 MiB, whichever node leads the group, and resolves to its position and the state
+    /// Commits one entry of at most 64 MiB, whichever node leads the group, and resolves to its position and the state
     /// machine's [response](crate::CommittedBatch::answer). The entry takes effect at most once, even across leader
     /// changes.
     ///
@@ -23,7 +24,7 @@ impl Handle {
     /// gets the response from the replicas.
     ///
     /// Dropping the future does not cancel the write. To order entries, put them in one [batch](Handle::submit_batch),
-    /// or await each outcome before submitting the next.
+    /// await each outcome before submitting the next, or use a [`Writer`](crate::log::Writer).
     pub fn submit(&self, group: GroupId, entry: &[u8], timeout: Duration) -> Pending<Result<Executed, SubmitError>> {
         if entry.len() <= MAIL_BYTES_UNCOUNTED {
             return self.call_batched(group, entry, now_ns().saturating_add(nanoseconds(timeout)));
@@ -81,12 +82,16 @@ impl Handle {
         timeout: Duration,
         reply_by: impl FnOnce(Callback<Result<T, SubmitError>>) -> SubmitReply,
     ) -> Pending<Result<T, SubmitError>> {
-        if entries.is_empty() || entries.bytes.len() > ENTRY_BYTES_MAX {
+        if !fits(&entries) {
             return answered(Err(Rejection::TooLarge.into()));
         }
+        let permit = match self.large.admit_submitted(&entries) {
+            Ok(permit) => permit,
+            Err(rejection) => return answered(Err(rejection.into())),
+        };
         let deadline_ns = now_ns().saturating_add(nanoseconds(timeout));
         self.request_or_reject(Target::Group(group), SubmitError::Unknown, |reply| {
-            ShardRequest::Submit(Submission::new(entries, deadline_ns, reply_by(reply)).with_id(id))
+            ShardRequest::Submit(Submission::new(entries, deadline_ns, reply_by(reply)).with_id(id).with_permit(permit))
         })
         .or_after(timeout, || Err(SubmitError::Unknown))
     }

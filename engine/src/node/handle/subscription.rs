@@ -16,7 +16,8 @@ use crate::shard::request::ShardRequest;
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
 impl Handle {
-    /// Tails a group's log: yields every committed entry from `from_index` on, in order, indefinitely.
+    /// Tails a group's log: yields every committed entry from `from_index` on, in order, until the log is
+    /// [sealed](crate::log::Log::seal). It works at any node, like [`Handle::read`].
     ///
     /// The subscription is bound to the group that has the id now, or else to the first that it finds. After a drop it
     /// fails with [`ReadError::UnknownGroup`], even if another group has the id by then.
@@ -45,7 +46,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Returns the next entries, waiting at most `timeout` for them. The result is empty on timeout.
+    /// Returns the next entries, waiting at most `timeout` for them. The result is empty on timeout, and at once
+    /// at the [end of a sealed log](CommittedEntries::ends_log).
     ///
     /// # Errors
     /// When the log was trimmed past this cursor, the group was dropped, or the node is stopping.
@@ -72,11 +74,12 @@ impl Subscription {
     }
 
     /// Converts the subscription to an async [`Stream`] of non-empty runs of entries. The stream ends after its first
-    /// error.
+    /// error, or after a sealed log's last entry.
     pub fn into_stream(self) -> impl Stream<Item = Result<CommittedEntries, ReadError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold(self, |mut tail| async move {
             loop {
                 match tail.handle.read_bound((tail.group, tail.binding.clone()), tail.next_index, STREAM_WAIT).await {
+                    Ok(read) if read.entries.is_empty() && read.ends_log() => return Ok(None),
                     Ok(read) if read.entries.is_empty() => {}
                     Err(ReadError::TimedOut) => {}
                     Ok(read) => {

@@ -10,13 +10,13 @@ use synod_transport::tls::{Access, Proof};
 
 use super::Driver;
 use super::tasks::Signal;
+use crate::api::limits::CLIENT_BODY_BYTES_MAX;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::node::dialers::DialerEvent;
 use crate::node::shard_pairs::Pair;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
-use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
 use crate::shard::peers::peer::PeerHello;
 
 /// A connection to a peer or a client.

@@ -186,9 +186,9 @@ impl Applier {
                 self.replay_to_machine(idx, cx, groups, peers, storage);
             }
             ReassemblyConsumer::Reader(request) => {
-                let next_index = group.apply.next_index;
+                let (next_index, is_sealed) = (group.apply.next_index, group.apply.control().is_sealed());
                 let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
-                let response = CommittedEntries { first_index: index, entries, next_index, parts: 0 };
+                let response = CommittedEntries { first_index: index, entries, next_index, parts: 0, is_sealed };
                 clients.send_response(request.reply, Ok(response), cx);
             }
         }

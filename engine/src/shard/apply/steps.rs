@@ -18,10 +18,11 @@ use crate::shard::storage::batches::batches_within;
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
 use crate::state::apply::Effect;
+use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::BatchKind;
 use crate::state::payload::Payload;
-use crate::state::placements::Piece;
-use crate::state::requests::{RequestKey, RequestStatus};
+use crate::state::requests::RequestStatus;
 
 impl Shard {
     /// Schedules a group's newly chosen slots for [`Shard::apply_chosen`].
@@ -66,19 +67,15 @@ impl Shard {
         let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
         let value: Value<Payload> = entry.value.clone();
         let catalog_len = group.apply.catalog.len();
-        let request = match &value.body {
-            Body::Batch(batch) => RequestKey::of(batch.header().client, batch.header().sequence),
-            _ => None,
-        };
-        let status = request.map(|key| group.apply.request_status(key));
+        let kind = if let Body::Batch(batch) = &value.body { batch.header().kind() } else { BatchKind::Plain };
+        let status = if let BatchKind::Request(key) = kind { Some(group.apply.request_status(key)) } else { None };
         let effect = group.apply.apply(slot, &value);
         match effect {
             Effect::Void => mark(Mark::BatchVoid),
             Effect::Duplicate(_) => mark(Mark::BatchDuplicate),
-            Effect::Sessions if group.kind == GroupKind::Catalog => {
+            Effect::Command if group.kind == GroupKind::Catalog => {
                 // A placement command affects one group, so avoid rescanning a catalog that may have very many.
-                let is_piece =
-                    matches!(&value.body, Body::Batch(batch) if Piece::of(batch.header().client, 0).is_some());
+                let is_piece = matches!(kind, BatchKind::Catalog(CatalogCommand::Piece(_)));
                 if !is_piece || group.apply.catalog.len() < catalog_len {
                     catalog.on_catalog_changed(group.ids.home);
                 }
@@ -87,13 +84,14 @@ impl Shard {
                 }
                 catalog.schedule_placed(idx, false, groups, peers);
             }
-            Effect::Sessions => {
+            Effect::Command if matches!(kind, BatchKind::Log(_)) => {}
+            Effect::Command => {
                 writes.expiry().on_session_command(idx, slot, cx.now_ns);
                 if let Some(requests) = &group.apply.requests {
                     group.delivery.responses.release(0..requests.oldest().map_or(u64::MAX, |(_, index)| index));
                 }
             }
-            Effect::Entries { .. } if request.is_some() => {
+            Effect::Entries { .. } if status.is_some() => {
                 writes.expiry().on_request_id(idx, slot, cx.now_ns);
                 if let Some(RequestStatus::Follows(index)) = status {
                     group.delivery.responses.release(index..index + 1);
@@ -231,7 +229,7 @@ impl Shard {
                 self.clients.send_response(request.reply, Err(ReadError::Disk(reason)), &mut self.cx)
             }
             (ReassemblyConsumer::Reader(request), None) => {
-                let first_index = group.first_index();
+                let first_index = group.visible_first_index();
                 self.clients.send_response(request.reply, Err(ReadError::Trimmed { first_index }), &mut self.cx);
             }
         }

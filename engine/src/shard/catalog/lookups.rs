@@ -65,6 +65,7 @@ pub(crate) fn needs_lookup(
     let (uid, deadline_ns) = match request {
         _ if id <= cx.shard_map.groups || id >= CATALOG_IDS_START || cx.stopping => return None,
         ShardRequest::Submit(submission) => (submission.binding().uid(), submission.deadline_ns()),
+        ShardRequest::LogCall(request) => (request.call.uid, request.deadline_ns()),
         ShardRequest::Read { binding, wait_ns, .. } => (binding.uid(), cx.now_ns.saturating_add(*wait_ns)),
         ShardRequest::ReadPoint { consistency, wait_ns, .. } if *consistency != Consistency::Stale => {
             (None, cx.now_ns.saturating_add(*wait_ns))

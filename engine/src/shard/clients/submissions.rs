@@ -10,7 +10,7 @@ use crate::api::outcome::ExecutedBatch;
 use crate::api::submit::SubmitError;
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, rejected};
-use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, RESPONSE_BYTES_MAX, SubmitResponse};
+use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, FENCED, RESPONSE_BYTES_MAX, SEALED, SubmitResponse};
 use crate::codec::wire::CLIENT_REPLY;
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
@@ -32,6 +32,8 @@ pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Re
         Err(SubmitError::Unknown) => return Response::V1(ReplyV1::Unknown),
         Err(SubmitError::AnswerLost(committed)) => SubmitResponse::AnswersLost(committed),
         Err(SubmitError::NeedsUpgrade(node)) => SubmitResponse::NeedsUpgrade(node),
+        Err(SubmitError::Fenced) => return Response::V1(FENCED),
+        Err(SubmitError::Sealed) => return Response::V1(SEALED),
         Err(SubmitError::IdReused) => SubmitResponse::IdReused,
         Err(SubmitError::IdOutdated) => SubmitResponse::IdOutdated,
     })

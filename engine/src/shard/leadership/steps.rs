@@ -231,6 +231,10 @@ impl Shard {
         if !self.peers.is_current_incarnation(&self.groups[idx], peer) {
             return;
         }
+        // An earlier release would ignore the log's fence, seal and truncation.
+        if self.groups[idx].apply.has_control() && self.peers.supports_log_calls(peer) != Some(true) {
+            return;
+        }
         self.propose_change(idx, Some(peer));
         let (node, replica) = (self.peers[peer].node, self.peers.replica_of(&self.groups[idx], peer));
         let group = &self.groups[idx];

@@ -217,6 +217,7 @@ impl Leadership {
             forwards_uids: true,
             wide_windows: true,
             compression: true,
+            log_calls: true,
             apply_delays: true,
         }
     }

@@ -73,6 +73,10 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.compression)
     }
 
+    pub(crate) fn supports_log_calls(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.log_calls)
+    }
+
     pub(crate) fn forwards_uids(&self) -> bool {
         self.condition.is_some_and(|condition| condition.forwards_uids)
     }

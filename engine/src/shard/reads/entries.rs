@@ -115,7 +115,8 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
 
 /// The response to a read that found these entries.
 pub(crate) fn response_to(request: &ReadRequest, entries: Entries, group: &Group) -> CommittedEntries {
-    CommittedEntries { first_index: request.from_index, entries, next_index: group.apply.next_index, parts: 0 }
+    let (next_index, is_sealed) = (group.apply.next_index, group.apply.control().is_sealed());
+    CommittedEntries { first_index: request.from_index, entries, next_index, parts: 0, is_sealed }
 }
 
 impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {

@@ -10,6 +10,7 @@ use super::read_index::{
     IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
     read_position,
 };
+use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::limits::{LOG_READS_MAX, POINT_READS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::{Epoch, GroupId};
@@ -32,8 +33,8 @@ impl Shard {
             return self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx);
         };
         let group = &self.groups[idx];
-        let (first_index, next_index) = (group.first_index(), group.apply.next_index);
-        if index < first_index {
+        let (first_index, next_index) = (group.visible_first_index(), group.apply.next_index);
+        if index < group.first_readable_index() {
             return self.clients.send_response(reply, ReplyV1::Trimmed { first_index }, &mut self.cx);
         }
         let position = group.indexes.partition_point(|(_, first)| *first < index);
@@ -124,7 +125,9 @@ impl Shard {
             _ => read.read_index.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
         };
         let (mut served, mut expired) = (Vec::new(), Vec::new());
-        let is_expired = |read: &IndexRead| read.until_ns <= now_ns || read.client.is_disconnected();
+        let end = group.apply.control().is_sealed().then_some(group.apply.next_index);
+        let is_futile = |read: &IndexRead| matches!((read.consistency, end), (Consistency::AtLeast(index), Some(end)) if index >= end);
+        let is_expired = |read: &IndexRead| read.until_ns <= now_ns || is_futile(read) || read.client.is_disconnected();
         for read in reads.extract_if(.., |read| servable(read).is_some() || is_expired(read)) {
             match servable(&read) {
                 Some(point) => served.push((read.reply, point)),
@@ -283,7 +286,9 @@ impl Shard {
         let next_index = group.apply.next_index;
         group.retention.record_read(request.from_index.min(next_index));
         if request.from_index >= next_index {
-            if request.wait_until_ns > cx.now_ns && !cx.stopping && !request.client.is_disconnected() {
+            // The response to a client cannot show the seal, so the client would repeat its read without a pause.
+            let has_ended = request.whole && group.apply.control().is_sealed();
+            if !has_ended && request.wait_until_ns > cx.now_ns && !cx.stopping && !request.client.is_disconnected() {
                 if reads.tailing.waiters >= LOG_READS_MAX {
                     return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
                 }
@@ -293,8 +298,7 @@ impl Shard {
                 reads.tailing.waiting.push(idx);
                 reads.subscribe_to_hints(idx, cx, groups, peers);
             } else {
-                let first_index = request.from_index;
-                let empty = CommittedEntries { first_index, next_index, ..CommittedEntries::default() };
+                let empty = response_to(&request, Entries::new(), group);
                 clients.send_response(request.reply, Ok(empty), cx);
             }
             return;
@@ -314,8 +318,8 @@ impl Shard {
             };
             return clients.send_response(request.reply, Err(error), cx);
         }
-        let first_index = group.first_index();
-        if request.from_index < first_index {
+        if request.from_index < group.first_readable_index() {
+            let first_index = group.visible_first_index();
             return clients.send_response(request.reply, Err(ReadError::Trimmed { first_index }), cx);
         }
         let start = group.indexes.partition_point(|(_, first)| *first <= request.from_index) - 1;

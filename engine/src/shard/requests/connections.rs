@@ -3,7 +3,7 @@
 use super::translation::{ClientCaller, needs_callback};
 use crate::api::batch::Entries;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
-use crate::api::outcome::{GroupId, Rejection};
+use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
 use crate::client::read_stream::StreamRead;
@@ -29,6 +29,9 @@ impl Shard {
             Some(decoded) if self.clients.reject_unauthorized(connection, request, decoded.needs(), &mut self.cx) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
+            }
+            Some(ClientRequest::Submit(SubmitRequest::Fragment { total, offset, bytes })) => {
+                self.on_fragment((connection, request), total, offset, &bytes);
             }
             Some(ClientRequest::Submit(SubmitRequest::Terms { group })) => {
                 // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
@@ -64,12 +67,35 @@ impl Shard {
             return self.clients.queue_stream_read(connection, request, read, &mut self.cx);
         }
         let target = self.target_of(&decoded);
-        if self.cx.placement.shard_for(target) != self.cx.shard || needs_callback(&decoded) {
+        let stays_here = match &decoded {
+            // Any other log call may wait for a lookup, and then follow its group to another shard.
+            ClientRequest::Submit(SubmitRequest::Log { group, call, .. }) => self.led_group(*group, call.uid).is_some(),
+            decoded => !needs_callback(decoded),
+        };
+        if self.cx.placement.shard_for(target) != self.cx.shard || !stays_here {
             return self.cx.notices.push(Notice::Forward(connection, request, decoded));
         }
         match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
             Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
+        }
+    }
+
+    /// Handles one fragment of a long request, and the request after its last fragment.
+    fn on_fragment(&mut self, (connection, request): (u64, u64), total: u32, offset: usize, bytes: &[u8]) {
+        let Self { cx, clients, writes, .. } = self;
+        let key = (0, None, total);
+        if offset == 0 {
+            clients.cancel_upload(connection);
+            let permit = writes.large_budget().take(total as usize);
+            permit.into_iter().for_each(|permit| clients.begin_upload(connection, key, permit, cx.now_ns));
+        }
+        if !clients.has_upload(connection) {
+            return clients.reply(connection, request, &rejected(Overload::Large.rejection()), cx);
+        }
+        if let Some((body, permit)) = clients.extend_upload((connection, request), key, offset, bytes, cx) {
+            drop(permit);
+            self.on_client_frame(connection, CLIENT_REQUEST, request, &body);
         }
     }
 

@@ -104,7 +104,7 @@ impl Shard {
             group: group.ids.id,
             uid: group.ids.uid,
             keep: Some(group.apply.keep.unwrap_or(self.cx.config.keep)),
-            first_index: group.first_index(),
+            first_index: group.visible_first_index(),
             next_index: group.apply.next_index,
             bytes: group.retained_bytes(),
             refuses: self
@@ -114,6 +114,8 @@ impl Shard {
             has_machine: Some(group.has_machine()),
             room_bytes: room_bytes.filter(|_| !group.checkpoints.supported),
             health: Some(self.replica_health(idx)),
+            writer_epoch: group.apply.control().epoch(),
+            is_sealed: group.apply.control().is_sealed(),
         }
     }
 
@@ -266,7 +268,7 @@ impl Shard {
                     state,
                     leader,
                     lag,
-                    first_index: group.first_index(),
+                    first_index: group.visible_first_index(),
                     next_index: group.apply.next_index,
                     log_bytes: group.retained_bytes(),
                 });
@@ -289,7 +291,7 @@ impl Shard {
             chosen_slot: group.replica.log().chosen().0,
             applied_slot: group.apply.slot.0,
             next_index: group.apply.next_index,
-            first_index: group.first_index(),
+            first_index: group.visible_first_index(),
             chain: group.apply.chain,
             elections: group.leaders.won(),
             configuration: group.replica.configuration().version,

@@ -19,6 +19,7 @@ use crate::shard::group::ProposalReply;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{Callback, ReplyTo, ShardRequest};
 use crate::shard::writes::Writes;
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::writes::sessions::SessionRequest;
 
@@ -104,7 +105,7 @@ impl Shard {
     /// If the budget for large entries is exhausted.
     ///
     /// # Panics
-    /// On `AppendPart` and `Terms`, which the connection's own shard handles.
+    /// On `AppendPart`, `Fragment` and `Terms`, which the connection's own shard handles.
     pub(crate) fn translate_request(
         &self,
         request: ClientRequest,
@@ -123,17 +124,31 @@ impl Shard {
             }),
             ClientRequest::Log(request) => Ok(translate_log(request, caller, &self.cx)),
             ClientRequest::Submit(SubmitRequest::Submit { uid, id, deadline_ns, entries, .. }) => {
+                let permit = self.writes.large_budget().admit_submitted(&entries)?;
                 let reply = SubmitReply::Batch(caller.callback_with(submit_response));
                 Ok(ShardRequest::Submit(
                     Submission::new(entries, deadline_ns, reply)
                         .with_id(Some(id))
+                        .with_permit(permit)
                         .with_binding(uid.map(Binding::to).unwrap_or_default()),
                 ))
             }
             ClientRequest::Submit(SubmitRequest::Uid { .. }) => {
                 Ok(ShardRequest::Uid { reply: caller.callback_with(|uid| Response::Submit(SubmitResponse::Uid(uid))) })
             }
-            ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("handled on the connection's shard"),
+            ClientRequest::Submit(SubmitRequest::Log { call, entries, .. }) => {
+                let (permit, received_ns) = (self.writes.large_budget().admit(&entries)?, self.cx.now_ns);
+                let caller = match caller.mailbox_reply {
+                    None => Caller::Client(caller.connection, caller.request),
+                    Some(_) => {
+                        Caller::Callback(caller.callback_with(|outcome| Response::Submit(SubmitResponse::Log(outcome))))
+                    }
+                };
+                Ok(ShardRequest::LogCall(CallRequest { call, entries, permit, received_ns, caller }.into()))
+            }
+            ClientRequest::Submit(SubmitRequest::Terms { .. } | SubmitRequest::Fragment { .. }) => {
+                unreachable!("handled on the connection's shard")
+            }
         }
     }
 }

@@ -20,9 +20,10 @@ use crate::shard::groups::Groups;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::CatalogCommand;
 use crate::state::compression;
-use crate::state::formats::{COMPRESSION, of_header, of_state};
-use crate::state::payload::{BatchHeader, Payload};
-use crate::state::sessions::command::{Command, is_command, is_session};
+use crate::state::formats::{COMPRESSION, of_batch, of_state};
+use crate::state::kind::{BatchKind, is_command, is_session};
+use crate::state::payload::Payload;
+use crate::state::sessions::command::Command;
 
 /// The group uid in a fence record, which makes the first release reject the WAL. No group has this uid.
 const FENCE_UID: u128 = 0;
@@ -74,7 +75,7 @@ impl Storage {
                 let Body::Batch(payload) = &value.body else { return };
                 let header = payload.header();
                 if header.client != 0 && !is_session(header.client) {
-                    self.guard_header(header, cx);
+                    self.guard_kind(header.kind(), cx);
                 }
                 if !self.formats.has_compression && payload.is_compressed(received) {
                     self.formats.has_compression = true;
@@ -85,19 +86,19 @@ impl Storage {
                 }
             }
             Record::Installed { .. } => {
-                let state = &group.apply;
-                let (format, needs_fence) = (of_state(state), state.keep.is_some());
-                format.into_iter().for_each(|format| self.require_format(format, cx));
-                self.fence_if(needs_fence);
+                of_state(&group.apply).for_each(|format| self.require_format(format, cx));
+                self.fence_if(group.apply.keep.is_some());
             }
             Record::Promise { .. } | Record::Chosen => {}
         }
     }
 
-    fn guard_header(&mut self, BatchHeader { client, sequence, .. }: BatchHeader, cx: &mut Context) {
-        of_header(client, sequence).into_iter().for_each(|format| self.require_format(format, cx));
-        let sets_retention = matches!(Command::of(client, sequence), Some(Command::Keep(_)));
-        self.fence_if(sets_retention || matches!(CatalogCommand::of(client, sequence), Some(CatalogCommand::Piece(_))));
+    fn guard_kind(&mut self, kind: BatchKind, cx: &mut Context) {
+        of_batch(kind).into_iter().for_each(|format| self.require_format(format, cx));
+        self.fence_if(matches!(
+            kind,
+            BatchKind::Command(Command::Keep(_)) | BatchKind::Catalog(CatalogCommand::Piece(_))
+        ));
     }
 
     fn guard_entries(&mut self, group: &mut Group, payload: &Payload, received: &[u8], cx: &mut Context) {

@@ -56,7 +56,9 @@ pub(crate) struct Pins {
 impl Group {
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(super) fn set_pin(&mut self, name: String, pin: Option<(u64, u64)>, cx: &Context) -> Result<(), String> {
-        let (id, first_index) = (self.ids.id, self.first_index());
+        // A pin that is restored at startup may be older than the last truncation.
+        let (id, first_index) =
+            (self.ids.id, if cx.started { self.first_readable_index() } else { self.first_index() });
         let pins = &mut self.retention.pins.by_name;
         let Some((index, ttl_ns)) = pin else {
             pins.remove(&name);
@@ -78,12 +80,16 @@ impl Group {
 
     /// Performs one step of updating a reader's cursor.
     pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), String> {
+        let truncated = self.first_readable_index().min(self.apply.control().first_index());
         let (id, pins) = (self.ids.id, &mut self.retention.pins.by_name);
         match (step, pins.get_mut(&name)) {
             (_, Some(Pin { until_ns: Some(_), .. })) => {
                 return Err(format!(
                     "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
                 ));
+            }
+            (CursorStep::Hold(index), _) if index.max(1) < truncated => {
+                return Err(format!("the log of group {id} was truncated: it begins at index {truncated}"));
             }
             (CursorStep::Drop, _) => drop(pins.remove(&name)),
             (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
@@ -106,8 +112,14 @@ impl Group {
         self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
     }
 
+    /// The first index that a read may name. A truncation takes nothing from a reader that only this node knows of.
+    pub(crate) fn first_readable_index(&self) -> u64 {
+        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index);
+        pinned.fold(self.apply.control().first_index(), u64::min).max(self.first_index())
+    }
+
     /// Why a pin or a pause forbids trimming the group's log before an index, if one does.
-    pub(super) fn pinned_below(&self, before: u64) -> Option<String> {
+    pub(crate) fn pinned_below(&self, before: u64) -> Option<String> {
         let (id, retention) = (self.ids.id, &self.retention);
         if retention.pins.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
@@ -166,7 +178,7 @@ impl Storage {
         // Cannot collide: reader names have no control characters.
         let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
         let until_ns = Some(cx.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
-        let index = index.max(group.first_index());
+        let index = index.max(group.first_readable_index());
         let pins = &mut group.retention.pins.by_name;
         pins.remove(&name);
         if lease_ns == 0 {

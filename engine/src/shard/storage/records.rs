@@ -29,8 +29,8 @@ use crate::state::anchors::{WRITTEN_AT_START, padding};
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::has_user_entries;
 use crate::state::payload::Payload;
-use crate::state::sessions::command::has_user_entries;
 
 /// Splits a record read from the WAL into its header and body.
 pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {

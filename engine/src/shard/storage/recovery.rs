@@ -30,9 +30,9 @@ use crate::state::apply::{ApplyState, Effect};
 use crate::state::compacted::{CompactedValue, CompactedValues, LogStart};
 use crate::state::compression;
 use crate::state::indexes::Indexes;
+use crate::state::kind::has_user_entries;
 use crate::state::large::PartOf;
 use crate::state::payload::{BATCH, PART, Payload, PayloadLocation};
-use crate::state::sessions::command::has_user_entries;
 
 /// One group's state, as recovered from the WAL.
 #[derive(Default)]

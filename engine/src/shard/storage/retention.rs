@@ -156,6 +156,11 @@ impl GroupRetention {
 }
 
 impl Group {
+    /// The entries before this index are trimmed or truncated, so no retention policy covers them.
+    pub(super) fn released_index(&self) -> u64 {
+        self.retention.trim_index.max(if self.apply.has_control() { self.apply.control().first_index() } else { 0 })
+    }
+
     /// The last possible log starts that satisfy a predicate: one at a summary, and one before compaction copies.
     pub(super) fn last_anchors(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
         [self.retention.anchors.last_that(&predicate), self.retention.bases.last_that(&predicate)].into_iter().flatten()
@@ -479,8 +484,7 @@ impl Storage {
 
     /// Whether a group's retention policy covers any entry up to an anchor (a possible log start).
     fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
-        if up_to.next_index <= group.first_index().max(group.retention.trim_index) || is(Bug::PromisesToKeepAreIgnored)
-        {
+        if up_to.next_index <= group.first_index().max(group.released_index()) || is(Bug::PromisesToKeepAreIgnored) {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
@@ -585,8 +589,7 @@ pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
 fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
     let is_window = retention_policy(group, cx) == Some(Keep::Window);
-    let (first, end) =
-        (first_before.max(group.retention.unread.next).max(group.retention.trim_index), group.first_index());
+    let (first, end) = (first_before.max(group.retention.unread.next).max(group.released_index()), group.first_index());
     if first < end && is_window && !group.has_machine() {
         let lost = &mut group.retention.unread.lost;
         *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };

@@ -163,7 +163,7 @@ impl Storage {
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
                 Some(Keep::UntilTrimmed) => {
-                    kept += group.live_bytes(|anchor| anchor.next_index <= group.retention.trim_index)
+                    kept += group.live_bytes(|anchor| anchor.next_index <= group.released_index())
                 }
                 Some(Keep::Window) | None => others += 1,
             }

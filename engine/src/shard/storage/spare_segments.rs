@@ -16,6 +16,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
+use crate::state::kind::is_truncation;
 use crate::state::payload::Payload;
 
 /// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
@@ -93,8 +94,8 @@ impl Storage {
     }
 
     /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
-    /// disk is reserved for records that free space: catalog commands, membership changes, summaries, and the next
-    /// startup.
+    /// disk is reserved for records that free space: catalog commands, truncations, membership changes, summaries, and the
+    /// next startup.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
         // With ample space, queueing values for the next segment is cheaper than retransmission.
         let enforces_reserve = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
@@ -103,7 +104,7 @@ impl Storage {
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
         let Body::Batch(batch) = &value.body else { return true };
-        if !group.kind.is_user_group() || *slot <= group.replica.log().last() {
+        if !group.kind.is_user_group() || is_truncation(batch.header().client) || *slot <= group.replica.log().last() {
             return true;
         }
         // The spare segment is opened as soon as the current one fills, so part of the current one is reserved too.

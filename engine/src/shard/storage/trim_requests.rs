@@ -95,7 +95,7 @@ impl Storage {
     fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
         let group = &groups[request.idx];
         assert!(!group.is_vacant(), "trim requests end with their group");
-        let first_index = group.first_index();
+        let first_index = group.visible_first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
         let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(request, oldest.generation, groups)) else {
             return Some(Ok(first_index));

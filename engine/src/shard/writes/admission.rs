@@ -16,9 +16,7 @@ use crate::shard::group::{Group, GroupKind, OpenBatch};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
-use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
-use crate::state::sessions::command::Command;
 
 /// Upper bound on the retry-after hint.
 const RETRY_MS_MAX: u64 = 1000;
@@ -55,14 +53,6 @@ pub(super) fn has_queue_memory(group_bytes: usize, shard_bytes: usize, cx: &Cont
     shard_bytes + left_free <= cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX)
 }
 
-/// Whether a batch with this session and sequence is a command that may free space in a full WAL.
-pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
-    matches!(
-        CatalogCommand::of(session, sequence),
-        Some(CatalogCommand::BeginDrop { .. } | CatalogCommand::FinishDrop { .. } | CatalogCommand::Piece(_))
-    ) || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
-}
-
 impl Writes {
     /// Checks whether a proposal of `bytes`, submitted at `submitted_ns`, may join the group's queue.
     pub(crate) fn admit(
@@ -94,19 +84,20 @@ impl Writes {
         calls > 1 && (calls > self.admission.batch_entries_max || rewrites() && !is(Bug::ProposalsFailTogether))
     }
 
-    /// Like [`Self::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
-    /// commands.
+    /// Like [`Self::admit`], for a command that may free space. A full disk admits only
+    /// catalog commands and truncations.
     pub(crate) fn admit_command(
         &self,
         group: &Group,
+        is_truncation: bool,
         cx: &Context,
         peers: &Peers,
         storage: &Storage,
     ) -> Result<(), Rejection> {
-        let is_catalog = group.kind == GroupKind::Catalog;
+        let uses_reserve = group.kind == GroupKind::Catalog || is_truncation;
         match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
-            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_catalog => Ok(()),
+            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if uses_reserve => Ok(()),
             admitted => admitted,
         }
     }

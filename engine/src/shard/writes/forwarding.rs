@@ -9,7 +9,9 @@
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
 //! - A submitter is bound to one group's uid: its entries never reach the next group with the id.
 
+pub(crate) mod fragments;
 pub(crate) mod idempotent;
+pub(crate) mod relay;
 pub(crate) mod serving;
 pub(crate) mod steps;
 pub(crate) mod submission;
@@ -33,6 +35,8 @@ use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Posi
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
+use fragments::Fragments;
+use relay::Relay;
 use submission::Submission;
 use submitter::{Route, Submitter};
 use submitters::Submitters;
@@ -62,6 +66,8 @@ pub(crate) struct Forwarding {
     completed: (u32, u64),
     /// The session whose state machine responses a peer wants, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
+    relay: Relay,
+    fragments: Fragments,
 }
 
 impl Forwarding {
@@ -69,8 +75,21 @@ impl Forwarding {
         self.submitters.bytes() > 0
     }
 
+    pub(crate) fn relay(&mut self) -> &mut Relay {
+        &mut self.relay
+    }
+
+    pub(crate) fn fragments(&mut self) -> &mut Fragments {
+        &mut self.fragments
+    }
+
+    /// Whether log calls or fragments need timer ticks. Unlike submissions, they do not delay a shutdown.
+    pub(super) fn is_relaying(&self) -> bool {
+        self.relay.is_busy() || self.fragments.is_sending()
+    }
+
     pub(crate) fn wants_turn(&self) -> bool {
-        self.submitters.has_due() || !self.verdicts.is_empty()
+        self.submitters.has_due() || !self.verdicts.is_empty() || self.relay.has_served()
     }
 
     /// Memory used by entries submitted for forwarding.
@@ -79,9 +98,9 @@ impl Forwarding {
         self.submitters.bytes()
     }
 
-    /// The groups with outstanding submissions.
+    /// The groups with outstanding submissions or recently relayed calls.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.submitters.busy_groups()
+        self.submitters.busy_groups().chain(self.relay.groups())
     }
 
     /// See [`Submitters::prefetch`].
@@ -101,6 +120,7 @@ impl Forwarding {
 
     pub(crate) fn forget_connection(&mut self, connection: u64) {
         self.watches.retain(|(_, other), _| *other != connection);
+        self.fragments.forget_connection(connection);
     }
 
     /// Frees the state of groups that are gone. A submitter with submissions fails them in its next step.
@@ -174,11 +194,18 @@ impl Forwarding {
         for mut submitters in self.submitters.drain() {
             submitters.iter_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
         }
-        *self = Self { number: self.number, ..Self::default() };
+        // A peer may be in the middle of a message.
+        *self = Self { number: self.number, fragments: std::mem::take(&mut self.fragments), ..Self::default() };
     }
 }
 
 impl Writes {
+    pub(crate) fn send_fragments(&mut self, peers: &mut Peers) {
+        if self.forwarding.fragments.is_sending() {
+            self.forwarding.fragments.send(self.large.split_limits.entry_bytes_max, peers);
+        }
+    }
+
     /// Queues a submission with the group's submitter, or fails it if a queue limit is reached.
     pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context, groups: &Groups) {
         let uid = match groups.current_uid(group, cx) {

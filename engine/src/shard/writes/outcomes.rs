@@ -8,7 +8,7 @@ use synod_core::{Ballot, Slot};
 
 use super::Writes;
 use super::proposals::{GroupProposals, rewind};
-use crate::api::outcome::{Committed, Outcome, ProposeError};
+use crate::api::outcome::{Committed, Outcome, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
@@ -59,9 +59,10 @@ impl Writes {
                     Effect::Duplicate(Some((slot, first_index))) => Ok(Committed { slot: slot.0, first_index, count }),
                     Effect::Duplicate(None) => Err(ProposeError::Duplicate),
                     Effect::OutOfSession => Err(ProposeError::OutOfSession),
+                    Effect::Refused => Err(Rejection::Refused.into()),
                     Effect::UnknownSession => Err(ProposeError::SessionExpired),
                     // A session's id is derived from the slot that opened it.
-                    Effect::Sessions => Ok(Committed { slot: slot.0 ^ session_prefix, first_index: 0, count: 0 }),
+                    Effect::Command => Ok(Committed { slot: slot.0 ^ session_prefix, first_index: 0, count: 0 }),
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);

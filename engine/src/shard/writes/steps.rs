@@ -5,11 +5,8 @@ use std::rc::Rc;
 
 use synod_core::planted::{Bug, is};
 
-use super::admission::frees_space;
-
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
-
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
@@ -20,6 +17,7 @@ use crate::shard::Shard;
 use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun};
 use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::{BatchKind, is_truncation};
 use crate::state::large::{LargePermit, SplitLimits};
 use crate::state::sessions::command::Command;
 
@@ -147,6 +145,9 @@ impl Shard {
         mut run: ProposalRun,
         permit: Option<LargePermit>,
     ) -> Result<(), Rejected> {
+        if self.groups[idx].refuses(session, entries.len()) {
+            return Err((run, Rejection::Refused));
+        }
         if self.groups[idx].proposals.rewrites_proposals && !self.groups[idx].is_repeated(session, entries.len()) {
             if let Err(rejection) = self.admit(idx, 0, run.submitted_ns) {
                 return Err((run, rejection));
@@ -215,11 +216,15 @@ impl Shard {
         session: Option<(u64, u64)>,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
-        let uses_reserve = session.is_some_and(frees_space);
-        let admitted = if uses_reserve {
-            self.writes.admit_command(&self.groups[idx], &self.cx, &self.peers, &self.storage)
-        } else {
-            self.admit(idx, entries.body_bytes(), run.submitted_ns)
+        let admitted = match session.filter(|header| BatchKind::of(*header).frees_space()) {
+            Some((client, _)) => self.writes.admit_command(
+                &self.groups[idx],
+                is_truncation(client),
+                &self.cx,
+                &self.peers,
+                &self.storage,
+            ),
+            None => self.admit(idx, entries.body_bytes(), run.submitted_ns),
         };
         if let Err(rejection) = admitted {
             return Err((run, rejection));
@@ -245,6 +250,9 @@ impl Shard {
         tag: u64,
     ) -> Result<(), Rejection> {
         let now_ns = self.cx.now_ns;
+        if self.groups[idx].refuses(None, 1) {
+            return Err(Rejection::Refused);
+        }
         let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.split_limits;
         self.admit(idx, if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 }, now_ns)?;
         let entry = &*self.groups[idx].rewrite_entry(entry)?;
@@ -277,6 +285,9 @@ impl Shard {
         run: ProposalRun,
     ) -> Result<(), Rejected> {
         let group = &self.groups[idx];
+        if request == SessionRequest::Open && group.refuses(None, 1) {
+            return Err((run, Rejection::Refused));
+        }
         // At `sessions_max` a new session replaces another.
         let adds =
             request == SessionRequest::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
@@ -291,11 +302,16 @@ impl Shard {
             SessionRequest::Close(session) => Command::Close { session: session ^ group.kind.session_id_prefix() },
             SessionRequest::Keep(keep) => Command::Keep(keep),
         };
-        self.propose_session_command(idx, command, run)
+        self.propose_header(idx, BatchKind::Command(command), run)
     }
 
-    /// A session command is a batch with one empty entry: the header carries the command.
-    fn propose_session_command(&mut self, idx: GroupIdx, command: Command, run: ProposalRun) -> Result<(), Rejected> {
+    /// A command is a batch with one empty entry: the header carries the command.
+    pub(crate) fn propose_header(
+        &mut self,
+        idx: GroupIdx,
+        command: BatchKind,
+        run: ProposalRun,
+    ) -> Result<(), Rejected> {
         self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }
 
@@ -330,7 +346,7 @@ impl Shard {
         if self.groups[idx].epoch().is_some() {
             let reply = ProposalReply::Callback(Box::new(|_| ()));
             let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
-            let _ = self.propose_session_command(idx, command, run);
+            let _ = self.propose_header(idx, BatchKind::Command(command), run);
         }
     }
 }

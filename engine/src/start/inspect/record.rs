@@ -11,8 +11,8 @@ use crate::api::batch::Batch;
 use crate::codec::wire::kind;
 use crate::state::compression;
 use crate::state::configuration;
+use crate::state::kind::has_user_entries;
 use crate::state::payload::{BATCH, BATCH_STUB, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB};
-use crate::state::sessions::command::has_user_entries;
 
 /// An intact record. It is displayed as its kind, then `name=value` pairs.
 pub struct Record<'a> {

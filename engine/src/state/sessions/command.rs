@@ -1,16 +1,9 @@
 //! Logged commands that open and end sessions, expire request ids, and set log retention.
-//!
-//! A command is a batch of one empty entry with a reserved session id. The header holds the whole command, so a replica
-//! that reads only headers can apply it too. It has no index, and the state machine never sees it.
 
 use synod_core::Slot;
 
 use crate::api::keep::Keep;
-use crate::state::payload::{BATCH, PART};
 
-/// The exclusive upper bound of session ids. Above come [request ids](crate::state::requests), then commands.
-const SESSIONS_END: u64 = 1 << 63;
-const COMMANDS_FROM: u64 = 3 << 62;
 const OPEN: u64 = u64::MAX;
 const CLOSE: u64 = u64::MAX - 1;
 const EXPIRE: u64 = u64::MAX - 2;
@@ -58,19 +51,4 @@ impl Command {
             _ => None,
         }
     }
-}
-
-/// Whether a value holds user entries (a batch or a part of a large entry) rather than a command.
-pub(crate) fn has_user_entries(flags: u8, client: u64) -> bool {
-    matches!(flags, BATCH | PART) && !is_command(client)
-}
-
-/// Whether this session field denotes a session command or a catalog command.
-pub(crate) fn is_command(client: u64) -> bool {
-    client >= COMMANDS_FROM
-}
-
-/// Whether `id` is in the range of client session ids.
-pub(crate) fn is_session(id: u64) -> bool {
-    (1..SESSIONS_END).contains(&id)
 }

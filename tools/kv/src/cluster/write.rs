@@ -1,8 +1,8 @@
 //! The write path: submits entries to a group's log.
 //!
-//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates entries. It rejects entries above 1
-//! MiB, and leaders of release 3b0b169 do not support it. In both cases the entry gets a [request
-//! id](crate::machine::dedup) and is sent directly to the leader.
+//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates entries. A leader of release 0.1.0
+//! takes none above 1 MiB that way, and one of 3b0b169 none at all. Only for those leaders, the entry gets a [request
+//! id](crate::machine::dedup) and is sent directly.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,10 +100,11 @@ pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Ent
             }
             return results;
         }
-        Err(SubmitError::NeedsUpgrade(_) | SubmitError::Rejected(Rejection::TooLarge)) => {
+        Err(SubmitError::NeedsUpgrade(_)) => {
             return Box::pin(send_each(cluster, group, entries)).await;
         }
         Err(SubmitError::Rejected(rejection)) => rejected(group, rejection),
+        Err(error @ (SubmitError::Fenced | SubmitError::Sealed)) => Failure::Rejected(Error::coded("READONLY", error)),
         Err(SubmitError::AnswerLost(_)) => Failure::ReplyLost,
         Err(_) => Failure::Unknown("no quorum has confirmed it in time".into()),
     };

@@ -231,7 +231,7 @@ impl Shard {
     /// The index of the catalog of group `key`, if it accepts a command on this node now.
     fn led_catalog_idx(&self, key: GroupId) -> Result<GroupIdx, Rejection> {
         let (idx, _) = self.groups.catalog_of(key).ok_or(Rejection::UnknownGroup)?;
-        self.writes.admit_command(&self.groups[idx], &self.cx, &self.peers, &self.storage)?;
+        self.writes.admit_command(&self.groups[idx], false, &self.cx, &self.peers, &self.storage)?;
         if self.catalog.placing.commands.pending.len() >= GROUP_ORDERS_MAX {
             return Err(Overload::Group.rejection());
         }
@@ -447,7 +447,10 @@ impl Shard {
         }
         let is_dropped = self.groups.catalog_of(id).is_some_and(|(_, catalog)| catalog.is_dropping(id));
         tracing::info!(group = id, is_dropped, "replica removed from this node");
-        self.remove_group(idx, TransferError::UnknownGroup(id), MembershipError::Unknown, &ReadError::UnknownGroup(id));
+        // Queries need a replica, but readers of the log continue at the leader.
+        self.fail_group_index_reads(idx, &ReadError::UnknownGroup(id));
+        let read = if is_dropped { ReadError::UnknownGroup(id) } else { ReadError::Moving };
+        self.remove_group(idx, TransferError::UnknownGroup(id), MembershipError::Unknown, &read);
         self.cx.emit_event(if is_dropped { Event::GroupDropped { group: id } } else { Event::GroupLeft { group: id } });
     }
 
@@ -557,6 +560,8 @@ impl Shard {
         let group = &self.groups[idx];
         let (id, chosen) = (group.ids.id, group.replica.log().chosen());
         cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
+        // No new cursor can precede a truncation.
+        cursors.iter_mut().for_each(|(_, index)| *index = group.apply.control().first_index().max(*index));
         let has_cursors = group.has_cursors(&cursors);
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.

@@ -244,9 +244,9 @@ impl Storage {
             }
             // The visible values may be the last copies: they stay, unless all other voters have trimmed them.
             None if lost.is_evident => {
-                damage.start.take_if(|_| {
-                    is_complete && !voters.is_empty() || group.retention.trim_index >= lost.end.next_index
-                });
+                damage
+                    .start
+                    .take_if(|_| is_complete && !voters.is_empty() || group.released_index() >= lost.end.next_index);
             }
             // Without another voter, nothing shows that the damaged segments may go.
             None if !voters.is_empty() && (is_complete || search.state() == RepairState::Failed) => damage.start = None,

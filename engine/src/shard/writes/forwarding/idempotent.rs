@@ -100,6 +100,7 @@ impl IdempotentRequests {
         }
         let request = self.in_flight().find(|request| request.outcome.is_none() && request.due_ns <= now_ns)?;
         (request.attempt, request.highest_epoch) = ((number, route.epoch), request.highest_epoch.max(route.epoch));
+        let timeout_ns = timeout_ns + request.submission.entries.transfer_time().as_nanos() as u64;
         (request.open_attempts, request.due_ns) = (request.open_attempts + 1, now_ns + timeout_ns);
         let (session, sequence) = request.key.header();
         Some((Attempt { number, epoch: route.epoch, session, sequence }, request.submission.entries.clone()))
@@ -116,7 +117,8 @@ impl IdempotentRequests {
         match verdict {
             Verdict::IdReused => self.remove(i).submission.fail(SubmitError::IdReused),
             Verdict::IdOutdated => self.remove(i).submission.fail(SubmitError::IdOutdated),
-            Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.error_and_delay() {
+            Verdict::Rejected(obstacle) if is_latest_epoch || obstacle.closes_log() => match obstacle.error_and_delay()
+            {
                 (error, None) => self.remove(i).submission.fail(error),
                 (error, Some(pause_ns)) => {
                     (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));
@@ -191,9 +193,11 @@ impl IdempotentRequests {
         });
     }
 
-    /// Rejects the requests that have no send attempt that could take effect.
-    pub(super) fn fail_unsent(&mut self, error: SubmitError) {
-        self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
+    /// Rejects the matching requests that have no send attempt that could take effect.
+    pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: fn(&Submission) -> bool) {
+        self.fail_where(|request| {
+            (request.open_attempts == 0 && request.outcome.is_none() && matches(&request.submission)).then_some(error)
+        });
     }
 
     fn fail_where(&mut self, error_for: impl Fn(&IdempotentRequest) -> Option<SubmitError>) {

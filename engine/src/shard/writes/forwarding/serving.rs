@@ -5,6 +5,7 @@ use synod_core::{Body, Slot};
 
 use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
+use crate::api::log::LogError;
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
 use crate::marks::{Mark, mark};
@@ -17,9 +18,9 @@ use crate::shard::request::ShardRequest;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::is_session;
 use crate::state::payload::BatchHeader;
 use crate::state::requests::RequestStatus;
-use crate::state::sessions::command::is_session;
 
 /// A forwarded batch that this node has accepted as leader.
 pub(crate) struct ForwardedAttempt {
@@ -79,7 +80,9 @@ impl Writes {
                 Rejection::Overloaded { what, retry_after_ms } => {
                     rejected(Obstacle::Overloaded(what as u8, retry_after_ms))
                 }
-                Rejection::Refused => rejected(Obstacle::Refused(refused)),
+                Rejection::Refused => {
+                    rejected(closure(group, origin, groups, peers).unwrap_or(Obstacle::Refused(refused)))
+                }
                 Rejection::TooLarge => rejected(Obstacle::TooLarge),
                 Rejection::GroupDropped => rejected(Obstacle::GroupDropped),
                 Rejection::NotLeader { .. }
@@ -233,6 +236,17 @@ pub(super) fn obstacle_to_request(
     let has_room = status != RequestStatus::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
     let what = if is_full { Overload::Group } else { Overload::Log };
     (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
+}
+
+/// The obstacle if the log is sealed or has an exclusive writer, in a form that the submitter's release knows.
+fn closure(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Peers) -> Option<Obstacle> {
+    let is_outdated =
+        |connection| peers.peer_by_connection(connection).is_some_and(|peer| !peers[peer].fitness.supports_log_calls());
+    Some(match (groups[groups.find(group)?].apply.control().refusal(0)?, origin) {
+        (_, SubmitterOrigin::Peer(connection)) if is_outdated(connection) => Obstacle::Refused(vec![0]),
+        (LogError::Sealed, _) => Obstacle::Sealed,
+        _ => Obstacle::Fenced,
+    })
 }
 
 /// Whether this leader knows that the forwarded batch's session has ended.

@@ -3,12 +3,14 @@
 
 use synod_core::planted::{Bug, is};
 
+use super::relay::{CallRequest, Caller};
 use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
 use super::submitter::Submitter;
 use super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, request_watches, route, send_forwarding, send_forwarding_with};
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, Rejection};
+use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
 use crate::marks::{Mark, mark};
@@ -97,12 +99,17 @@ impl Shard {
         }
         let route = match route(group, submitter, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
-            Some(Err(error)) => return submitter.fail_queue(error),
+            Some(Err(error)) => return submitter.fail_unsent(error, |_| true),
             None => {
                 let is_stranded = local.is_some_and(|local| local.is_stranded(&self.cx, &self.peers));
                 return submitter.on_no_route(is_stranded);
             }
         };
+        let outdated = route.peer.map(|(peer, _)| &self.peers[peer]).filter(|peer| !peer.fitness.supports_log_calls());
+        let takes_fragments = outdated.is_none();
+        if let Some(leader) = outdated {
+            submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
+        }
         submitter.window.adapt(self.peers.longest_round_trip_ns(), now_ns);
         // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
@@ -110,12 +117,17 @@ impl Shard {
                 submitter.next_attempt(route, self.writes.forwarding.number + 1, now_ns, timeout_ns)
         {
             self.writes.forwarding.number += 1;
+            let (name, message) = ((group, Some(submitter.uid)), ForwardMessage::Propose(attempt));
             match route.peer {
-                Some((peer, _)) => {
-                    let message = ForwardMessage::Propose(attempt);
-                    send_forwarding_with(peer, (group, submitter.uid), &message, &entries, &mut self.peers);
+                Some((_, connection)) if takes_fragments && self.writes.large.split_limits.splits(&entries) => {
+                    self.writes.forwarding.fragments.push(connection, name, &message, &entries);
                 }
-                None => self.on_attempt(SubmitterOrigin::Here, (group, Some(submitter.uid)), attempt, entries),
+                // An earlier leader has got the entry. This one cannot, so the attempt counts as lost.
+                Some(_) if entries.is_large() => {}
+                Some((peer, _)) => {
+                    send_forwarding_with(peer, (group, submitter.uid), &message, &entries, &mut self.peers)
+                }
+                None => self.on_attempt(SubmitterOrigin::Here, name, attempt, entries),
             }
         }
     }
@@ -157,6 +169,21 @@ impl Shard {
             ForwardMessage::Applied { session, sequence, position } => {
                 self.writes.forwarding.on_responses((group, uid), (session, sequence), position, unpack_answers(&tail));
             }
+            ForwardMessage::Call { number, call } => {
+                let (entries, caller) = (tail, Caller::Peer(connection, number));
+                match self.writes.large.budget.admit(&entries) {
+                    Ok(permit) => {
+                        self.on_log_call(group, CallRequest { call, entries, permit, received_ns: now_ns, caller })
+                    }
+                    Err(rejection) => self.respond_to(caller, rejection.into()),
+                }
+            }
+            ForwardMessage::Return { number, outcome } => self.on_relayed(number, outcome, tail),
+            ForwardMessage::Fragment { total } => {
+                if let Some(body) = self.writes.forwarding.fragments.receive(connection, total as usize, &tail.bytes)? {
+                    return self.on_forwarding(peer, connection, &body);
+                }
+            }
         }
         Ok(())
     }
@@ -170,8 +197,11 @@ impl Shard {
         let Some(uid) = local.filter(|_| groups.leader_epoch(group) == Some(attempt.epoch)) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         };
-        let reply =
-            ProposalReply::Forwarded(Box::new(ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new() }));
+        let forwarded = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new() };
+        let (permit, reply) = match writes.large.budget.admit(&entries) {
+            Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
+            Err(rejection) => return writes.finish_attempt(forwarded, Err(rejection.into()), cx, groups, peers),
+        };
         if let Some((key, idx)) = attempt.request().zip(groups.find(group)) {
             let status = groups[idx].apply.request_status(key);
             let verdict = match status {
@@ -195,7 +225,7 @@ impl Shard {
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
-            _ => ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit: None, reply },
+            _ => ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply },
         };
         self.on_request(group, request);
     }

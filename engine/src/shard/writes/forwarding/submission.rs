@@ -2,10 +2,12 @@
 
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
+use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
 use crate::api::responses::Responder;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::request::Callback;
+use crate::state::large::LargePermit;
 use crate::state::requests::RequestKey;
 
 /// Approximate memory overhead of a submission.
@@ -53,6 +55,7 @@ pub(crate) struct Submission {
     pub(super) reply: Option<SubmitReply>,
     /// Must not be merged with other submissions: the leader rejected the merged batch as too large.
     pub(super) is_unmergeable: bool,
+    _permit: Option<Box<LargePermit>>,
 }
 
 impl Submission {
@@ -66,11 +69,16 @@ impl Submission {
             deadline_ns,
             reply: Some(reply),
             is_unmergeable: false,
+            _permit: None,
         }
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
         Self { id: id.map(|id| RequestKey::new(id, &self.entries)), ..self }
+    }
+
+    pub(crate) fn with_permit(self, permit: Option<LargePermit>) -> Self {
+        Self { _permit: permit.map(Box::new), ..self }
     }
 
     pub(crate) fn with_binding(self, binding: Binding) -> Self {
@@ -100,9 +108,9 @@ impl Submission {
         callers.split().enumerate().map(single).collect()
     }
 
-    /// Approximate memory use.
+    /// Approximate memory use. A permit covers the rest of a large entry.
     pub(crate) fn bytes(&self) -> usize {
-        self.entries.body_bytes() - 4 + self.calls as usize * (4 + OVERHEAD_BYTES)
+        (self.entries.body_bytes() - 4).min(2 * ENTRY_BYTES_MAX) + self.calls as usize * (4 + OVERHEAD_BYTES)
     }
 
     pub(crate) fn fail(&mut self, error: SubmitError) {

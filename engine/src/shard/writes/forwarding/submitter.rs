@@ -232,6 +232,7 @@ impl Submitter {
         if batch.open_attempts > 0 {
             mark(Mark::SubmissionRepeated);
         }
+        let timeout_ns = timeout_ns + batch.submissions[0].entries.transfer_time().as_nanos() as u64;
         (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
         let mut entries = Entries::new();
         entries.bytes.reserve(batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum());
@@ -244,8 +245,8 @@ impl Submitter {
         for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.state == BatchState::Open) {
             if batch.due_ns <= now_ns {
                 return Some(i);
-            } else if batch.attempt == 0 {
-                // This batch is backing off. Sending later batches would leave a sequence gap.
+            } else if batch.attempt == 0 || batch.submissions[0].entries.is_large() {
+                // This batch is backing off, or travels in fragments. Sending later batches would leave a sequence gap.
                 return None;
             }
         }
@@ -302,7 +303,9 @@ impl Submitter {
             self.session.zip(self.route).is_some_and(|(session, route)| session.highest_epoch == route.epoch);
         match verdict {
             Verdict::Committed(position) => self.set_state(i, BatchState::Committed(*position, now_ns)),
-            Verdict::Rejected(obstacle) if is_latest_epoch && !self.in_flight.range(..i).any(is_open) => {
+            Verdict::Rejected(obstacle)
+                if (is_latest_epoch || obstacle.closes_log()) && !self.in_flight.range(..i).any(is_open) =>
+            {
                 self.on_rejected(i, obstacle, now_ns);
             }
             Verdict::SessionExpired if i == 0 => self.on_expired(),
@@ -369,7 +372,9 @@ impl Submitter {
     fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
         match obstacle.error_and_delay() {
             (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
-            (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_queue(error),
+            (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_unsent(error, |_| true),
+            // A request id may have taken effect in an earlier call, so those submissions still go to the leader.
+            (error, None) if obstacle.closes_log() => self.fail_queued(error, |_| true),
             (_, None) => {}
         }
     }
@@ -477,9 +482,7 @@ impl Submitter {
         }
         let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
         let error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
-        self.queue.iter_mut().filter(|submission| is_late(submission)).for_each(|submission| submission.fail(error));
-        self.queue.retain(|submission| submission.reply.is_some());
-        self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
+        self.fail_queued(error, is_late);
         self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
         let unfinished = || {
             self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
@@ -495,16 +498,21 @@ impl Submitter {
         self.in_flight_bytes = 0;
     }
 
-    /// Rejects the submissions that were not sent.
-    pub(super) fn fail_queue(&mut self, error: SubmitError) {
-        self.queue.drain(..).for_each(|mut submission| submission.fail(error));
-        self.queued_bytes = 0;
-        self.idempotent.fail_unsent(error);
+    fn fail_queued(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
+        self.queue.iter_mut().filter(|submission| matches(submission)).for_each(|submission| submission.fail(error));
+        self.queue.retain(|submission| submission.reply.is_some());
+        self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
+    }
+
+    /// Rejects the submissions that `matches` selects, unless they were sent.
+    pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: fn(&Submission) -> bool) {
+        self.fail_queued(error, matches);
+        self.idempotent.fail_unsent(error, matches);
     }
 
     /// Fails all submissions, queued and in flight.
     pub(crate) fn fail_all(&mut self, error: SubmitError) {
-        self.fail_queue(error);
+        self.fail_unsent(error, |_| true);
         self.abandon_in_flight();
         self.idempotent.fail_matching(|_| true);
         assert!(self.is_idle() && self.bytes() == 0);

@@ -16,9 +16,9 @@ use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::writes::proposals::Proposals;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::{is_command, is_truncation};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
-use crate::state::sessions::command::is_command;
 
 /// Bulk groups by rank, the lowest first.
 type Ranked = BinaryHeap<Reverse<(u64, GroupIdx)>>;
@@ -137,7 +137,7 @@ impl Shard {
     fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
         let group = &self.groups[idx];
         let batch = group.proposals.open.front()?;
-        if !pass.has_reserve && group.kind.is_user_group() {
+        if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| is_truncation(id)) {
             mark(Mark::ReserveKept);
             return None;
         }

@@ -1,0 +1,133 @@
+//! Synod as the synchronous standby of an unmodified PostgreSQL: see the README.
+
+#![forbid(unsafe_code)]
+
+mod demo;
+mod receive;
+mod recover;
+mod replication;
+mod wal;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+use wal::{Store, Target};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// PostgreSQL takes a status below 126 from its `restore_command` for the end of the WAL, and would lose commits.
+const FAILED: u8 = 255;
+
+type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(
+        "this server is not the log's primary: it has generation {server}, and the last recovery began generation {log}"
+    )]
+    Deposed { server: u64, log: u64 },
+    #[error("the log holds the WAL of another PostgreSQL system: {log}, not {server}")]
+    OtherSystem { server: u64, log: u64 },
+    #[error("the server is still recovering")]
+    Recovering,
+    #[error("PostgreSQL: {message} ({code})")]
+    Postgres { code: String, message: String },
+    #[error("{0}")]
+    Invalid(String),
+    #[error(transparent)]
+    Log(#[from] synod::log::LogError),
+    #[error(transparent)]
+    Read(#[from] synod::client::CallError),
+    #[error(transparent)]
+    Client(#[from] synod::client::ClientError),
+    #[error(transparent)]
+    Config(#[from] synod::ConfigError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+fn invalid(text: impl ToString) -> Error {
+    Error::Invalid(text.to_string())
+}
+
+/// Keep PostgreSQL's WAL in a Synod log, so that no acknowledged commit is lost with the server
+#[derive(Parser)]
+#[command(version, after_help = "Begin with `synod-postgres demo`.")]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Stream a primary's WAL into the log, as its synchronous standby `synod`
+    Receive {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        server: replication::Server,
+    },
+    /// Fence the old primary, and set a copy of a base backup up to recover from the log
+    Recover {
+        #[command(flatten)]
+        target: Target,
+        /// The copy, which becomes the new primary's data directory
+        data: PathBuf,
+    },
+    /// Write a WAL segment or a timeline's history: the `restore_command`
+    Restore {
+        #[command(flatten)]
+        target: Target,
+        /// The file's name (%f)
+        name: String,
+        /// Where to write it (%p)
+        path: PathBuf,
+    },
+    /// Remove the WAL that a base backup does not need
+    Truncate {
+        #[command(flatten)]
+        target: Target,
+        /// The oldest base backup that you keep
+        backup: PathBuf,
+    },
+    /// Run three nodes and PostgreSQL in a temporary directory, destroy the primary under load, and recover it
+    Demo,
+    /// Measure pgbench with Synod, and with three `pg_receivewal --synchronous` of which any two confirm
+    Compare,
+    /// Run a node for the demo
+    #[command(hide = true)]
+    Node { config: PathBuf },
+}
+
+async fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Receive { target, server } => receive::run(&Store::open(&target)?, &server).await?,
+        Command::Recover { target, data } => recover::prepare(&target, &data).await?,
+        Command::Restore { target, name, path } => match recover::file(&Store::open(&target)?, &name).await? {
+            Some(bytes) => std::fs::write(path, bytes)?,
+            None => return Ok(ExitCode::FAILURE),
+        },
+        Command::Truncate { target, backup } => recover::truncate(&Store::open(&target)?, &backup).await?,
+        Command::Demo => demo::run()?,
+        Command::Compare => demo::compare()?,
+        Command::Node { config } => demo::node(&config)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn main() -> ExitCode {
+    let cli = Cli::try_parse().unwrap_or_else(|error| {
+        let _ = error.print();
+        std::process::exit(if error.use_stderr() { FAILED.into() } else { 0 })
+    });
+    let outcome = std::panic::catch_unwind(|| {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(cli.command))
+    });
+    outcome.unwrap_or(Ok(FAILED.into())).unwrap_or_else(|error| {
+        eprintln!("synod-postgres: {error}");
+        FAILED.into()
+    })
+}

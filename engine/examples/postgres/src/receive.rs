@@ -1,0 +1,135 @@
+//! The standby: appends the WAL with an exclusive writer, and confirms each position once Synod has committed it.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use synod::Keep;
+use synod::log::{Commit, Writer};
+
+use crate::replication::{Connection, Server};
+use crate::wal::{Entry, Kind, Position, Store, lsn_text, parse_lsn};
+use crate::{Error, Result, invalid};
+
+const UNDEFINED_SETTING: &str = "42704";
+const SLOT_EXISTS: &str = "42710";
+/// The server is starting or stopping, or an earlier connection still has the slot.
+const TRANSIENT: [&str; 2] = ["57", "55006"];
+
+pub(crate) async fn run(store: &Store, server: &Server) -> Result<()> {
+    let mut reported = String::new();
+    loop {
+        let Err(error) = connect_and_stream(store, server).await;
+        match &error {
+            Error::Io(_) | Error::Recovering => {}
+            Error::Postgres { code, .. } if TRANSIENT.iter().any(|class| code.starts_with(class)) => {}
+            _ => return Err(error),
+        }
+        if std::mem::replace(&mut reported, error.to_string()) != reported {
+            eprintln!("waiting for PostgreSQL: {error}");
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn connect_and_stream(store: &Store, server: &Server) -> Result<Infallible> {
+    let mut connection = Connection::open(server).await?;
+    // The first check keeps a deposed primary from fencing its successor. The second sees the log's final end.
+    let seen = store.log.bounds().await?;
+    check(store.last(seen).await?.as_ref(), identify(&mut connection).await?)?;
+    connection.query("CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL", Some(SLOT_EXISTS)).await?;
+    let mut writer = store.log.with_timeout(Duration::MAX).exclusive_writer_after(seen).await?;
+    let (last, primary) = (store.last(writer.opened_at()).await?, identify(&mut connection).await?);
+    check(last.as_ref(), primary)?;
+
+    let start = match last {
+        Some(last) if last.kind != Kind::Fence => last.end(),
+        last => {
+            store.cluster.client().keep_log(store.group, Keep::UntilTrimmed)?;
+            let (start, history) = timeline_start(&mut connection, primary, last).await?;
+            writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
+            start
+        }
+    };
+    let from = format!("{} TIMELINE {}", lsn_text(start.lsn), start.timeline);
+    eprintln!("streaming from {from}, as the writer of epoch {}", writer.opened_at().writer_epoch);
+    connection.start(&format!("START_REPLICATION SLOT synod PHYSICAL {from}")).await?;
+    stream(connection, writer, start).await
+}
+
+async fn stream(mut connection: Connection, mut writer: Writer, mut next: Position) -> Result<Infallible> {
+    let (mut commits, mut flushed) = (VecDeque::<(Commit, u64)>::new(), next.lsn);
+    loop {
+        connection.confirm(flushed).await?;
+        loop {
+            tokio::select! {
+                committed = async { (&mut commits[0].0).await }, if !commits.is_empty() => {
+                    committed?;
+                    (_, flushed) = commits.pop_front().expect("it was awaited");
+                    break;
+                }
+                wal = connection.next_wal() => {
+                    let Some((lsn, data)) = wal? else { break };
+                    if lsn != next.lsn {
+                        return Err(invalid(format_args!("the stream has a gap at {}", lsn_text(next.lsn))));
+                    }
+                    let commit = writer.append(&next.entry(Kind::Wal, &data)).await?;
+                    next.lsn += data.len() as u64;
+                    commits.push_back((commit, next.lsn));
+                }
+            }
+        }
+    }
+}
+
+/// Fails unless this server may continue a log that ends with `last`.
+fn check(last: Option<&Entry>, primary: Position) -> Result<()> {
+    let Some((kind, end)) = last.map(|last| (last.kind, last.end())) else { return Ok(()) };
+    end.check_system(primary.system)?;
+    match kind {
+        _ if primary.generation != end.generation => {
+            Err(Error::Deposed { server: primary.generation, log: end.generation })
+        }
+        Kind::Fence if primary.timeline <= end.timeline => Err(Error::Recovering),
+        Kind::Fence => Ok(()),
+        _ if primary.timeline == end.timeline && primary.lsn >= end.lsn => Ok(()),
+        _ => Err(invalid("this server's WAL does not continue the log: a new primary must come from `recover`")),
+    }
+}
+
+async fn identify(connection: &mut Connection) -> Result<Position> {
+    let system = connection.query("IDENTIFY_SYSTEM", None).await?;
+    let segment = connection.query("SHOW wal_segment_size", None).await?.concat().replace("1GB", "1024MB");
+    let generation = connection.query("SHOW synod.generation", Some(UNDEFINED_SETTING)).await?;
+    let parse = || {
+        let [system, timeline, lsn] = system.first_chunk()?;
+        Some(Position {
+            system: system.parse().ok()?,
+            generation: generation.first().map_or(Ok(0), |number| number.parse()).ok()?,
+            segment_bytes: segment.strip_suffix("MB")?.parse::<u32>().ok()? << 20,
+            timeline: timeline.parse().ok()?,
+            lsn: parse_lsn(lsn)?,
+        })
+    };
+    parse().ok_or_else(|| {
+        invalid(format_args!("PostgreSQL's identity is unexpected: {system:?} {segment} {generation:?}"))
+    })
+}
+
+/// Where the log takes up the primary's timeline, and that timeline's history file.
+async fn timeline_start(
+    connection: &mut Connection,
+    primary: Position,
+    fence: Option<Entry>,
+) -> Result<(Position, String)> {
+    let history = match primary.timeline {
+        1 => String::new(),
+        timeline => connection.query(&format!("TIMELINE_HISTORY {timeline}"), None).await?.pop().unwrap_or_default(),
+    };
+    let Some(Entry { start: end, .. }) = fence else { return Ok((primary.segment_start(), history)) };
+    let branch = history.trim_end().lines().last().and_then(|line| line.strip_prefix(&format!("{}\t", end.timeline)));
+    let lsn = branch.and_then(|rest| parse_lsn(rest.split('\t').next()?));
+    let lsn =
+        lsn.ok_or_else(|| invalid(format_args!("this server has not recovered from timeline {}", end.timeline)))?;
+    Ok((Position { lsn, ..primary }, history))
+}

@@ -1,0 +1,144 @@
+//! A physical replication connection to PostgreSQL.
+
+use std::io;
+use std::pin::Pin;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use fallible_iterator::FallibleIterator;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use postgres_protocol::message::backend::{Header, Message};
+use postgres_protocol::message::frontend;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+
+use crate::{Error, Result, invalid};
+
+#[derive(clap::Args)]
+pub(crate) struct Server {
+    /// The primary's host, or the directory of its socket
+    #[arg(long, default_value = "/var/run/postgresql")]
+    host: String,
+    /// The primary's port
+    #[arg(long, default_value_t = 5432)]
+    port: u16,
+    /// A role with the attribute REPLICATION; PGPASSWORD has its password
+    #[arg(long, default_value = "postgres")]
+    user: String,
+}
+
+trait Socket: AsyncRead + AsyncWrite {}
+impl<T: AsyncRead + AsyncWrite> Socket for T {}
+
+pub(crate) struct Connection {
+    socket: Pin<Box<dyn Socket>>,
+    input: BytesMut,
+}
+
+impl Connection {
+    pub(crate) async fn open(Server { host, port, user }: &Server) -> Result<Self> {
+        let socket: Pin<Box<dyn Socket>> = if host.starts_with('/') {
+            Box::pin(UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?)
+        } else {
+            let socket = TcpStream::connect((&**host, *port)).await?;
+            socket.set_nodelay(true)?;
+            Box::pin(socket)
+        };
+        let mut this = Self { socket, input: BytesMut::new() };
+        let parameters = [("user", &**user), ("replication", "true"), ("application_name", "synod")];
+        this.send(|out| frontend::startup_message(parameters, out)).await?;
+        let password = std::env::var("PGPASSWORD").unwrap_or_default();
+        let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
+        loop {
+            match this.receive().await? {
+                Message::AuthenticationSasl(_) => {
+                    this.send(|out| frontend::sasl_initial_response(SCRAM_SHA_256, scram.message(), out)).await?;
+                }
+                Message::AuthenticationSaslContinue(body) => {
+                    scram.update(body.data())?;
+                    this.send(|out| frontend::sasl_response(scram.message(), out)).await?;
+                }
+                Message::AuthenticationSaslFinal(body) => scram.finish(body.data())?,
+                Message::AuthenticationOk | Message::BackendKeyData(_) => {}
+                Message::ReadyForQuery(_) => return Ok(this),
+                _ => return Err(invalid("pg_hba.conf must allow `trust`, `peer` or `scram-sha-256`")),
+            }
+        }
+    }
+
+    async fn send(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
+        let mut message = BytesMut::new();
+        encode(&mut message)?;
+        Ok(self.socket.write_all(&message).await?)
+    }
+
+    /// Cancelling this loses no message.
+    async fn receive(&mut self) -> Result<Message> {
+        loop {
+            let Some(header) = Header::parse(&self.input)?.filter(|header| self.input.len() > header.len() as usize)
+            else {
+                self.input.reserve(64 << 10);
+                if self.socket.read_buf(&mut self.input).await? == 0 {
+                    return Err(io::Error::other("PostgreSQL has closed the connection").into());
+                }
+                continue;
+            };
+            // Notices, settings, and the start of the stream, which the library does not know.
+            if b"NSW".contains(&header.tag()) {
+                self.input.advance(1 + header.len() as usize);
+                continue;
+            }
+            let message = Message::parse(&mut self.input)?.expect("the message is complete");
+            let Message::ErrorResponse(body) = message else { return Ok(message) };
+            let field = |kind| {
+                Some(
+                    String::from_utf8_lossy(body.fields().find(|field| Ok(field.type_() == kind)).ok()??.value_bytes())
+                        .into_owned(),
+                )
+            };
+            return Err(Error::Postgres {
+                code: field(b'C').unwrap_or_default(),
+                message: field(b'M').unwrap_or_default(),
+            });
+        }
+    }
+
+    pub(crate) async fn start(&mut self, command: &str) -> Result<()> {
+        self.send(|out| frontend::query(command, out)).await
+    }
+
+    /// Runs a command, and returns the columns of its row; none after an error with the `tolerated` code.
+    pub(crate) async fn query(&mut self, command: &str, tolerated: Option<&str>) -> Result<Vec<String>> {
+        self.start(command).await?;
+        let mut columns = Vec::new();
+        loop {
+            match self.receive().await {
+                Ok(Message::DataRow(row)) => {
+                    let text =
+                        |range: Option<_>| Ok(String::from_utf8_lossy(&row.buffer()[range.unwrap_or(0..0)]).into());
+                    columns = row.ranges().map(text).collect()?;
+                }
+                Ok(Message::ReadyForQuery(_)) => return Ok(columns),
+                Err(Error::Postgres { code, .. }) if Some(&*code) == tolerated => {}
+                other => drop(other?),
+            }
+        }
+    }
+
+    /// The stream's next WAL and its position, or `None` for a keepalive. Cancelling this loses no message.
+    pub(crate) async fn next_wal(&mut self) -> Result<Option<(u64, Bytes)>> {
+        let Message::CopyData(body) = self.receive().await? else {
+            return Err(io::Error::other("PostgreSQL has ended the stream").into());
+        };
+        // XLogData: a tag, the position, the end of the server's WAL, its clock, and the bytes.
+        let data = body.into_bytes();
+        Ok((data.len() >= 25 && data[0] == b'w').then(|| ((&data[1..]).get_u64(), data.slice(25..))))
+    }
+
+    /// Reports a position as written and flushed, which lets the commits before it return.
+    pub(crate) async fn confirm(&mut self, lsn: u64) -> Result<()> {
+        let mut status = vec![b'r'];
+        [lsn, lsn, 0, 0].into_iter().for_each(|number| status.put_u64(number));
+        status.put_u8(0);
+        self.send(|out| frontend::CopyData::new(&*status).map(|message| message.write(out))).await
+    }
+}

@@ -1,0 +1,27 @@
+//! The program against a real PostgreSQL.
+
+use std::path::Path;
+use std::process::Command;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_synod-postgres");
+
+#[test]
+fn postgres_loses_no_acknowledged_commit() {
+    if !Path::new("/usr/lib/postgresql").exists() && Command::new("initdb").arg("--version").output().is_err() {
+        return eprintln!("skipped: PostgreSQL is not installed");
+    }
+    let output = Command::new(PROGRAM).arg("demo").output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success() && !text.contains("panicked"), "{text}");
+    for line in ["not the log's primary", "another PostgreSQL system: ", "lacks the WAL", "that server 3 acknowledged"]
+    {
+        assert!(text.contains(line), "{line:?} is missing in {text}");
+    }
+}
+
+#[test]
+fn a_failed_restore_does_not_look_like_the_end_of_the_wal() {
+    for arguments in ["restore --cluster missing.toml --group 1 00000002.history out", "restore --mistyped"] {
+        assert_eq!(Command::new(PROGRAM).args(arguments.split(' ')).output().unwrap().status.code(), Some(255));
+    }
+}

@@ -1,0 +1,191 @@
+//! [`Log`]: a group's writers and log commands, over any [`Link`] to a node.
+
+pub(crate) mod commit;
+pub(crate) mod pipeline;
+pub(crate) mod writer;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use self::pipeline::{ATTEMPT_TIMEOUT_MS, Pipeline, obstacle_and_pause};
+use self::writer::Writer;
+use super::background::Background;
+use super::milliseconds;
+use super::retry::{Deadline, Failure, GRACE};
+use crate::api::batch::Entries;
+use crate::api::binding::Binding;
+use crate::api::log::{Bounds, LogError};
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::random::random_u128;
+use crate::state::control::LogCommand;
+
+/// Carries one group's calls to a node, normally in the order of the futures' first polls. It repeats nothing.
+pub(crate) trait Link: Send + Sync {
+    fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome>;
+}
+
+/// A group's log, from [`Handle::open_log`](crate::Handle::open_log) at any node, or from
+/// [`AsyncClient::open_log`](super::AsyncClient::open_log). Its futures run on any executor.
+///
+/// A `Log` and its clones stay with the group that they find first, even if a new group takes its id.
+///
+/// ```no_run
+/// # async fn run(handle: synod::Handle) -> Result<(), synod::log::LogError> {
+/// let mut writer = handle.open_log(1).exclusive_writer().await?;
+/// println!("earlier writers' entries end before {}", writer.opened_at().next_index);
+/// writer.append(b"begin").await?;
+/// let commit = writer.append(b"commit").await?;
+/// println!("both entries are durable, up to index {}", commit.await?);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Log {
+    link: Arc<dyn Link>,
+    background: Arc<Background>,
+    binding: Binding,
+    timeout: Duration,
+}
+
+impl Log {
+    pub(crate) fn new(link: impl Link + 'static, background: Arc<Background>, timeout: Duration) -> Self {
+        Self { link: Arc::new(link), background, binding: Binding::on_first_use(), timeout }
+    }
+
+    /// Returns a clone whose calls retry for `timeout`, and whose writers stop after waiting that long for one commit.
+    /// With `Duration::MAX` they wait through any outage.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// The log's bounds, by a linearizable read.
+    ///
+    /// # Errors
+    /// If there is no such group, or no leader responds in time.
+    pub async fn bounds(&self) -> Result<Bounds, LogError> {
+        let bounds = |outcome: &LogOutcome| if let LogOutcome::Bounds(bounds) = outcome { Some(*bounds) } else { None };
+        let bounds = self.retry(Operation::Bounds, self.deadline(), bounds).await?;
+        if self.binding.bind(bounds.uid) { Ok(bounds) } else { Err(LogError::NotFound) }
+    }
+
+    /// Opens a *shared* writer: other writers and write calls may append between its entries. It has a session, which
+    /// expires if it appends nothing for `session_idle_seconds`.
+    ///
+    /// # Errors
+    /// As for [`Log::bounds`], or if the log is sealed or has an exclusive writer.
+    pub async fn writer(&self) -> Result<Writer, LogError> {
+        let (deadline, bounds) = (self.deadline(), self.bounds().await?);
+        let session = self.commit(Operation::OpenSession, deadline).await?;
+        Ok(Writer::start(self.clone(), bounds, Pipeline::new(bounds, session, self.timeout)))
+    }
+
+    /// Opens the log's *exclusive* writer, in a new epoch. From then on, and **for good**, only the newest exclusive
+    /// writer can append: entries of earlier writers and of all other write calls get no index. [`Writer::opened_at`]
+    /// has the log's end. An exclusive writer does not expire.
+    ///
+    /// # Errors
+    /// As for [`Log::bounds`]; or [`LogError::Fenced`] if a rival has opened at the same time; or if the log is sealed.
+    #[doc(alias = "fence")]
+    pub async fn exclusive_writer(&self) -> Result<Writer, LogError> {
+        let (deadline, bounds) = (self.deadline(), self.bounds().await?);
+        self.take_over(bounds, deadline).await
+    }
+
+    /// Like [`Log::exclusive_writer`], but only if no exclusive writer has opened since `seen`. So a process can check
+    /// in the log that it is still the primary, and then reopen without deposing a successor.
+    ///
+    /// # Errors
+    /// As for [`Log::exclusive_writer`].
+    pub async fn exclusive_writer_after(&self, seen: Bounds) -> Result<Writer, LogError> {
+        if !self.binding.bind(seen.uid) {
+            return Err(LogError::NotFound);
+        }
+        self.take_over(seen, self.deadline()).await
+    }
+
+    async fn take_over(&self, seen: Bounds, deadline: Deadline) -> Result<Writer, LogError> {
+        let epoch = seen.writer_epoch.saturating_add(1);
+        let fence = LogCommand::Fence { epoch, token: random_u128() as u64 };
+        let next_index = self.commit(Operation::Command(fence), deadline).await?;
+        let bounds = Bounds { next_index, writer_epoch: epoch, ..seen };
+        Ok(Writer::start(self.clone(), bounds, Pipeline::new(bounds, 0, self.timeout)))
+    }
+
+    /// Ends the log for good, and returns the index after its last entry. The log can still be read, truncated and
+    /// moved. Subscriptions end after the last entry. Idempotent.
+    ///
+    /// # Errors
+    /// As for [`Log::bounds`].
+    pub async fn seal(&self) -> Result<u64, LogError> {
+        let (deadline, _) = (self.deadline(), self.bounds().await?);
+        self.commit(Operation::Command(LogCommand::Seal), deadline).await
+    }
+
+    /// Removes exactly the entries before an index, on all replicas. Their space is reclaimed later, once no state
+    /// machine needs them. A truncation never moves the first index back, so it is idempotent.
+    ///
+    /// # Errors
+    /// As for [`Log::bounds`]; [`LogError::BeyondEnd`]; or [`LogError::Pinned`] if a named reader is further back.
+    pub async fn truncate(&self, before: u64) -> Result<(), LogError> {
+        self.truncate_in(0, before).await
+    }
+
+    async fn truncate_in(&self, epoch: u64, before: u64) -> Result<(), LogError> {
+        // Checked before anything is proposed: a delayed attempt could otherwise take effect once the log has grown.
+        let (deadline, Bounds { next_index, .. }) = (self.deadline(), self.bounds().await?);
+        if before > next_index {
+            return Err(LogError::BeyondEnd { next_index });
+        }
+        self.commit(Operation::Command(LogCommand::Truncate { epoch, before }), deadline).await.map(drop)
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.timeout)
+    }
+
+    async fn commit(&self, operation: Operation, deadline: Deadline) -> Result<u64, LogError> {
+        let number = |outcome: &LogOutcome| if let LogOutcome::Done(number) = outcome { Some(*number) } else { None };
+        self.retry(operation, deadline, number).await
+    }
+
+    async fn retry<T>(
+        &self,
+        operation: Operation,
+        deadline: Deadline,
+        result_in: fn(&LogOutcome) -> Option<T>,
+    ) -> Result<T, LogError> {
+        let in_doubt = &AtomicBool::new(false);
+        let attempt = || async move {
+            let wait_ms = milliseconds(deadline.left()).min(ATTEMPT_TIMEOUT_MS);
+            let call = LogCall { uid: self.binding.uid(), wait_ms, operation };
+            let was_in_doubt = in_doubt.swap(true, Ordering::Relaxed);
+            let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
+            let outcome = tokio::time::timeout(limit, self.link.call(call, Arc::default())).await;
+            let outcome = outcome.unwrap_or(LogOutcome::Unknown);
+            let is_open = outcome == LogOutcome::Unknown || was_in_doubt && !matches!(outcome, LogOutcome::Failed(_));
+            in_doubt.store(is_open, Ordering::Relaxed);
+            result_in(&outcome).ok_or_else(|| match outcome {
+                LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
+                outcome => {
+                    let (obstacle, pause_ns) = obstacle_and_pause(outcome);
+                    Failure::Transient(obstacle, Duration::from_nanos(pause_ns))
+                }
+            })
+        };
+        let retried = deadline.retry_async(attempt, || obstacle_and_pause(LogOutcome::Unknown).0);
+        self.background.enter(retried).await.map_err(|error| match operation {
+            Operation::Command(_) if in_doubt.load(Ordering::Relaxed) => LogError::OutcomeUnknown(error.to_string()),
+            _ => error,
+        })
+    }
+}
+
+impl std::fmt::Debug for Log {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Log").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}

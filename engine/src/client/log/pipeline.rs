@@ -1,0 +1,319 @@
+//! A writer without I/O: batches its entries, and resends them until their outcomes are known.
+//!
+//! The driver passes in the outcomes in the order of the calls. After any failure, the oldest batch is sent alone, and
+//! then all later ones again (go-back-N).
+//!
+//! Invariants:
+//! - A batch that was sent never changes its entries or its stamp.
+//! - A batch takes effect only after all earlier ones. So once a batch cannot take effect, no later one can.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::commit::{Commit, Receipt};
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_BYTES_MAX, LARGE_ENTRY_BYTES_MAX, POSITIONS_MAX, WINDOW_SLOTS};
+use crate::api::log::{Bounds, LogError};
+use crate::client::depth::Depth;
+use crate::client::milliseconds;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
+
+/// Appends wait while this many bytes are not committed.
+const BUFFER_BYTES: usize = 32 << 20;
+/// The memory of a batch besides its entries, roughly.
+const BATCH_OVERHEAD_BYTES: usize = 256;
+/// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
+const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
+/// A batch of this size is worth a WAL frame, and waits for no more entries.
+const FULL_BYTES: usize = 64 << 10;
+/// Smaller batches in flight: on a short link, and spread over a long one.
+const PARTIAL_BATCHES_MAX: usize = 2;
+const SPREAD_BATCHES_MAX: u64 = 24;
+pub(super) const ATTEMPT_TIMEOUT_MS: u32 = 5000;
+const MS: u64 = 1_000_000;
+
+/// Why an attempt has to be repeated, and after how long.
+pub(super) fn obstacle_and_pause(outcome: LogOutcome) -> (LogError, u64) {
+    let (reason, after_ms) = match outcome {
+        LogOutcome::Retry { reason, after_ms } => (reason, after_ms),
+        LogOutcome::NotLeader(_) => ("the group has no reachable leader".into(), 0),
+        _ => ("the group's leader has not responded".into(), 0),
+    };
+    (LogError::Unavailable(reason), u64::from(after_ms.clamp(20, 1000)) * MS)
+}
+
+#[derive(Default)]
+struct QueuedBatch {
+    entries: Entries,
+    /// The index that a shared writer's first entry must get.
+    expected: Option<u64>,
+    receipt: Arc<Receipt>,
+}
+
+struct SentBatch {
+    entries: Arc<Entries>,
+    stamp: Stamp,
+    receipt: Arc<Receipt>,
+    /// The attempts that may have taken effect, or still may.
+    open_attempts: u32,
+    /// When the last attempt was sent, and behind how many others.
+    sent: (u64, usize),
+}
+
+impl SentBatch {
+    fn timeout_ms(&self) -> u32 {
+        ATTEMPT_TIMEOUT_MS + milliseconds(self.entries.transfer_time())
+    }
+}
+
+pub(crate) struct Pipeline {
+    opened_at: Bounds,
+    /// 0 for an exclusive writer.
+    session: u64,
+    timeout_ns: u64,
+    merged_bytes_max: usize,
+    queued: VecDeque<QueuedBatch>,
+    sent: VecDeque<SentBatch>,
+    /// How many of the sent batches await an outcome.
+    in_flight: usize,
+    depth: Depth,
+    bytes: usize,
+    /// The numbers of entries that were appended, sent, and committed.
+    appended: u64,
+    stamped: u64,
+    committed: u64,
+    /// A lower bound on the log's next index.
+    next_index: u64,
+    /// The time of the last commit, or of the first call after a pause.
+    progress_ns: u64,
+    /// After a failed attempt: the reason, and when to resend.
+    retry: Option<(LogError, u64)>,
+    failure: Option<LogError>,
+    /// Set if the writer has ended without learning its last batches' outcomes.
+    doubt: Option<LogError>,
+    wakers: Vec<Waker>,
+}
+
+impl Pipeline {
+    pub(crate) fn new(opened_at: Bounds, session: u64, timeout: Duration) -> Self {
+        // A session remembers the indexes of only a few batches for retries.
+        let batches_max = if session == 0 { 2 * WINDOW_SLOTS as usize } else { POSITIONS_MAX };
+        Self {
+            opened_at,
+            session,
+            timeout_ns: u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX),
+            merged_bytes_max: MERGED_BYTES_MAX,
+            queued: VecDeque::new(),
+            sent: VecDeque::new(),
+            in_flight: 0,
+            depth: Depth::new(POSITIONS_MAX..=batches_max),
+            bytes: 0,
+            appended: 0,
+            stamped: 0,
+            committed: 0,
+            next_index: opened_at.next_index,
+            progress_ns: 0,
+            retry: None,
+            failure: None,
+            doubt: None,
+            wakers: Vec::new(),
+        }
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn with_batch_bytes(self, merged_bytes_max: usize) -> Self {
+        Self { merged_bytes_max, ..self }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= BUFFER_BYTES && self.failure.is_none()
+    }
+
+    pub(crate) fn failure(&self) -> Option<&LogError> {
+        self.failure.as_ref()
+    }
+
+    /// Once no append is outstanding: how many of them are in the log.
+    pub(crate) fn settled(&self) -> Option<Result<u64, LogError>> {
+        (self.queued.is_empty() && self.sent.is_empty()).then(|| self.doubt.clone().map_or(Ok(self.committed), Err))
+    }
+
+    /// If this is false, the driver must drop the outcomes that it still awaits.
+    pub(crate) fn awaits_outcomes(&self) -> bool {
+        self.in_flight > 0
+    }
+
+    /// The tasks whose commits have resolved.
+    pub(crate) fn take_wakers(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.wakers)
+    }
+
+    /// The call that frees a shared writer's session.
+    pub(super) fn closing_call(&self) -> Option<LogCall> {
+        (self.session != 0).then(|| self.call(Operation::CloseSession(self.session), ATTEMPT_TIMEOUT_MS))
+    }
+
+    fn call(&self, operation: Operation, wait_ms: u32) -> LogCall {
+        LogCall { uid: Some(self.opened_at.uid), wait_ms, operation }
+    }
+
+    /// Queues an entry. Also returns whether a call may have become due earlier.
+    pub(crate) fn append(&mut self, mut expected: Option<u64>, entry: &[u8]) -> Result<(Commit, bool), LogError> {
+        self.failure.clone().map_or(Ok(()), Err)?;
+        if entry.len() > LARGE_ENTRY_BYTES_MAX {
+            return Err(LogError::TooLarge);
+        }
+        // Every batch of an exclusive writer names its index anyway.
+        if let Some(expected) = expected.take_if(|_| self.session == 0)
+            && expected != self.opened_at.next_index + self.appended
+        {
+            return Err(LogError::UnexpectedIndex { expected });
+        }
+        let joins = self.queued.back().is_some_and(|last| {
+            let follows = expected.is_none()
+                || expected == last.expected.and_then(|first| first.checked_add(last.entries.len() as u64));
+            follows && last.entries.body_bytes() + 4 + entry.len() <= self.merged_bytes_max
+        });
+        if !joins {
+            self.queued.push_back(QueuedBatch { expected, ..QueuedBatch::default() });
+            self.bytes += BATCH_OVERHEAD_BYTES + 4;
+        }
+        let QueuedBatch { entries, receipt, .. } = self.queued.back_mut().expect("a batch is open");
+        let (commit, before) = (receipt.commit(entries.len()), entries.body_bytes());
+        entries.append_one(entry);
+        (self.bytes, self.appended) = (self.bytes + 4 + entry.len(), self.appended + 1);
+        Ok((commit, !joins || before < FULL_BYTES && FULL_BYTES <= entries.body_bytes()))
+    }
+
+    /// When the next call is due; `None` if it waits for an outcome or an append.
+    fn call_due_ns(&self) -> Option<u64> {
+        let Some(newest) = self.in_flight.checked_sub(1).map(|last| &self.sent[last]) else {
+            return self.settled().is_none().then(|| self.retry.as_ref().map_or(0, |(_, due_ns)| *due_ns));
+        };
+        if self.retry.is_some() || self.in_flight >= self.depth.get() || newest.entries.is_large() {
+            return None;
+        } else if self.in_flight < self.sent.len() {
+            return Some(0);
+        }
+        // A conditional batch has no sequence number, so it must not overtake a lost batch.
+        let next = self.queued.front().filter(|next| next.expected.is_none())?;
+        if self.in_flight < PARTIAL_BATCHES_MAX || self.queued.len() > 1 || next.entries.body_bytes() >= FULL_BYTES {
+            return Some(0);
+        }
+        let shares = SPREAD_BATCHES_MAX.min(self.depth.get() as u64);
+        self.depth.long_base().map(|base| newest.sent.0 + base.as_nanos() as u64 / shares)
+    }
+
+    pub(crate) fn next_call(&mut self, now_ns: u64) -> Option<(LogCall, Arc<Entries>)> {
+        self.call_due_ns().filter(|due_ns| *due_ns <= now_ns)?;
+        if self.in_flight == self.sent.len() {
+            // The group would take such a batch for a retry of an earlier one.
+            if let Some(expected) = self.queued[0].expected.filter(|index| *index < self.next_index) {
+                self.fail(LogError::UnexpectedIndex { expected });
+                return None;
+            }
+            self.stamp_next(now_ns);
+        }
+        let batch = &mut self.sent[self.in_flight];
+        (batch.open_attempts, batch.sent) = (batch.open_attempts + 1, (now_ns, self.in_flight));
+        self.in_flight += 1;
+        let batch = &self.sent[self.in_flight - 1];
+        Some((self.call(Operation::Append(batch.stamp), batch.timeout_ms()), Arc::clone(&batch.entries)))
+    }
+
+    fn stamp_next(&mut self, now_ns: u64) {
+        let QueuedBatch { entries, expected, receipt } = self.queued.pop_front().expect("a call is due");
+        let Bounds { writer_epoch: epoch, next_index, .. } = self.opened_at;
+        let stamp = match (self.session, expected) {
+            (0, _) => Stamp::Exclusive { epoch, index: next_index + self.stamped },
+            (session, None) => Stamp::Session { session, sequence: 1 + self.stamped },
+            (session, Some(index)) => Stamp::Conditional { session, index },
+        };
+        self.stamped += entries.len() as u64;
+        if self.sent.is_empty() {
+            self.progress_ns = now_ns;
+        }
+        self.sent.push_back(SentBatch { entries: entries.into(), stamp, receipt, open_attempts: 0, sent: (now_ns, 0) });
+    }
+
+    /// Handles the outcome of the oldest call in flight.
+    pub(crate) fn on_outcome(&mut self, outcome: LogOutcome, now_ns: u64) {
+        assert!(self.awaits_outcomes(), "each outcome has its call");
+        let open_attempts = &mut self.sent[0].open_attempts;
+        match outcome {
+            LogOutcome::Failed(_) => *open_attempts = 0,
+            LogOutcome::Rejected(_) | LogOutcome::Retry { .. } | LogOutcome::NotLeader(_) => *open_attempts -= 1,
+            _ => {}
+        }
+        match outcome {
+            LogOutcome::Done(first_index) => self.on_committed(first_index, now_ns),
+            LogOutcome::Failed(error) | LogOutcome::Rejected(error) => self.fail(error),
+            outcome => {
+                let (obstacle, pause_ns) = obstacle_and_pause(outcome);
+                (self.in_flight, self.retry) = (0, Some((obstacle, now_ns + pause_ns)));
+            }
+        }
+    }
+
+    fn on_committed(&mut self, first_index: u64, now_ns: u64) {
+        let SentBatch { entries, receipt, open_attempts, sent: (sent_ns, ahead), .. } =
+            self.sent.pop_front().expect("it was in flight");
+        // The leader responds to a repeated batch without a commit, so that latency would understate the link's.
+        if open_attempts == 1 && !entries.is_large() {
+            self.depth.on_response(ahead, Duration::from_nanos(now_ns - sent_ns));
+        }
+        (self.in_flight, self.progress_ns, self.retry) = (self.in_flight - 1, now_ns, None);
+        self.bytes -= BATCH_OVERHEAD_BYTES + entries.body_bytes();
+        self.committed += entries.len() as u64;
+        self.next_index = self.next_index.max(first_index).saturating_add(entries.len() as u64);
+        receipt.resolve(Some(first_index).filter(|index| *index > 0).ok_or(LogError::IndexLost), &mut self.wakers);
+    }
+
+    fn attempt_deadline_ns(&self) -> Option<u64> {
+        let oldest = self.sent.front().filter(|_| self.awaits_outcomes())?;
+        Some(oldest.sent.0.max(self.progress_ns) + u64::from(oldest.timeout_ms()) * MS)
+    }
+
+    fn deadline_ns(&self) -> Option<u64> {
+        (self.failure.is_none() && !self.sent.is_empty()).then(|| self.progress_ns.saturating_add(self.timeout_ns))
+    }
+
+    /// When to call [`Self::expire`] and [`Self::next_call`] again, at the latest.
+    pub(crate) fn next_wake_ns(&self) -> Option<u64> {
+        [self.call_due_ns(), self.attempt_deadline_ns(), self.deadline_ns()].into_iter().flatten().min()
+    }
+
+    /// Handles timeouts. After the writer's own, batches in doubt are still resent, so that their outcomes become known.
+    pub(crate) fn expire(&mut self, now_ns: u64) {
+        if self.attempt_deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {
+            self.on_outcome(LogOutcome::Unknown, now_ns);
+        }
+        if self.deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {
+            let (obstacle, _) = self.retry.clone().unwrap_or_else(|| obstacle_and_pause(LogOutcome::Unknown));
+            if self.stop(obstacle.clone()).is_none() {
+                self.fail(obstacle);
+            }
+        }
+    }
+
+    /// Rejects further appends, and resolves all commits. Returns the error of the batches that may still take effect.
+    fn stop(&mut self, error: LogError) -> Option<LogError> {
+        let in_doubt = self.sent.front().is_some_and(|oldest| oldest.open_attempts > 0);
+        let doubt = in_doubt.then(|| LogError::OutcomeUnknown(error.to_string()));
+        for batch in &self.sent {
+            batch.receipt.resolve(Err(doubt.as_ref().unwrap_or(&error).clone()), &mut self.wakers);
+        }
+        self.queued.drain(..).for_each(|batch| batch.receipt.resolve(Err(error.clone()), &mut self.wakers));
+        self.failure = Some(error);
+        doubt
+    }
+
+    /// Ends the writer.
+    pub(super) fn fail(&mut self, error: LogError) {
+        self.doubt = self.stop(error).or(self.doubt.take());
+        self.sent.clear();
+        self.in_flight = 0;
+    }
+}

@@ -1,0 +1,203 @@
+//! [`Writer`], and the task that drives its [`Pipeline`].
+//!
+//! Invariant: no task is woken under the lock.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::commit::Commit;
+use super::pipeline::Pipeline;
+use super::{Link, Log};
+use crate::api::log::{Bounds, LogError};
+use crate::client::lock;
+use crate::clock::now_ns;
+
+/// Appends entries to a [`Log`] exactly once, in call order and without gaps, through leader changes and replica moves.
+/// Appends are batched and pipelined.
+///
+/// The first failed commit stops the writer, and all its later appends fail: the log holds a prefix of them. A writer
+/// never reopens by itself. A dropped writer still sends its entries, while its node or client runs.
+pub struct Writer {
+    log: Log,
+    opened_at: Bounds,
+    shared: Arc<Mutex<Shared>>,
+}
+
+struct Shared {
+    pipeline: Pipeline,
+    is_dropped: bool,
+    driver: Option<Waker>,
+    /// The owner's task, while it waits for room or for outcomes.
+    owner: Option<Waker>,
+}
+
+impl Writer {
+    pub(super) fn start(log: Log, opened_at: Bounds, pipeline: Pipeline) -> Self {
+        let shared = Arc::new(Mutex::new(Shared { pipeline, is_dropped: false, driver: None, owner: None }));
+        log.background.spawn(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link)));
+        Self { log, opened_at, shared }
+    }
+
+    /// The log's bounds when this writer opened. For an exclusive writer, `writer_epoch` is its own epoch, and its
+    /// entries get consecutive indexes from `next_index` on.
+    pub fn opened_at(&self) -> Bounds {
+        self.opened_at
+    }
+
+    /// Queues an entry of up to 64 MiB, and returns the future of its commit. Waits while 32 MiB are uncommitted.
+    /// If this call fails or is cancelled, the entry is not queued.
+    ///
+    /// # Errors
+    /// If the entry is too large, or the writer has stopped.
+    pub async fn append(&mut self, entry: &[u8]) -> Result<Commit, LogError> {
+        self.queue(None, entry).await
+    }
+
+    /// Like [`Writer::append`], but the entry takes effect only at this index: a compare-and-set on the log's end.
+    ///
+    /// # Errors
+    /// As for [`Writer::append`]. An exclusive writer knows its indexes, so it reports [`LogError::UnexpectedIndex`]
+    /// here, and continues. A shared writer learns that error from the commit, and stops.
+    pub async fn append_at(&mut self, index: u64, entry: &[u8]) -> Result<Commit, LogError> {
+        self.queue(Some(index), entry).await
+    }
+
+    async fn queue(&mut self, expected: Option<u64>, entry: &[u8]) -> Result<Commit, LogError> {
+        let try_append = |Shared { pipeline, driver, .. }: &mut Shared| {
+            let appended = (!pipeline.is_full()).then(|| pipeline.append(expected, entry))?;
+            Some(appended.map(|(commit, is_due)| (commit, driver.take_if(|_| is_due))))
+        };
+        let (commit, driver) = self.wait_for(try_append).await?;
+        driver.into_iter().for_each(Waker::wake);
+        Ok(commit)
+    }
+
+    /// Waits until all appends so far are committed.
+    ///
+    /// # Errors
+    /// The reason why the writer has stopped. Some of the appends may be in the log: see [`Writer::settle`].
+    pub async fn flush(&mut self) -> Result<(), LogError> {
+        self.wait_for(|Shared { pipeline, .. }| pipeline.failure().cloned().map(Err).or_else(|| pipeline.settled()))
+            .await
+            .map(drop)
+    }
+
+    /// Waits until the outcomes of all appends are known, even after a failure, and returns how many appends are in the
+    /// log. The others never will be.
+    ///
+    /// # Errors
+    /// [`LogError::OutcomeUnknown`] after the log's timeout; call it again then. Also if the group or the session is gone
+    /// or this node has stopped: then the next exclusive writer's [`Writer::opened_at`] has the answer, or else the log.
+    pub async fn settle(&mut self) -> Result<u64, LogError> {
+        let settled = async { timeout(self.log.timeout, self.wait_for(|shared| shared.pipeline.settled())).await };
+        let settled = self.log.background.enter(settled).await;
+        settled.unwrap_or_else(|_| Err(LogError::OutcomeUnknown("appends are still outstanding".into())))
+    }
+
+    /// Like [`Log::truncate`], but fails once this exclusive writer is fenced. Appends may continue meanwhile.
+    pub fn truncate(&self, before: u64) -> impl Future<Output = Result<(), LogError>> + Send + use<> {
+        let (log, epoch) = (self.log.clone(), self.opened_at.writer_epoch);
+        async move { log.truncate_in(epoch, before).await }
+    }
+
+    async fn wait_for<T>(&self, mut check: impl FnMut(&mut Shared) -> Option<T>) -> T {
+        poll_fn(|context| {
+            let mut shared = lock(&self.shared);
+            let Some(value) = check(&mut shared) else {
+                shared.owner = Some(context.waker().clone());
+                return Poll::Pending;
+            };
+            Poll::Ready(value)
+        })
+        .await
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let mut shared = lock(&self.shared);
+        shared.is_dropped = true;
+        let driver = shared.driver.take();
+        drop(shared);
+        driver.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl std::fmt::Debug for Writer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Writer").field("opened_at", &self.opened_at).finish_non_exhaustive()
+    }
+}
+
+struct Driver(Arc<Mutex<Shared>>);
+
+impl Driver {
+    async fn run(self, link: Arc<dyn Link>) {
+        self.send_all(&*link).await;
+        let closing = lock(&self.0).pipeline.closing_call();
+        if let Some(call) = closing {
+            // Otherwise the session expires.
+            let _ = timeout(Duration::from_nanos(call.wait_ns()), link.call(call, Arc::default())).await;
+        }
+    }
+
+    /// Runs until the writer is dropped, and has committed everything or stopped.
+    async fn send_all(&self, link: &dyn Link) {
+        let (mut calls, mut timer, mut timer_ns) = (FuturesOrdered::new(), pin!(sleep(Duration::ZERO)), u64::MAX);
+        poll_fn(|context| {
+            loop {
+                let outcome = if let Poll::Ready(outcome) = calls.poll_next_unpin(context) { outcome } else { None };
+                let (mut shared, now_ns, had_outcome) = (lock(&self.0), now_ns(), outcome.is_some());
+                let Shared { pipeline, is_dropped, driver, .. } = &mut *shared;
+                outcome.into_iter().for_each(|outcome| pipeline.on_outcome(outcome, now_ns));
+                pipeline.expire(now_ns);
+                if !pipeline.awaits_outcomes() && !calls.is_empty() {
+                    calls = FuturesOrdered::new();
+                }
+                let started = calls.len();
+                while let Some((call, entries)) = pipeline.next_call(now_ns) {
+                    calls.push_back(link.call(call, entries));
+                }
+                let is_over = *is_dropped && (pipeline.settled().is_some() || pipeline.failure().is_some());
+                let wake_ns = pipeline.next_wake_ns();
+                driver.get_or_insert_with(|| context.waker().clone());
+                wake_callers(shared);
+                if is_over {
+                    return Poll::Ready(());
+                }
+                // Deadlines recede with every commit. A timer that fires early costs less than moving it each time.
+                if let Some(wake_ns) = wake_ns.filter(|wake_ns| *wake_ns < timer_ns) {
+                    timer_ns = wake_ns;
+                    timer.as_mut().reset(Instant::now() + Duration::from_nanos(wake_ns.saturating_sub(now_ns)));
+                }
+                if timer_ns != u64::MAX && timer.as_mut().poll(context).is_ready() {
+                    timer_ns = u64::MAX;
+                } else if !had_outcome && calls.len() == started {
+                    return Poll::Pending;
+                }
+            }
+        })
+        .await;
+    }
+}
+
+fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
+    let (wakers, owner) = (shared.pipeline.take_wakers(), shared.owner.take());
+    drop(shared);
+    wakers.into_iter().chain(owner).for_each(Waker::wake);
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let mut shared = lock(&self.0);
+        shared.pipeline.fail(LogError::Unavailable("the client was dropped".into()));
+        wake_callers(shared);
+    }
+}

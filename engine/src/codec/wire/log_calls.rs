@@ -1,0 +1,124 @@
+//! *Log calls*: a writer's appends, log commands, and reads at a node without the entries. Any node takes them, and
+//! relays them to the leader. Every call may be repeated: `docs/internals/writers.md`.
+//!
+//! The types are sent in postcard's encoding: add variants at the end, and change no fields.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::batch::Entries;
+use crate::api::log::{Bounds, LogError};
+use crate::api::outcome::{NodeId, Rejection};
+use crate::state::control::LogCommand;
+use crate::state::kind::{BatchKind, TAGGED_MAX};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LogCall {
+    /// The group that the call is for; `None` for whichever has the id.
+    pub(crate) uid: Option<u128>,
+    /// How long the node may wait for the leader, or a read for entries.
+    pub(crate) wait_ms: u32,
+    pub(crate) operation: Operation,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Bounds,
+    /// Only between nodes.
+    Read {
+        from_index: u64,
+    },
+    OpenSession,
+    CloseSession(u64),
+    Command(LogCommand),
+    Append(Stamp),
+}
+
+/// Identifies a writer's batch, so that it takes effect once and in order. A session's id has the log's form.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Stamp {
+    Session { session: u64, sequence: u64 },
+    Conditional { session: u64, index: u64 },
+    Exclusive { epoch: u64, index: u64 },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum LogOutcome {
+    /// An append's first index (0 if it is forgotten), a new session's id, or a command's
+    /// [result](crate::state::control::LogControl::result).
+    Done(u64),
+    Bounds(Bounds),
+    /// A read's entries follow.
+    Entries {
+        next_index: u64,
+        is_sealed: bool,
+    },
+    Trimmed {
+        first_index: u64,
+    },
+    /// This attempt had no effect. The leader is named if it is known.
+    NotLeader(Option<NodeId>),
+    /// This attempt had no effect, and a later one may succeed.
+    Retry {
+        reason: String,
+        after_ms: u32,
+    },
+    /// This attempt may take effect.
+    Unknown,
+    /// This attempt had no effect, and a later one would fail too.
+    Rejected(LogError),
+    /// No attempt has taken effect, and none will.
+    Failed(LogError),
+}
+
+impl LogCall {
+    /// Whether the call's numbers fit a batch header, and it has entries exactly if it is an append.
+    pub(crate) fn is_valid_with(&self, entries: &Entries) -> bool {
+        match self.operation {
+            Operation::Append(
+                Stamp::Session { session: writer, .. }
+                | Stamp::Conditional { session: writer, .. }
+                | Stamp::Exclusive { epoch: writer, .. },
+            ) => (1..=TAGGED_MAX).contains(&writer) && entries.is_proposable(),
+            Operation::Command(LogCommand::Fence { epoch: 0, .. }) => false,
+            Operation::Command(LogCommand::Fence { epoch, .. } | LogCommand::Truncate { epoch, .. }) => {
+                epoch <= TAGGED_MAX && entries.is_empty()
+            }
+            _ => entries.is_empty(),
+        }
+    }
+
+    pub(crate) fn wait_ns(&self) -> u64 {
+        u64::from(self.wait_ms) * 1_000_000
+    }
+}
+
+impl From<Stamp> for BatchKind {
+    fn from(stamp: Stamp) -> Self {
+        match stamp {
+            Stamp::Session { session, sequence } => Self::Session { session, sequence },
+            Stamp::Conditional { session, index } => Self::Conditional { session, index },
+            Stamp::Exclusive { epoch, index } => Self::Exclusive { epoch, index },
+        }
+    }
+}
+
+impl LogOutcome {
+    pub(crate) fn retry(reason: impl ToString) -> Self {
+        Self::Retry { reason: reason.to_string(), after_ms: 0 }
+    }
+}
+
+impl From<Rejection> for LogOutcome {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::NotLeader { leader } => Self::NotLeader(leader),
+            Rejection::UnknownGroup | Rejection::HandleClosed | Rejection::Stopping => Self::NotLeader(None),
+            Rejection::Overloaded { what, retry_after_ms } => {
+                Self::Retry { reason: what.to_string(), after_ms: retry_after_ms }
+            }
+            Rejection::TooLarge => Self::Rejected(LogError::TooLarge),
+            Rejection::GroupDropped => Self::Rejected(LogError::NotFound),
+            Rejection::Refused => Self::Rejected(LogError::Refused),
+        }
+    }
+}

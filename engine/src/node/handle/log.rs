@@ -1,0 +1,58 @@
+//! A group's writers and log commands, at any node.
+
+use std::sync::{Arc, LazyLock};
+
+use futures_util::future::BoxFuture;
+
+use super::Handle;
+use crate::api::batch::Entries;
+use crate::api::log::LogError;
+use crate::api::outcome::{GroupId, Rejection};
+use crate::api::shard_map::Target;
+use crate::client::DEFAULT_TIMEOUT;
+use crate::client::background::Background;
+use crate::client::log::{Link, Log};
+use crate::clock::now_ns;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome};
+use crate::shard::request::ShardRequest;
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
+
+/// Not a shard's thread, so that timeouts hold while a shard is blocked.
+static WRITERS: LazyLock<Arc<Background>> =
+    LazyLock::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
+
+impl Handle {
+    /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing. This node need not
+    /// lead the group or have a replica. Calls retry for 30 s. The process's first log starts a thread for all writers.
+    pub fn open_log(&self, group: GroupId) -> Log {
+        Log::new(HandleLink { handle: self.clone(), group }, Arc::clone(&WRITERS), DEFAULT_TIMEOUT)
+    }
+}
+
+struct HandleLink {
+    handle: Handle,
+    group: GroupId,
+}
+
+impl Link for HandleLink {
+    fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
+        Box::pin(async move {
+            if !call.is_valid_with(&entries) {
+                return LogOutcome::Rejected(LogError::Unavailable("the writer's epoch is out of range".into()));
+            }
+            let posted = self.handle.large.admit(&entries).and_then(|permit| {
+                self.handle.request(Target::Group(self.group), LogOutcome::Unknown, |reply| {
+                    let (entries, caller) = (Arc::unwrap_or_clone(entries), Caller::Callback(reply));
+                    ShardRequest::LogCall(CallRequest { call, entries, permit, received_ns: now_ns(), caller }.into())
+                })
+            });
+            match posted {
+                Ok(outcome) => outcome.await,
+                Err(stopping @ Rejection::Stopping) => {
+                    LogOutcome::Rejected(LogError::Unavailable(stopping.to_string()))
+                }
+                Err(rejection) => rejection.into(),
+            }
+        })
+    }
+}

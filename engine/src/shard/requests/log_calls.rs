@@ -1,0 +1,213 @@
+//! Serves [log calls](crate::codec::wire::log_calls) at the leader.
+//!
+//! Invariant: a call fails for good only because of applied state that never changes back, so even a deposed leader
+//! responds correctly.
+
+use crate::api::limits::READ_BYTES_MAX;
+use crate::api::log::{Bounds, LogError};
+use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError};
+use crate::api::reads::{CommittedEntries, Consistency, ReadError};
+use crate::client::submissions::SubmitResponse;
+use crate::codec::wire::forwarding::ForwardMessage;
+use crate::codec::wire::log_calls::{LogOutcome, Operation, Stamp};
+use crate::shard::Shard;
+use crate::shard::clients::ClientLiveness;
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::peers::Peers;
+use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
+use crate::shard::request::{ReadRequest, ShardRequest};
+use crate::shard::writes::forwarding::fragments::Fragments;
+use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served};
+use crate::shard::writes::forwarding::send_forwarding;
+use crate::shard::writes::sessions::SessionRequest;
+use crate::state::apply::ApplyState;
+use crate::state::control::LogCommand;
+use crate::state::group_idx::GroupIdx;
+use crate::state::kind::BatchKind;
+
+impl Shard {
+    /// The group, if this shard leads it.
+    pub(super) fn led_group(&self, id: GroupId, uid: Option<u128>) -> Option<GroupIdx> {
+        let is_meant = |group: &Group| uid.map_or(!group.dropping, |uid| uid == group.ids.uid);
+        self.groups.find(id).filter(|idx| is_meant(&self.groups[*idx]) && self.groups[*idx].epoch().is_some())
+    }
+
+    pub(crate) fn on_log_call(&mut self, id: GroupId, request: CallRequest) {
+        match (self.led_group(id, request.call.uid), &request.caller) {
+            (Some(idx), _) => self.serve_log_call(idx, request),
+            (None, Caller::Peer(..)) => {
+                let leader = self.groups.find(id).and_then(|idx| self.groups[idx].leader_node());
+                self.respond_to(request.caller, LogOutcome::NotLeader(leader.filter(|node| *node != self.cx.node)));
+            }
+            (None, _) => self.relay_call(id, request),
+        }
+    }
+
+    fn serve_log_call(&mut self, idx: GroupIdx, request: CallRequest) {
+        let (deadline_ns, CallRequest { call, entries, permit, caller, .. }) = (request.deadline_ns(), request);
+        let (group, operation, count) = (&self.groups[idx], call.operation, entries.len());
+        let known = decided(&group.apply, operation, count).or_else(|| obstacle(group, operation, &self.peers));
+        if let Some(outcome) = known {
+            return self.respond_to(caller, outcome);
+        }
+        let (name @ (id, _), submitted_ns) = ((group.ids.id, group.ids.uid), self.cx.now_ns);
+        let (relay, client) = (self.writes.forwarding().relay(), ClientLiveness::default());
+        let served = move |outcome| Served::Proposal(operation, count, outcome);
+        let reply = |caller| ProposalReply::Callback(relay.on_served(name, caller, served));
+        let request = match operation {
+            Operation::Bounds => {
+                let reply = IndexReadReply::Callback(relay.on_served(name, caller, Served::ReadIndex));
+                return self
+                    .start_index_read(id, IndexRead::new(Consistency::Linearizable, deadline_ns, client, reply));
+            }
+            Operation::Read { from_index } => {
+                let (reply, bytes_max) = (relay.on_served(name, caller, Served::Read).into(), READ_BYTES_MAX);
+                let read =
+                    ReadRequest { from_index, bytes_max, wait_until_ns: deadline_ns, whole: true, client, reply };
+                return self.read_at(idx, read);
+            }
+            Operation::Command(command) => {
+                let run = ProposalRun { reply: reply(caller), tag: 0, count: 0, submitted_ns, handle: None };
+                let proposed = self.propose_header(idx, BatchKind::Log(command), run);
+                return self.report_rejection(proposed);
+            }
+            Operation::OpenSession => {
+                ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply: reply(caller) }
+            }
+            Operation::CloseSession(session) => {
+                let request = SessionRequest::Close(session ^ group.kind.session_id_prefix());
+                ShardRequest::Session { request, submitted_ns, reply: reply(caller) }
+            }
+            Operation::Append(stamp) => {
+                let session = group.convert_session_id(Some(BatchKind::from(stamp).header()));
+                ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply: reply(caller) }
+            }
+        };
+        self.on_request(id, request);
+    }
+
+    /// Responds to the calls whose proposals or reads have ended.
+    pub(crate) fn finish_log_calls(&mut self) {
+        while let Some(((id, uid), caller, served)) = self.writes.forwarding().relay().next_served() {
+            let group = self.groups.find(id).map(|idx| &self.groups[idx]).filter(|group| group.ids.uid == uid);
+            let outcome = match (served, group) {
+                (Served::Read(Ok(read)), _) if send_entries(&caller, &read, self.writes.forwarding().fragments()) => {
+                    continue;
+                }
+                (Served::Read(Ok(_)), _) => Overload::Memory.rejection().into(),
+                (Served::Read(Err(ReadError::Trimmed { first_index })), _) => LogOutcome::Trimmed { first_index },
+                (Served::Read(Err(ReadError::Disk(reason))), _) => LogOutcome::Rejected(LogError::Unavailable(reason)),
+                (Served::Read(Err(error)) | Served::ReadIndex(Err(error)), _) => LogOutcome::retry(error),
+                (Served::ReadIndex(Ok(_)), Some(group)) if group.dropping => LogOutcome::Rejected(LogError::NotFound),
+                (Served::ReadIndex(Ok(_)), Some(group)) => LogOutcome::Bounds(group.bounds()),
+                (Served::Proposal(operation, count, outcome), Some(group)) => {
+                    decided(&group.apply, operation, count).unwrap_or_else(|| outcome_of(group, operation, outcome))
+                }
+                (Served::ReadIndex(Ok(_)) | Served::Proposal(..), None) => LogOutcome::Unknown,
+            };
+            self.respond_to(caller, outcome);
+        }
+    }
+
+    pub(crate) fn respond_to(&mut self, caller: Caller, outcome: LogOutcome) {
+        match caller {
+            Caller::Callback(reply) => reply(outcome),
+            Caller::Client(connection, request) => {
+                self.clients.send_reply(connection, request, &SubmitResponse::Log(outcome).encode(), &mut self.cx);
+            }
+            Caller::Peer(connection, number) => {
+                if let Some(peer) = self.peers.peer_by_connection(connection) {
+                    send_forwarding(peer, 0, &ForwardMessage::Return { number, outcome }, &mut self.peers);
+                }
+            }
+        }
+    }
+}
+
+impl Group {
+    fn bounds(&self) -> Bounds {
+        Bounds {
+            first_index: self.visible_first_index(),
+            next_index: self.apply.next_index,
+            writer_epoch: self.apply.control().epoch(),
+            is_sealed: self.apply.control().is_sealed(),
+            uid: self.ids.uid,
+        }
+    }
+}
+
+/// Queues a read's response for the peer that has relayed the read. Returns false if there is no room.
+fn send_entries(caller: &Caller, read: &CommittedEntries, fragments: &mut Fragments) -> bool {
+    let &Caller::Peer(connection, number) = caller else { unreachable!("only peers send reads") };
+    let outcome = LogOutcome::Entries { next_index: read.next_index, is_sealed: read.is_sealed };
+    fragments.push(connection, (0, None), &ForwardMessage::Return { number, outcome }, &read.entries)
+}
+
+/// The outcome that all attempts of a call have, if the apply state shows it.
+fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<LogOutcome> {
+    let control = state.control();
+    match operation {
+        Operation::Append(Stamp::Exclusive { epoch, index }) => match control.end_of(epoch, state.next_index) {
+            Some(end) if index.saturating_add(count as u64) <= end => Some(LogOutcome::Done(index)),
+            Some(_) => control.refusal(epoch).map(LogOutcome::Failed),
+            None => control.refusal(epoch).map(LogOutcome::Rejected),
+        },
+        Operation::Append(stamp) => state.refusal(stamp.into(), count).map(LogOutcome::Failed),
+        Operation::Command(command) => {
+            Some(control.result(command, state.next_index)?.map_or_else(LogOutcome::Failed, LogOutcome::Done))
+        }
+        Operation::OpenSession => control.refusal(0).map(LogOutcome::Failed),
+        Operation::Bounds | Operation::Read { .. } | Operation::CloseSession(_) => None,
+    }
+}
+
+/// Why the leader does not propose a call now.
+fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOutcome> {
+    match operation {
+        Operation::Command(LogCommand::Truncate { before, .. }) => {
+            let pinned = group.pinned_below(before).map(|reason| LogOutcome::Rejected(LogError::Pinned(reason)));
+            pinned.or_else(|| outdated_replica(group, peers))
+        }
+        Operation::Command(_) | Operation::Append(Stamp::Conditional { .. }) => outdated_replica(group, peers),
+        // A leader that does not know the epoch is deposed.
+        Operation::Append(Stamp::Exclusive { epoch, .. }) => {
+            (epoch > group.apply.control().epoch()).then_some(LogOutcome::NotLeader(None))
+        }
+        _ => None,
+    }
+}
+
+/// A replica of an earlier release would skip the batch. Only the group's first such batch is checked: later,
+/// such a replica gets no vote, and must not block a takeover.
+fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
+    if group.apply.has_control() {
+        return None;
+    }
+    let replicas = peers.replica_peers(group);
+    let node_with = |support| {
+        replicas.iter().find(|peer| peers.supports_log_calls(**peer) == support).map(|peer| peers[*peer].node)
+    };
+    if let Some(node) = node_with(Some(false)) {
+        return Some(LogOutcome::Rejected(LogError::NeedsUpgrade(node)));
+    }
+    let node = node_with(None)?;
+    Some(LogOutcome::retry(format_args!(
+        "a group's first log command must know the release of node {node}: start that node"
+    )))
+}
+
+fn outcome_of(group: &Group, operation: Operation, outcome: Outcome) -> LogOutcome {
+    match (operation, outcome) {
+        (Operation::Append(_), Ok(committed)) => LogOutcome::Done(committed.first_index),
+        (Operation::Command(_), Ok(_)) => LogOutcome::retry("the command is ahead of the log"),
+        (_, Ok(committed)) => LogOutcome::Done(committed.slot ^ group.kind.session_id_prefix()),
+        (Operation::Append(Stamp::Conditional { index, .. }), Err(ProposeError::OutOfSession)) => {
+            LogOutcome::Failed(LogError::UnexpectedIndex { expected: index })
+        }
+        (_, Err(ProposeError::Duplicate)) => LogOutcome::Done(0),
+        (_, Err(error @ (ProposeError::OutOfSession | ProposeError::Superseded))) => LogOutcome::retry(error),
+        (_, Err(ProposeError::SessionExpired)) => LogOutcome::Rejected(LogError::SessionExpired),
+        (_, Err(ProposeError::Rejected(rejection))) => rejection.into(),
+        (_, Err(ProposeError::Unknown)) => LogOutcome::Unknown,
+    }
+}

@@ -1,0 +1,150 @@
+//! Relays [log calls](crate::codec::wire::log_calls) to the leader, and reads there for a node without the entries.
+
+use crate::api::batch::Entries;
+use crate::api::binding::Binding;
+use crate::api::log::LogError;
+use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::reads::{CommittedEntries, ReadError};
+use crate::codec::wire::forwarding::ForwardMessage;
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::shard::Shard;
+use crate::shard::request::ReadRequest;
+use crate::shard::writes::forwarding::relay::{CallRequest, Relayed, RemoteRead, Waiter};
+use crate::shard::writes::forwarding::send_forwarding;
+
+/// How long a read waits for the leader's response, even if it does not wait for new entries.
+const READ_TIMEOUT_NS: u64 = 10_000_000_000;
+/// The longest wait for new entries at one leader, which may be deposed meanwhile.
+const LONG_POLL_MS: u64 = 1000;
+
+impl Shard {
+    pub(super) fn relay_call(&mut self, id: GroupId, request: CallRequest) {
+        let (deadline_ns, CallRequest { call, entries, caller, .. }) = (request.deadline_ns(), request);
+        let Self { cx, groups, peers, catalog, .. } = &*self;
+        let exists = groups.is_listed(id)
+            || match groups.find(id) {
+                Some(idx) => !groups[idx].dropping,
+                None => catalog.absent_rejection(id, cx, groups, peers) != Rejection::UnknownGroup,
+            };
+        let sent = match groups.current_uid(id, cx).filter(|uid| exists && call.uid.is_none_or(|bound| bound == *uid)) {
+            // A lookup that has ended for one of these reasons does not prove that the group is gone.
+            _ if cx.stopping || deadline_ns <= cx.now_ns || cx.placement.shard(id) != cx.shard => {
+                Err(LogOutcome::NotLeader(None))
+            }
+            Some(uid) => self.send_to_leader(id, LogCall { uid: Some(uid), ..call }, &entries),
+            None => Err(LogOutcome::Rejected(LogError::NotFound)),
+        };
+        match sent {
+            Ok(to) => {
+                let relayed = Relayed { group: id, sent_to: Some(to), deadline_ns, waiter: Waiter::Call(caller) };
+                self.writes.forwarding().relay().add(relayed);
+            }
+            Err(outcome) => self.respond_to(caller, outcome),
+        }
+    }
+
+    /// Sends a call under the relay's next number. Returns the peer and the connection.
+    fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(usize, u64), LogOutcome> {
+        let (forwarding, peers) = (self.writes.forwarding(), &mut self.peers);
+        let route = forwarding.relay().route(id, self.cx.now_ns, &self.groups, peers);
+        let (peer, connection) = route.ok_or(LogOutcome::NotLeader(None))?;
+        let message = ForwardMessage::Call { number: forwarding.relay().next_number(), call };
+        match peers.supports_log_calls(peer) {
+            None => return Err(LogOutcome::NotLeader(None)),
+            Some(false) => return Err(LogOutcome::Rejected(LogError::NeedsUpgrade(peers[peer].node))),
+            Some(true) if forwarding.relay().is_full() => return Err(Overload::Shard.rejection().into()),
+            Some(true) if entries.is_empty() => send_forwarding(peer, id, &message, peers),
+            Some(true) if forwarding.fragments().push(connection, (id, None), &message, entries) => {}
+            Some(true) => return Err(Overload::Memory.rejection().into()),
+        }
+        Ok((peer, connection))
+    }
+
+    /// The uid of a group whose entries only other nodes store.
+    fn remote_uid(&self, id: GroupId, binding: &Binding) -> Option<u128> {
+        let Self { cx, groups, peers, catalog, .. } = self;
+        let is_remote = match groups.find_current(id, cx) {
+            Some(_) => cx.is_witness(),
+            None => {
+                catalog.absent_rejection(id, cx, groups, peers) != Rejection::UnknownGroup
+                    && catalog.absent_read_error(id, cx, groups, peers) != ReadError::Moving
+            }
+        };
+        is_remote.then(|| groups.current_uid(id, cx)).flatten().filter(|uid| binding.bind(*uid))
+    }
+
+    /// Reads from this node's replica, or else from the leader.
+    pub(super) fn read_anywhere(&mut self, id: GroupId, binding: Binding, request: ReadRequest) {
+        let deadline_ns = request.wait_until_ns.max(self.cx.now_ns + READ_TIMEOUT_NS);
+        self.attempt_read(id, RemoteRead { binding, request, deadline_ns, fallback: Err(ReadError::TimedOut) });
+    }
+
+    fn attempt_read(&mut self, id: GroupId, read: RemoteRead) {
+        let Some(uid) = self.remote_uid(id, &read.binding) else { return self.read(id, &read.binding, read.request) };
+        let now_ns = self.cx.now_ns;
+        let response = if self.cx.stopping {
+            Err(ReadError::Stopping)
+        } else if read.deadline_ns <= now_ns {
+            read.fallback
+        } else if self.writes.forwarding().relay().is_full() {
+            Err(ReadError::Overloaded)
+        } else {
+            let wait_ms =
+                read.request.wait_until_ns.saturating_sub(now_ns).div_ceil(1_000_000).min(LONG_POLL_MS) as u32;
+            let operation = Operation::Read { from_index: read.request.from_index };
+            return match self.send_to_leader(id, LogCall { uid: Some(uid), wait_ms, operation }, &Entries::new()) {
+                // The leader's release serves no reads for other nodes.
+                Err(LogOutcome::Rejected(_)) => self.read(id, &read.binding, read.request),
+                sent => self.keep_read(id, read, sent.ok()),
+            };
+        };
+        self.clients.send_response(read.request.reply, response, &mut self.cx);
+    }
+
+    fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<(usize, u64)>) {
+        let deadline_ns = read.deadline_ns.min(self.cx.now_ns + READ_TIMEOUT_NS);
+        self.writes.forwarding().relay().add(Relayed {
+            group,
+            sent_to,
+            deadline_ns,
+            waiter: Waiter::Read(read.into()),
+        });
+    }
+
+    /// Handles the leader's response to a relayed call.
+    pub(crate) fn on_relayed(&mut self, number: u64, outcome: LogOutcome, entries: Entries) {
+        let relay = self.writes.forwarding().relay();
+        let Some(Relayed { group, waiter, .. }) = relay.take(number) else { return };
+        if let LogOutcome::NotLeader(leader) = outcome {
+            relay.on_miss(group, leader);
+        }
+        let read = match waiter {
+            Waiter::Call(caller) => return self.respond_to(caller, outcome),
+            Waiter::Read(read) => *read,
+        };
+        let ReadRequest { from_index: first_index, wait_until_ns, .. } = read.request;
+        let response = match outcome {
+            LogOutcome::Entries { next_index, is_sealed } => {
+                Ok(CommittedEntries { first_index, entries, next_index, parts: 0, is_sealed })
+            }
+            LogOutcome::Trimmed { first_index } => Err(ReadError::Trimmed { first_index }),
+            LogOutcome::Rejected(LogError::Unavailable(reason)) => Err(ReadError::Disk(reason)),
+            _ => return self.keep_read(group, read, None),
+        };
+        if response.as_ref().is_ok_and(|read| read.entries.is_empty() && !read.ends_log()) {
+            return self.attempt_read(group, RemoteRead { deadline_ns: wait_until_ns, fallback: response, ..read });
+        }
+        self.clients.send_response(read.request.reply, response, &mut self.cx);
+    }
+
+    /// Ends or repeats the relayed calls whose responses are overdue.
+    pub(crate) fn expire_relayed(&mut self) {
+        for Relayed { group, waiter, .. } in self.writes.forwarding().relay().take_overdue(self.cx.now_ns, &self.peers)
+        {
+            match waiter {
+                Waiter::Call(caller) => self.respond_to(caller, LogOutcome::Unknown),
+                Waiter::Read(read) => self.attempt_read(group, *read),
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The state of [log calls](crate::codec::wire::log_calls): those relayed to a leader, and those served here.
+//!
+//! Invariant: a relayed call ends by its deadline. Only reads are repeated here; a writer repeats its own calls.
+
+use std::collections::BTreeMap;
+
+use crossbeam_channel::{Receiver, Sender};
+
+use super::replica_peers;
+use crate::api::batch::Entries;
+use crate::api::binding::Binding;
+use crate::api::limits::LOG_READS_MAX;
+use crate::api::outcome::{GroupId, NodeId, Outcome};
+use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
+use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::request::{Callback, ReadRequest};
+use crate::state::large::LargePermit;
+
+/// The interval between checks of all relayed calls, and so between a read's attempts.
+const CHECK_NS: u64 = 20_000_000;
+/// How long a guess of the leader, and the connections to the group's nodes, outlive the last call.
+const GUESS_NS: u64 = 10_000_000_000;
+
+/// The return address of a log call.
+pub(crate) enum Caller {
+    /// A connection of this shard, and the request's id.
+    Client(u64, u64),
+    /// Likewise, for a node that has relayed the call.
+    Peer(u64, u64),
+    Callback(Callback<LogOutcome>),
+}
+
+pub(crate) struct CallRequest {
+    pub(crate) call: LogCall,
+    pub(crate) entries: Entries,
+    pub(crate) permit: Option<LargePermit>,
+    pub(crate) received_ns: u64,
+    pub(crate) caller: Caller,
+}
+
+impl CallRequest {
+    pub(crate) fn deadline_ns(&self) -> u64 {
+        self.received_ns.saturating_add(self.call.wait_ns())
+    }
+}
+
+/// A read at a node that stores no entries of the group.
+pub(crate) struct RemoteRead {
+    pub(crate) binding: Binding,
+    pub(crate) request: ReadRequest,
+    /// When the read ends with `fallback`: a timeout, or the leader's last response, which was empty.
+    pub(crate) deadline_ns: u64,
+    pub(crate) fallback: Result<CommittedEntries, ReadError>,
+}
+
+pub(crate) enum Waiter {
+    Call(Caller),
+    Read(Box<RemoteRead>),
+}
+
+pub(crate) struct Relayed {
+    pub(crate) group: GroupId,
+    /// The peer and the connection; `None` for a read between two attempts.
+    pub(crate) sent_to: Option<(usize, u64)>,
+    pub(crate) deadline_ns: u64,
+    pub(crate) waiter: Waiter,
+}
+
+/// The result of the leader's work for a call. The response also depends on the group's state.
+pub(crate) enum Served {
+    /// With the number of entries.
+    Proposal(Operation, usize, Outcome),
+    ReadIndex(Result<ReadPoint, ReadError>),
+    Read(Result<CommittedEntries, ReadError>),
+}
+
+/// With the group's id and uid.
+type ServedCall = ((GroupId, u128), Caller, Served);
+
+/// Where a node without a vote sends a group's calls.
+#[derive(Default)]
+struct Guess {
+    leader: Option<NodeId>,
+    misses: usize,
+    used_ns: u64,
+}
+
+pub(crate) struct Relay {
+    number: u64,
+    relayed: BTreeMap<u64, Relayed>,
+    guesses: BTreeMap<GroupId, Guess>,
+    check_ns: u64,
+    /// A channel, because callbacks cannot reach the shard.
+    served: (Sender<ServedCall>, Receiver<ServedCall>),
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        let served = crossbeam_channel::unbounded();
+        Self { number: 0, relayed: BTreeMap::new(), guesses: BTreeMap::new(), check_ns: 0, served }
+    }
+}
+
+impl Relay {
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.relayed.is_empty()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.relayed.len() >= LOG_READS_MAX
+    }
+
+    /// The groups whose nodes this shard needs connections to.
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.guesses.keys().copied()
+    }
+
+    /// The peer that probably leads a group, and the connection to it.
+    pub(crate) fn route(
+        &mut self,
+        id: GroupId,
+        now_ns: u64,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) -> Option<(usize, u64)> {
+        let peer = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
+            Some(group) => peers.peer_of(group, group.replica.leader()?.member())?,
+            None => {
+                let (guess, mut replicas) = (self.guesses.entry(id).or_default(), replica_peers(id, groups, peers));
+                guess.used_ns = now_ns;
+                replicas.iter().for_each(|peer| peers.set_needed(peers[*peer].node_idx, true));
+                replicas.retain(|peer| peers[*peer].is_up());
+                let named = replicas.iter().find(|peer| Some(peers[**peer].node) == guess.leader);
+                *named.or_else(|| replicas.get(guess.misses.checked_rem(replicas.len())?))?
+            }
+        };
+        Some((peer, peers[peer].connection.filter(|_| peers[peer].is_up())?))
+    }
+
+    /// The node that got a group's call did not serve it, and may have named the leader.
+    pub(crate) fn on_miss(&mut self, id: GroupId, leader: Option<NodeId>) {
+        self.guesses.entry(id).and_modify(|guess| (guess.leader, guess.misses) = (leader, guess.misses + 1));
+    }
+
+    /// The number of the call that is added next.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.number
+    }
+
+    pub(crate) fn add(&mut self, relayed: Relayed) {
+        self.relayed.insert(self.number, relayed);
+        self.number += 1;
+    }
+
+    pub(crate) fn take(&mut self, number: u64) -> Option<Relayed> {
+        self.relayed.remove(&number)
+    }
+
+    /// Takes the calls that no longer wait for a response.
+    pub(crate) fn take_overdue(&mut self, now_ns: u64, peers: &Peers) -> Vec<Relayed> {
+        if now_ns < self.check_ns {
+            return Vec::new();
+        }
+        self.check_ns = now_ns + CHECK_NS;
+        self.guesses.retain(|_, guess| now_ns < guess.used_ns + GUESS_NS);
+        let is_open =
+            |(peer, connection): (usize, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
+        let overdue =
+            self.relayed.iter().filter(|(_, call)| call.deadline_ns <= now_ns || !call.sent_to.is_some_and(is_open));
+        Vec::from_iter(overdue.map(|(number, _)| *number)).into_iter().filter_map(|number| self.take(number)).collect()
+    }
+
+    /// A callback that queues a call's result for [`Self::next_served`].
+    pub(crate) fn on_served<T: 'static>(
+        &self,
+        group: (GroupId, u128),
+        caller: Caller,
+        served: impl FnOnce(T) -> Served + Send + 'static,
+    ) -> Callback<T> {
+        let sender = self.served.0.clone();
+        Box::new(move |result| drop(sender.send((group, caller, served(result)))))
+    }
+
+    pub(crate) fn has_served(&self) -> bool {
+        !self.served.1.is_empty()
+    }
+
+    pub(crate) fn next_served(&self) -> Option<ServedCall> {
+        self.has_served().then(|| self.served.1.try_recv().ok()).flatten()
+    }
+}

@@ -1,0 +1,153 @@
+//! A log's exclusive writer, seal and truncation: `docs/internals/writers.md`. Part of the apply state.
+//!
+//! Invariant: the epoch, the seal and the first index only advance. So a refusal is final, and a command that arrives
+//! twice or late does no harm.
+
+use serde::{Deserialize, Serialize};
+use synod_core::planted::{Bug, is};
+
+use super::kind::TAGGED_MAX;
+use crate::api::log::LogError;
+
+/// A fenced writer learns which of its entries are in the log, unless more writers than this have followed it.
+const EPOCHS_KEPT: u64 = 8;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum LogCommand {
+    /// Begins this epoch, if it is the next. The token tells its writer from a rival.
+    Fence {
+        epoch: u64,
+        token: u64,
+    },
+    Seal,
+    /// Removes the entries before an index, unless the writer of `epoch` is fenced. Epoch 0 is never fenced.
+    Truncate {
+        epoch: u64,
+        before: u64,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct LogControl {
+    epoch: u64,
+    token: u64,
+    first_index: u64,
+    is_sealed: bool,
+    /// The first index of each recent epoch, at the epoch's remainder.
+    starts: [u64; EPOCHS_KEPT as usize],
+}
+
+impl Default for LogControl {
+    fn default() -> Self {
+        Self::UNUSED
+    }
+}
+
+impl LogControl {
+    /// The state of a log that has had no log command.
+    pub(crate) const UNUSED: Self =
+        Self { epoch: 0, token: 0, first_index: 1, is_sealed: false, starts: [0; EPOCHS_KEPT as usize] };
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub(crate) fn first_index(&self) -> u64 {
+        self.first_index
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.is_sealed
+    }
+
+    /// Why the writer of an epoch can append nothing more. All other write calls have epoch 0.
+    pub(crate) fn refusal(&self, epoch: u64) -> Option<LogError> {
+        if self.is_sealed && !(is(Bug::SealsAdmitTheirWriter) && epoch > 0) {
+            return Some(LogError::Sealed);
+        }
+        (epoch < self.epoch).then_some(LogError::Fenced { epoch: self.epoch })
+    }
+
+    fn start_of(&self, epoch: u64) -> Option<u64> {
+        (self.epoch.checked_sub(epoch)? < EPOCHS_KEPT).then(|| self.starts[(epoch % EPOCHS_KEPT) as usize])
+    }
+
+    /// The index after an epoch's last entry so far; `None` if the epoch is forgotten or has not begun.
+    pub(crate) fn end_of(&self, epoch: u64, next_index: u64) -> Option<u64> {
+        if epoch == self.epoch { Some(next_index) } else { self.start_of(epoch + 1) }
+    }
+
+    /// A command's final result, once it has one: the epoch's first index, the log's end, or the log's first index.
+    pub(crate) fn result(&self, command: LogCommand, next_index: u64) -> Option<Result<u64, LogError>> {
+        match command {
+            LogCommand::Fence { epoch, token } if (epoch, token) == (self.epoch, self.token) => {
+                self.start_of(epoch).map(Ok)
+            }
+            LogCommand::Fence { epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
+            LogCommand::Seal => self.is_sealed.then_some(Ok(next_index)),
+            LogCommand::Truncate { before, .. } if before <= self.first_index && !is(Bug::FirstIndexesGoBack) => {
+                Some(Ok(self.first_index))
+            }
+            LogCommand::Truncate { before, .. } if before == self.first_index => Some(Ok(before)),
+            LogCommand::Truncate { epoch, .. } => {
+                (1..self.epoch).contains(&epoch).then_some(Err(LogError::Fenced { epoch: self.epoch }))
+            }
+        }
+    }
+
+    pub(crate) fn apply(&mut self, command: LogCommand, next_index: u64) {
+        match command {
+            _ if self.result(command, next_index).is_some() => {}
+            LogCommand::Fence { epoch, token } if epoch == self.epoch + 1 => {
+                (self.epoch, self.token, self.starts[(epoch % EPOCHS_KEPT) as usize]) = (epoch, token, next_index);
+            }
+            LogCommand::Seal => self.is_sealed = true,
+            LogCommand::Truncate { before, .. } if before <= next_index => self.first_index = before,
+            LogCommand::Fence { .. } | LogCommand::Truncate { .. } => {}
+        }
+    }
+
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
+        let epoch = if is(Bug::CheckpointsForgetFences) { 0 } else { self.epoch };
+        [epoch, self.token, self.first_index, self.is_sealed.into()].into_iter().chain(self.starts)
+    }
+
+    /// The inverse of [`Self::numbers`]; `None` if the numbers are invalid for a log with this next index.
+    pub(crate) fn take(next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+        let mut up_to = |max: u64| numbers.next().filter(|number| *number <= max);
+        let (epoch, token, first_index) = (up_to(TAGGED_MAX)?, up_to(u64::MAX)?, up_to(next_index)?);
+        let mut control = Self { epoch, token, first_index, is_sealed: up_to(1)? == 1, ..Self::UNUSED };
+        for start in &mut control.starts {
+            *start = up_to(next_index)?;
+        }
+        (first_index > 0).then_some(control)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fence_that_arrives_again_deposes_nobody() {
+        let mut control = LogControl::UNUSED;
+        let [first, rival, second] = [(1, 7), (1, 8), (2, 9)].map(|(epoch, token)| LogCommand::Fence { epoch, token });
+        [second, first, rival].into_iter().for_each(|command| control.apply(command, 5));
+        assert_eq!(control.result(first, 6), Some(Ok(5)));
+        assert_eq!(control.result(rival, 6), Some(Err(LogError::Fenced { epoch: 1 })));
+        [second, first].into_iter().for_each(|command| control.apply(command, 8));
+        assert_eq!([1, 2, 3].map(|epoch| control.end_of(epoch, 9)), [Some(8), Some(9), None]);
+        (3..=10).for_each(|epoch| control.apply(LogCommand::Fence { epoch, token: 0 }, 10 * epoch));
+        assert_eq!([1, 2].map(|epoch| control.end_of(epoch, 100)), [None, Some(30)]);
+    }
+
+    #[test]
+    fn a_truncation_only_advances_within_the_log() {
+        let mut control = LogControl::UNUSED;
+        (1..=2).for_each(|epoch| control.apply(LogCommand::Fence { epoch, token: 0 }, 1));
+        for (epoch, before, first_index) in [(0, 4, 4), (0, 3, 4), (0, 10, 4), (1, 6, 4), (2, 9, 9)] {
+            control.apply(LogCommand::Truncate { epoch, before }, 9);
+            assert_eq!(control.first_index(), first_index, "{epoch} {before}");
+        }
+    }
+}

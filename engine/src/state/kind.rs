@@ -1,0 +1,146 @@
+//! The kinds of batches. A header's `client` field selects the kind, and its `sequence` field is an argument.
+//!
+//! | top byte of `client` | kind | rest of `client` | `sequence` |
+//! |---|---|---|---|
+//! | (all of it is 0) | plain entries | | |
+//! | `00` to `7f` | entries of a [session](super::sessions) | the session | the first sequence number |
+//! | `80` to `bf` | entries with a [request id](super::requests) | the client | the number and a checksum |
+//! | `c0`, `d0` | [catalog](super::catalog) commands | | |
+//! | `e0` | entries of the exclusive writer | its epoch | the first index |
+//! | `e1` | conditional entries of a session | the session | the first index |
+//! | `e2` to `e4` | [log commands](super::control) | an epoch | a token or an index |
+//! | `ff` | [session commands](super::sessions::command), and more catalog commands | | |
+//!
+//! A command is a batch of one empty entry, so a replica that reads only headers can apply it too.
+
+use super::catalog::CatalogCommand;
+use super::control::LogCommand;
+use super::payload::{BATCH, PART};
+use super::requests::RequestKey;
+use super::sessions::command::Command;
+
+const TAG_SHIFT: u32 = 56;
+/// The largest epoch or session that fits beside a tag.
+pub(crate) const TAGGED_MAX: u64 = (1 << TAG_SHIFT) - 1;
+const EXCLUSIVE: u8 = 0xe0;
+const CONDITIONAL: u8 = 0xe1;
+const FENCE: u8 = 0xe2;
+const SEAL: u8 = 0xe3;
+const TRUNCATE: u8 = 0xe4;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum BatchKind {
+    Plain,
+    Session {
+        session: u64,
+        sequence: u64,
+    },
+    Request(RequestKey),
+    Exclusive {
+        epoch: u64,
+        index: u64,
+    },
+    /// The session's next entries, if the first gets this index.
+    Conditional {
+        session: u64,
+        index: u64,
+    },
+    Command(Command),
+    Log(LogCommand),
+    Catalog(CatalogCommand),
+    /// A command of a later release. It has no effect.
+    Unknown(u64, u64),
+}
+
+fn tag(client: u64) -> u8 {
+    (client >> TAG_SHIFT) as u8
+}
+
+impl BatchKind {
+    #[inline]
+    pub(crate) fn of((client, sequence): (u64, u64)) -> Self {
+        let rest = client & TAGGED_MAX;
+        match tag(client) {
+            _ if client == 0 => Self::Plain,
+            _ if is_session(client) => Self::Session { session: client, sequence },
+            EXCLUSIVE => Self::Exclusive { epoch: rest, index: sequence },
+            CONDITIONAL => Self::Conditional { session: rest, index: sequence },
+            FENCE => Self::Log(LogCommand::Fence { epoch: rest, token: sequence }),
+            SEAL => Self::Log(LogCommand::Seal),
+            TRUNCATE => Self::Log(LogCommand::Truncate { epoch: rest, before: sequence }),
+            _ => (RequestKey::of(client, sequence).map(Self::Request))
+                .or_else(|| Command::of(client, sequence).map(Self::Command))
+                .or_else(|| CatalogCommand::of(client, sequence).map(Self::Catalog))
+                .unwrap_or(Self::Unknown(client, sequence)),
+        }
+    }
+
+    /// The header's `client` and `sequence` fields.
+    pub(crate) fn header(self) -> (u64, u64) {
+        let tagged = |tag: u8, rest: u64| {
+            assert!(rest <= TAGGED_MAX, "calls are validated when they are decoded");
+            u64::from(tag) << TAG_SHIFT | rest
+        };
+        match self {
+            Self::Plain => (0, 0),
+            Self::Session { session: client, sequence } | Self::Unknown(client, sequence) => (client, sequence),
+            Self::Request(key) => key.header(),
+            Self::Exclusive { epoch, index } => (tagged(EXCLUSIVE, epoch), index),
+            Self::Conditional { session, index } => (tagged(CONDITIONAL, session), index),
+            Self::Command(command) => command.header(),
+            Self::Log(LogCommand::Fence { epoch, token }) => (tagged(FENCE, epoch), token),
+            Self::Log(LogCommand::Seal) => (tagged(SEAL, 0), 0),
+            Self::Log(LogCommand::Truncate { epoch, before }) => (tagged(TRUNCATE, epoch), before),
+            Self::Catalog(command) => command.header(),
+        }
+    }
+
+    /// Whether the batch is a command that a full WAL admits, because it may free space or precede one that does.
+    pub(crate) fn frees_space(self) -> bool {
+        use CatalogCommand::{BeginDrop, FinishDrop, Piece};
+        match self {
+            Self::Command(command) => !matches!(command, Command::Open { .. }),
+            kind => matches!(kind, Self::Log(_) | Self::Catalog(BeginDrop { .. } | FinishDrop { .. } | Piece(_))),
+        }
+    }
+}
+
+/// Whether a value holds user entries (a batch or a part of a large entry) rather than a command.
+pub(crate) fn has_user_entries(flags: u8, client: u64) -> bool {
+    matches!(flags, BATCH | PART) && !is_command(client)
+}
+
+pub(crate) fn is_command(client: u64) -> bool {
+    !matches!(tag(client), ..0xc0 | EXCLUSIVE | CONDITIONAL)
+}
+
+/// Whether a batch is a truncation, which may use the reserve of a full disk.
+pub(crate) fn is_truncation(client: u64) -> bool {
+    tag(client) == TRUNCATE
+}
+
+pub(crate) fn is_session(client: u64) -> bool {
+    (1..1 << 63).contains(&client)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_keeps_its_header() {
+        for (kind, header, has_entries) in [
+            (BatchKind::Plain, (0, 0), true),
+            (BatchKind::Session { session: 5, sequence: 6 }, (5, 6), true),
+            (BatchKind::Exclusive { epoch: 5, index: 6 }, (0xe000_0000_0000_0005, 6), true),
+            (BatchKind::Conditional { session: 5, index: 6 }, (0xe100_0000_0000_0005, 6), true),
+            (BatchKind::Log(LogCommand::Fence { epoch: 5, token: 6 }), (0xe200_0000_0000_0005, 6), false),
+            (BatchKind::Log(LogCommand::Seal), (0xe300_0000_0000_0000, 0), false),
+            (BatchKind::Log(LogCommand::Truncate { epoch: 5, before: 6 }), (0xe400_0000_0000_0005, 6), false),
+            (BatchKind::Command(Command::Close { session: 6 }), (u64::MAX - 1, 6), false),
+            (BatchKind::Unknown(0xe5 << 56, 6), (0xe5 << 56, 6), false),
+        ] {
+            assert_eq!((kind.header(), BatchKind::of(header), is_command(header.0)), (header, kind, !has_entries));
+        }
+    }
+}
