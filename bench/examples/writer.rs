@@ -15,13 +15,16 @@ use clap::Parser;
 use synod::GroupId;
 use synod::client::{AsyncClient, Connector};
 use synod::log::{Log, Writer};
+use tokio::task::spawn_blocking;
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SECONDS: u64 = 3;
+/// As for the producer. The file system also discards the producer's files in this time.
+const WARMUP_SECONDS: u64 = 2;
 const TAKEOVERS: usize = 21;
 
 /// Measure an exclusive writer's throughput and the time of a takeover.
@@ -39,6 +42,9 @@ struct Args {
     /// Entries in flight.
     #[arg(long, default_value_t = 1024)]
     window: usize,
+    /// Give the client a thread of its own, as a program without tokio must.
+    #[arg(long)]
+    own_thread: bool,
     /// How often to measure.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
@@ -53,10 +59,10 @@ fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// Entries per second.
-async fn writer_rate(writer: &mut Writer, args: &Args) -> Result<f64> {
+async fn writer_rate(writer: &mut Writer, args: &Args, seconds: u64) -> Result<f64> {
     let (entry, mut commits) = (Vec::from_iter((0..args.payload).map(|_| fastrand::u8(..))), VecDeque::new());
     let (begin, mut count) = (Instant::now(), 0_u64);
-    while count % 64 != 0 || begin.elapsed() < Duration::from_secs(SECONDS) {
+    while count % 64 != 0 || begin.elapsed() < Duration::from_secs(seconds) {
         commits.push_back(writer.append(&entry).await?);
         if commits.len() >= args.window {
             commits.pop_front().expect("the window is full").await?;
@@ -69,7 +75,9 @@ async fn writer_rate(writer: &mut Writer, args: &Args) -> Result<f64> {
 
 fn producer_rate(args: &Args) -> Result<f64> {
     let (dir, Args { payload, window, .. }) = (args.cluster.with_file_name("producer"), args);
-    let flags = format!("local --groups 1 --payload {payload} --window {window} --seconds {SECONDS} --dir");
+    let flags = format!(
+        "local --groups 1 --payload {payload} --window {window} --warmup {WARMUP_SECONDS} --seconds {SECONDS} --dir"
+    );
     let output = Command::new(&args.bench).args(flags.split(' ')).arg(&dir).output()?;
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into());
@@ -78,7 +86,7 @@ fn producer_rate(args: &Args) -> Result<f64> {
     Ok(report["commits_per_second"].as_f64().ok_or("the benchmark's report has no throughput")?)
 }
 
-async fn measure(log: &Log, args: &Args) -> Result<()> {
+async fn measure(log: &Log, args: &'static Args) -> Result<()> {
     let (mut takeovers, mut commits) = (Vec::new(), Vec::new());
     for _ in 0..TAKEOVERS {
         let begin = Instant::now();
@@ -93,7 +101,9 @@ async fn measure(log: &Log, args: &Args) -> Result<()> {
 
     let (mut writer, mut rates, mut ratios) = (log.exclusive_writer().await?, Vec::new(), Vec::new());
     for _ in 0..args.runs {
-        let (producer, rate) = (producer_rate(args)?, writer_rate(&mut writer, args).await?);
+        let producer = spawn_blocking(|| producer_rate(args)).await??;
+        writer_rate(&mut writer, args, WARMUP_SECONDS).await?;
+        let rate = writer_rate(&mut writer, args, SECONDS).await?;
         eprintln!("writer {rate:.0} entries/s, producer {producer:.0}");
         log.truncate(log.bounds().await?.next_index).await?;
         rates.push(rate);
@@ -106,11 +116,14 @@ async fn measure(log: &Log, args: &Args) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let args = Args::parse();
+    let args: &Args = Box::leak(Args::parse().into());
     let cluster = Connector::read(&args.cluster)?;
     cluster.client().create_group(args.group, 0)?;
-    let log = AsyncClient::new(cluster.clone())?.open_log(args.group);
-    let measured = tokio::runtime::Builder::new_current_thread().build()?.block_on(measure(&log, &args));
+    let measured = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client =
+            if args.own_thread { AsyncClient::new(cluster.clone()) } else { AsyncClient::on_tokio(cluster.clone()) };
+        measure(&client?.open_log(args.group), args).await
+    });
     cluster.client().drop_group(args.group)?;
     measured
 }

@@ -64,10 +64,22 @@ impl AsyncClient {
     /// # Errors
     /// If the background runtime cannot be created.
     pub fn new(cluster: impl Into<Connector>) -> std::io::Result<Self> {
-        let background = Arc::new(Background::start("synod-client")?);
-        let router = Arc::new(Router::new(cluster.into()));
+        Ok(Self::with_background(cluster.into(), Background::start("synod-client")?))
+    }
+
+    /// Like [`AsyncClient::new`], but the current tokio runtime drives the connections. That saves two wake-ups of
+    /// another thread per call. The runtime must have I/O and timers enabled, and must not be blocked.
+    ///
+    /// # Errors
+    /// Outside a tokio runtime.
+    pub fn on_tokio(cluster: impl Into<Connector>) -> std::io::Result<Self> {
+        Ok(Self::with_background(cluster.into(), Background::current()?))
+    }
+
+    fn with_background(cluster: Connector, background: Background) -> Self {
+        let (router, background) = (Arc::new(Router::new(cluster)), Arc::new(background));
         let batcher = Arc::new(Batcher::new(Arc::clone(&router)));
-        Ok(Self { readers: Arc::clone(&router), router, batcher, background, timeout: DEFAULT_TIMEOUT })
+        Self { readers: Arc::clone(&router), router, batcher, background, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.

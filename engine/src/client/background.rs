@@ -1,36 +1,45 @@
-//! A thread for connections, writers and timers, so that callers may use any executor.
+//! The runtime of connections, writers and timers, so that callers may use any executor.
 
 use std::future::poll_fn;
 use std::pin::pin;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 /// A runtime. Its own tasks must never own it.
-pub(crate) struct Background(Option<Runtime>);
+pub(crate) struct Background {
+    handle: Handle,
+    /// `None` if the runtime is the user's.
+    own: Option<Runtime>,
+}
 
 impl Background {
     pub(crate) fn start(name: &str) -> std::io::Result<Self> {
-        Ok(Self(Some(Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?)))
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
+        Ok(Self { handle: runtime.handle().clone(), own: Some(runtime) })
+    }
+
+    pub(super) fn current() -> std::io::Result<Self> {
+        Ok(Self { handle: Handle::try_current().map_err(std::io::Error::other)?, own: None })
     }
 
     /// Runs a future on the caller's executor, with this runtime's timers and tasks.
     pub(super) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|context| {
-            let _entered = self.0.as_ref().map(Runtime::enter);
+            let _entered = self.handle.enter();
             future.as_mut().poll(context)
         })
         .await
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.as_ref().expect("only the drop takes the runtime").spawn(task);
+        self.handle.spawn(task);
     }
 }
 
 impl Drop for Background {
     /// Dropping a `Runtime` normally blocks, which panics in an async task.
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        self.own.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }

@@ -1,4 +1,4 @@
-//! Rival writers, seals and truncations, over a link that loses calls and delivers copies late. The promises:
+//! Rival writers, seals and truncations, over a link that loses calls and responses, and delivers calls late. The promises:
 //!
 //! - The log holds a prefix of each writer's rows, in order, and the writer's outcomes say which.
 //! - After a fence, only rows of that epoch or later ones follow. After a seal, none does.
@@ -66,7 +66,7 @@ struct Writer {
 
 #[derive(Default)]
 struct Link {
-    /// Copies of calls, with the times of their arrivals.
+    /// Attempts that their callers have given up on, with the times of their arrivals.
     late: Vec<(u64, GroupId, SimCall)>,
 }
 
@@ -74,11 +74,13 @@ impl Link {
     fn send(&mut self, cluster: &mut Cluster, node: usize, id: GroupId, call: SimCall) -> Receiver<SimOutcome> {
         let ((sender, outcome), at) = (channel(), cluster.host_of(node, id));
         let has_faults = cluster.shared.lock().has_faults;
-        if has_faults && cluster.below(8) == 0 {
-            self.late.push((cluster.now_ns + cluster.below(4 * cluster.failover_ns()), id, call.clone()));
-        }
-        if cluster.runs(at) && !(has_faults && cluster.below(16) == 0) {
-            cluster.with_shard(at, |shard| shard.log_call(id, call, move |outcome| drop(sender.send(outcome))));
+        // An attempt arrives at most once, as over TCP: its rejection proves that it has no effect.
+        match has_faults.then(|| cluster.below(24)) {
+            Some(0..2) => self.late.push((cluster.now_ns + cluster.below(4 * cluster.failover_ns()), id, call)),
+            _ if !cluster.runs(at) => {}
+            Some(2) => {}
+            Some(3) => cluster.with_shard(at, |shard| shard.log_call(id, call, drop)),
+            _ => cluster.with_shard(at, |shard| shard.log_call(id, call, move |outcome| drop(sender.send(outcome)))),
         }
         outcome
     }
@@ -112,7 +114,7 @@ impl Writers {
     /// Lets one of the newest writers append a few rows, whether or not it is fenced.
     pub(super) fn append(&mut self, cluster: &mut Cluster) {
         let Some(writer) = self.writers.iter_mut().rev().nth(cluster.below(4) as usize) else { return };
-        for _ in 0..cluster.below(4) {
+        for _ in 0..cluster.below(7) {
             self.rows += 1;
             let (row, end) = (FIRST_ROW + self.rows, cluster.shared.lock().history(writer.uid).len() as u64 + 1);
             let expected =

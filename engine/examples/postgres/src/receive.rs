@@ -2,6 +2,9 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use synod::Keep;
@@ -58,16 +61,12 @@ async fn connect_and_stream(store: &Store, server: &Server) -> Result<Infallible
 }
 
 async fn stream(mut connection: Connection, mut writer: Writer, mut next: Position) -> Result<Infallible> {
-    let (mut commits, mut flushed) = (VecDeque::<(Commit, u64)>::new(), next.lsn);
+    let (mut commits, mut flushed) = (VecDeque::new(), next.lsn);
     loop {
         connection.confirm(flushed).await?;
         loop {
             tokio::select! {
-                committed = async { (&mut commits[0].0).await }, if !commits.is_empty() => {
-                    committed?;
-                    (_, flushed) = commits.pop_front().expect("it was awaited");
-                    break;
-                }
+                lsn = committed(&mut commits) => break flushed = lsn?,
                 wal = connection.next_wal() => {
                     let Some((lsn, data)) = wal? else { break };
                     if lsn != next.lsn {
@@ -80,6 +79,20 @@ async fn stream(mut connection: Connection, mut writer: Writer, mut next: Positi
             }
         }
     }
+}
+
+/// Waits for the next commit, and returns the end of all WAL that is committed by then.
+fn committed(commits: &mut VecDeque<(Commit, u64)>) -> impl Future<Output = Result<u64>> {
+    poll_fn(|context| {
+        let mut flushed = Poll::Pending;
+        while let Some((commit, end)) = commits.front_mut()
+            && Pin::new(commit).poll(context)?.is_ready()
+        {
+            flushed = Poll::Ready(Ok(*end));
+            commits.pop_front();
+        }
+        flushed
+    })
 }
 
 /// Fails unless this server may continue a log that ends with `last`.

@@ -98,7 +98,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn open(target: &Target) -> Result<Self> {
         let cluster = Connector::read(&target.cluster)?;
-        let client = AsyncClient::new(cluster.clone())?;
+        let client = AsyncClient::on_tokio(cluster.clone())?;
         Ok(Self { cluster, group: target.group, log: client.open_log(target.group), client })
     }
 

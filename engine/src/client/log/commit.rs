@@ -4,6 +4,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::task::AtomicWaker;
+
 use crate::api::log::LogError;
 use crate::client::lock;
 
@@ -11,6 +13,8 @@ use crate::client::lock;
 pub(super) struct Receipt {
     first_index: OnceLock<Result<u64, LogError>>,
     wakers: Mutex<Vec<Waker>>,
+    /// The task that holds the batch back until a commit is awaited.
+    sender: AtomicWaker,
 }
 
 impl Receipt {
@@ -18,6 +22,12 @@ impl Receipt {
     pub(super) fn resolve(&self, first_index: Result<u64, LogError>, wakers: &mut Vec<Waker>) {
         self.first_index.get_or_init(|| first_index);
         wakers.append(&mut lock(&self.wakers));
+    }
+
+    /// Whether a task awaits one of the commits. If not, the first such task wakes `sender`.
+    pub(super) fn is_awaited(&self, sender: &Waker) -> bool {
+        self.sender.register(sender);
+        !lock(&self.wakers).is_empty()
     }
 
     pub(super) fn commit(self: &Arc<Self>, position: usize) -> Commit {
@@ -47,6 +57,8 @@ impl Future for Commit {
                 Some(known) => known.clone_from(context.waker()),
                 None => wakers.push(context.waker().clone()),
             }
+            drop(wakers);
+            receipt.sender.wake();
         }
         let outcome = receipt.first_index.get().cloned();
         outcome.map_or(Poll::Pending, |first| Poll::Ready(first.map(|index| index.saturating_add((*position).into()))))

@@ -26,10 +26,11 @@ const BUFFER_BYTES: usize = 32 << 20;
 const BATCH_OVERHEAD_BYTES: usize = 256;
 /// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// A batch of this size is worth a WAL frame, and waits for no more entries.
-const FULL_BYTES: usize = 64 << 10;
-/// Smaller batches in flight: on a short link, and spread over a long one.
-const PARTIAL_BATCHES_MAX: usize = 2;
+/// After the commit of this many entries, their caller is probably about to append as many again. The next batch then
+/// lingers until it is full or awaited: sending its first entry alone would double the number of syncs.
+const BURST_ENTRIES: usize = 64;
+const LINGER_NS: u64 = MS;
+/// A batch that is not full waits for those in flight. On a long link, this many are spread over the round trip instead.
 const SPREAD_BATCHES_MAX: u64 = 24;
 pub(super) const ATTEMPT_TIMEOUT_MS: u32 = 5000;
 const MS: u64 = 1_000_000;
@@ -44,7 +45,6 @@ pub(super) fn obstacle_and_pause(outcome: LogOutcome) -> (LogError, u64) {
     (LogError::Unavailable(reason), u64::from(after_ms.clamp(20, 1000)) * MS)
 }
 
-#[derive(Default)]
 struct QueuedBatch {
     entries: Entries,
     /// The index that a shared writer's first entry must get.
@@ -88,6 +88,9 @@ pub(crate) struct Pipeline {
     next_index: u64,
     /// The time of the last commit, or of the first call after a pause.
     progress_ns: u64,
+    linger_until_ns: u64,
+    /// The buffers of a committed batch, for the next one.
+    spare: Entries,
     /// After a failed attempt: the reason, and when to resend.
     retry: Option<(LogError, u64)>,
     failure: Option<LogError>,
@@ -115,6 +118,8 @@ impl Pipeline {
             committed: 0,
             next_index: opened_at.next_index,
             progress_ns: 0,
+            linger_until_ns: 0,
+            spare: Entries::new(),
             retry: None,
             failure: None,
             doubt: None,
@@ -161,7 +166,9 @@ impl Pipeline {
 
     /// Queues an entry. Also returns whether a call may have become due earlier.
     pub(crate) fn append(&mut self, mut expected: Option<u64>, entry: &[u8]) -> Result<(Commit, bool), LogError> {
-        self.failure.clone().map_or(Ok(()), Err)?;
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
         if entry.len() > LARGE_ENTRY_BYTES_MAX {
             return Err(LogError::TooLarge);
         }
@@ -177,20 +184,41 @@ impl Pipeline {
             follows && last.entries.body_bytes() + 4 + entry.len() <= self.merged_bytes_max
         });
         if !joins {
-            self.queued.push_back(QueuedBatch { expected, ..QueuedBatch::default() });
+            self.queued.push_back(QueuedBatch {
+                entries: std::mem::take(&mut self.spare),
+                expected,
+                receipt: Arc::default(),
+            });
             self.bytes += BATCH_OVERHEAD_BYTES + 4;
         }
         let QueuedBatch { entries, receipt, .. } = self.queued.back_mut().expect("a batch is open");
-        let (commit, before) = (receipt.commit(entries.len()), entries.body_bytes());
+        let commit = receipt.commit(entries.len());
         entries.append_one(entry);
         (self.bytes, self.appended) = (self.bytes + 4 + entry.len(), self.appended + 1);
-        Ok((commit, !joins || before < FULL_BYTES && FULL_BYTES <= entries.body_bytes()))
+        Ok((commit, !joins))
+    }
+
+    pub(super) fn lingers(&self) -> bool {
+        self.linger_until_ns > 0 && !self.queued.is_empty()
+    }
+
+    /// Ends the next batch's lingering if a task waits for it, or for the writer. Otherwise such a task wakes `driver`.
+    pub(super) fn hurry(&mut self, owner_waits: bool, driver: &Waker) {
+        if self.lingers() && (owner_waits || self.queued[0].receipt.is_awaited(driver)) {
+            self.linger_until_ns = 0;
+        }
+    }
+
+    fn has_full_batch(&self) -> bool {
+        self.queued.len() > 1
+            || self.queued.front().is_some_and(|next| next.entries.body_bytes() >= self.merged_bytes_max)
     }
 
     /// When the next call is due; `None` if it waits for an outcome or an append.
     fn call_due_ns(&self) -> Option<u64> {
         let Some(newest) = self.in_flight.checked_sub(1).map(|last| &self.sent[last]) else {
-            return self.settled().is_none().then(|| self.retry.as_ref().map_or(0, |(_, due_ns)| *due_ns));
+            let idle_ns = if self.sent.is_empty() && !self.has_full_batch() { self.linger_until_ns } else { 0 };
+            return self.settled().is_none().then(|| self.retry.as_ref().map_or(idle_ns, |(_, due_ns)| *due_ns));
         };
         if self.retry.is_some() || self.in_flight >= self.depth.get() || newest.entries.is_large() {
             return None;
@@ -198,8 +226,8 @@ impl Pipeline {
             return Some(0);
         }
         // A conditional batch has no sequence number, so it must not overtake a lost batch.
-        let next = self.queued.front().filter(|next| next.expected.is_none())?;
-        if self.in_flight < PARTIAL_BATCHES_MAX || self.queued.len() > 1 || next.entries.body_bytes() >= FULL_BYTES {
+        self.queued.front().filter(|next| next.expected.is_none())?;
+        if self.has_full_batch() {
             return Some(0);
         }
         let shares = SPREAD_BATCHES_MAX.min(self.depth.get() as u64);
@@ -269,6 +297,9 @@ impl Pipeline {
         self.committed += entries.len() as u64;
         self.next_index = self.next_index.max(first_index).saturating_add(entries.len() as u64);
         receipt.resolve(Some(first_index).filter(|index| *index > 0).ok_or(LogError::IndexLost), &mut self.wakers);
+        self.linger_until_ns = if entries.len() >= BURST_ENTRIES { now_ns + LINGER_NS } else { 0 };
+        self.spare = Arc::into_inner(entries).filter(|entries| entries.len() >= BURST_ENTRIES).unwrap_or_default();
+        self.spare.clear();
     }
 
     fn attempt_deadline_ns(&self) -> Option<u64> {

@@ -112,6 +112,9 @@ impl Writer {
             let mut shared = lock(&self.shared);
             let Some(value) = check(&mut shared) else {
                 shared.owner = Some(context.waker().clone());
+                let driver = shared.pipeline.lingers().then(|| shared.driver.take());
+                drop(shared);
+                driver.into_iter().flatten().for_each(Waker::wake);
                 return Poll::Pending;
             };
             Poll::Ready(value)
@@ -155,9 +158,10 @@ impl Driver {
             loop {
                 let outcome = if let Poll::Ready(outcome) = calls.poll_next_unpin(context) { outcome } else { None };
                 let (mut shared, now_ns, had_outcome) = (lock(&self.0), now_ns(), outcome.is_some());
-                let Shared { pipeline, is_dropped, driver, .. } = &mut *shared;
+                let Shared { pipeline, is_dropped, driver, owner } = &mut *shared;
                 outcome.into_iter().for_each(|outcome| pipeline.on_outcome(outcome, now_ns));
                 pipeline.expire(now_ns);
+                pipeline.hurry(owner.is_some(), context.waker());
                 if !pipeline.awaits_outcomes() && !calls.is_empty() {
                     calls = FuturesOrdered::new();
                 }

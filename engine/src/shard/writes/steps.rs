@@ -166,7 +166,7 @@ impl Shard {
         if self.writes.large.split_limits.splits(&entries) {
             self.propose_large(idx, entries, session, run, permit)
         } else {
-            self.propose(idx, &entries, session, run)
+            self.propose(idx, entries, session, run)
         }
     }
 
@@ -212,7 +212,7 @@ impl Shard {
     pub(crate) fn propose(
         &mut self,
         idx: GroupIdx,
-        entries: &Entries,
+        entries: Entries,
         session: Option<(u64, u64)>,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
@@ -235,7 +235,12 @@ impl Shard {
         let size = (entries.ends.len(), entries.bytes.len());
         let batch = self.writes.batch_for(&mut self.groups[idx], size, session, &self.cx);
         debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
-        batch.entries.append(entries);
+        if session.is_some() {
+            // No other entries join this batch, so nothing needs to be copied.
+            batch.entries = entries;
+        } else {
+            batch.entries.append(&entries);
+        }
         batch.runs.push(run);
         self.writes.add_queued_bytes(idx, bytes, &mut self.groups[idx]);
         Ok(())
@@ -312,7 +317,7 @@ impl Shard {
         command: BatchKind,
         run: ProposalRun,
     ) -> Result<(), Rejected> {
-        self.propose(idx, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
+        self.propose(idx, Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }
 
     /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
