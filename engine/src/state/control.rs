@@ -85,10 +85,8 @@ impl LogControl {
             }
             LogCommand::Fence { epoch, .. } => self.refusal(epoch.saturating_sub(1)).map(Err),
             LogCommand::Seal => self.is_sealed.then_some(Ok(next_index)),
-            LogCommand::Truncate { before, .. } if before <= self.first_index && !is(Bug::FirstIndexesGoBack) => {
-                Some(Ok(self.first_index))
-            }
-            LogCommand::Truncate { before, .. } if before == self.first_index => Some(Ok(before)),
+            LogCommand::Truncate { before, .. } if is(Bug::FirstIndexesGoBack) && before < self.first_index => None,
+            LogCommand::Truncate { before, .. } if before <= self.first_index => Some(Ok(self.first_index)),
             LogCommand::Truncate { epoch, .. } => {
                 (1..self.epoch).contains(&epoch).then_some(Err(LogError::Fenced { epoch: self.epoch }))
             }

@@ -348,3 +348,40 @@ impl Pipeline {
         self.in_flight = 0;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// A pipeline that has committed one batch at time 0, and the commit of one more entry.
+    fn after_batch(entries: usize) -> (Pipeline, Commit) {
+        let bounds = Bounds { first_index: 1, next_index: 1, writer_epoch: 1, is_sealed: false, uid: 0 };
+        let mut pipeline = Pipeline::new(bounds, 0, Duration::MAX);
+        (0..entries).for_each(|_| drop(pipeline.append(None, b"entry").unwrap()));
+        assert_eq!(pipeline.next_call(0).unwrap().1.len(), entries);
+        pipeline.on_outcome(LogOutcome::Done(1), 0);
+        let (commit, _) = pipeline.append(None, b"next").unwrap();
+        pipeline.hurry(false, Waker::noop());
+        (pipeline, commit)
+    }
+
+    #[test]
+    fn a_batch_lingers_only_after_a_burst() {
+        assert!(after_batch(BURST_ENTRIES - 1).0.next_call(0).is_some());
+        let (mut pipeline, _) = after_batch(BURST_ENTRIES);
+        assert_eq!(pipeline.next_wake_ns(), Some(LINGER_NS));
+        assert!(pipeline.next_call(LINGER_NS - 1).is_none() && pipeline.next_call(LINGER_NS).is_some());
+    }
+
+    #[test]
+    fn a_batch_that_is_awaited_flushed_or_full_does_not_linger() {
+        let [(mut awaited, commit), (mut flushed, _), (mut full, _)] = [BURST_ENTRIES; 3].map(after_batch);
+        assert!(commit.now_or_never().is_none());
+        awaited.hurry(false, Waker::noop());
+        flushed.hurry(true, Waker::noop());
+        drop(full.append(None, &vec![0; MERGED_BYTES_MAX]).unwrap());
+        assert_eq!([awaited, flushed, full].map(|mut pipeline| pipeline.next_call(0).is_some()), [true; 3]);
+    }
+}

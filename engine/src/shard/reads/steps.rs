@@ -126,7 +126,10 @@ impl Shard {
         };
         let (mut served, mut expired) = (Vec::new(), Vec::new());
         let end = group.apply.control().is_sealed().then_some(group.apply.next_index);
-        let is_futile = |read: &IndexRead| matches!((read.consistency, end), (Consistency::AtLeast(index), Some(end)) if index >= end);
+        let is_futile = |read: &IndexRead| match (read.consistency, end) {
+            (Consistency::AtLeast(index), Some(end)) => index >= end,
+            _ => false,
+        };
         let is_expired = |read: &IndexRead| read.until_ns <= now_ns || is_futile(read) || read.client.is_disconnected();
         for read in reads.extract_if(.., |read| servable(read).is_some() || is_expired(read)) {
             match servable(&read) {
