@@ -147,7 +147,8 @@ fn a_log_is_fenced_only_once_all_replicas_are_upgraded() {
     assert!(!cluster.append_as(&previous, 4, b"late\n").status.success());
     let (leader, _) = cluster.leader(4);
     cluster.stop(leader);
-    run_as(&previous, &["serve", "--config", arg(&cluster.config_file(leader))], b"").check_failure(&["synod.writers"]);
+    let refused = run_as(&previous, &["serve", "--config", arg(&cluster.config_file(leader))], b"");
+    assert!(!refused.status.success() && refused.stderr.contains("synod.writers"), "{refused:?}");
 }
 
 #[test]

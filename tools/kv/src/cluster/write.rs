@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use synod::{CallError, Entries, GroupId, NodeId, ProposeError, Rejection, SubmitError};
+use synod::{CallError, Entries, ExecutedBatch, GroupId, NodeId, Overload, ProposeError, Rejection, SubmitError};
 
 use super::requests::{self, Query, Request, lacks_group};
 use super::runtime::until;
@@ -89,7 +89,11 @@ pub(crate) async fn wait_writable(cluster: &Cluster, entry: &[u8], since: Instan
 
 /// Commits [stamped](stamp) entries in order, each at most once.
 pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<WriteResult> {
-    let failure = match cluster.handle.submit_batch(group, entries.clone(), TIMEOUT).await {
+    let outcome = match entries.concatenated().len() > synod::limits::ENTRY_BYTES_MAX {
+        true => Box::pin(submit_large(cluster, group, entries)).await,
+        false => cluster.handle.submit_batch(group, entries.clone(), TIMEOUT).await,
+    };
+    let failure = match outcome {
         Ok(done) => {
             let mut results = Vec::with_capacity(entries.len());
             for (index, result) in (done.committed.first_index..).zip(done.answers) {
@@ -109,6 +113,21 @@ pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Ent
         Err(_) => Failure::Unknown("no quorum has confirmed it in time".into()),
     };
     vec![Err(failure); entries.len()]
+}
+
+/// Waits for the node's memory budget for large entries, and allows extra time for the transfer.
+async fn submit_large(cluster: &Cluster, group: GroupId, entries: &Entries) -> Result<ExecutedBatch, SubmitError> {
+    let begin = Instant::now();
+    loop {
+        match cluster.handle.submit_batch(group, entries.clone(), 2 * TIMEOUT).await {
+            Err(SubmitError::Rejected(Rejection::Overloaded { what: Overload::Large, retry_after_ms }))
+                if begin.elapsed() < TIMEOUT =>
+            {
+                cluster.runtime.sleep(Duration::from_millis(retry_after_ms.into())).await;
+            }
+            outcome => return outcome,
+        }
+    }
 }
 
 async fn fetch_parked(cluster: &Arc<Cluster>, group: GroupId, index: u64) -> WriteResult {

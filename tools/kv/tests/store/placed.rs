@@ -1,12 +1,12 @@
 //! A store with more nodes than replicas per group.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::time::Duration;
 
+use synod::limits::LARGE_BYTES_MAX;
 use synod_kv::Reply;
 use synod_kv::client::{self, Endpoint};
 
-use crate::nodes::{Cluster, PATIENCE, framed, wait_until};
+use crate::nodes::{Cluster, framed, wait_until};
 
 /// `b` is in the first group, and `a` in the second. Node 1 has neither.
 fn start(forwards: bool) -> Cluster {
@@ -56,35 +56,31 @@ fn a_node_without_replicas_serves_every_command() {
 }
 
 #[test]
-fn a_large_write_waits_for_a_leader_that_misses_heartbeats() {
-    const HEARTBEAT: &[u8] = b"\0";
-    const PROPOSE_IN_GROUP_1: &[u8] = b"\x05\x01\x0c";
+fn a_large_write_reaches_a_leader_that_misses_heartbeats() {
     let cluster = Cluster::start(2, 1);
     cluster.place(1, &[2]);
-    let (mut client, mut observer, mut leader) = (cluster.client(1), cluster.client(1), cluster.client(2));
-    let shows_leader = |nodes: String| nodes.contains("master - 0 0 2 connected 0-16383");
-    wait_until("the leader", || {
-        shows_leader(leader.ask("cluster nodes")) && shows_leader(observer.ask("cluster nodes"))
-    });
-
-    // A mock replaces the call handler of node 2. It fails all heartbeats from the first proposal on.
-    let heartbeat = cluster.node(1).handle().call(2, HEARTBEAT.into(), PATIENCE).wait().unwrap();
-    let ((sender, proposals), is_busy) = (mpsc::channel(), AtomicBool::new(false));
-    cluster.node(2).handle().on_call(move |call| {
-        if call.request().starts_with(PROPOSE_IN_GROUP_1) {
-            is_busy.store(true, Ordering::SeqCst);
-            let _ = sender.send(call);
-        } else if call.request() == HEARTBEAT && !is_busy.load(Ordering::SeqCst) {
-            call.respond(heartbeat.clone());
-        }
-    });
+    let mut client = cluster.client(1);
     assert_eq!(client.ask("synod.forward"), "+OK");
-    client.send(&framed(&["rpush", "q", &"x".repeat(2 << 20)]));
-    let proposal = proposals.recv_timeout(PATIENCE).unwrap();
-    wait_until("missed heartbeats", || observer.ask("cluster nodes").contains(",fail"));
-    // `Ok(Ok(reply))` in postcard's encoding.
-    proposal.respond(b"\0\0\x04:1\r\n".into());
-    assert_eq!(client.told(), ":1");
+    wait_until("the leader", || client.ask("set b 1") == "+OK");
+    // From here on, the store of node 2 fails all calls.
+    cluster.node(2).handle().on_call(drop);
+    wait_until("missed heartbeats", || client.ask("cluster nodes").contains(",fail"));
+    assert_eq!(client.ask(&framed(&["rpush", "q", &"x".repeat(2 << 20)])), ":1");
+}
+
+#[test]
+fn a_large_write_waits_for_the_memory_budget() {
+    let mut cluster = Cluster::start(3, 2);
+    cluster.place(1, &[1]);
+    cluster.place(2, &[3, 1]);
+    cluster.stop(3);
+    let (mut client, handle) = (cluster.client(1), cluster.node(1).handle());
+    wait_until("the leader", || client.ask("set b 1") == "+OK");
+    // Group 2 has no quorum, so these entries hold the whole budget until they time out.
+    let entry = vec![0; LARGE_BYTES_MAX / 4];
+    let stuck = [(); 4].map(|()| handle.submit(2, &entry, Duration::from_secs(2)));
+    assert_eq!(client.ask(&framed(&["set", "b", &"x".repeat(2 << 20)])), "+OK");
+    assert!(stuck.into_iter().all(|submission| submission.wait().is_err()));
 }
 
 #[test]

@@ -157,6 +157,16 @@ impl Store {
         }
     }
 
+    /// Writes a large entry in each group. A released leader takes it only by the store's direct route.
+    fn write_large(&self, node: NodeId) {
+        let (connection, value) = (&mut self.connect(node), "x".repeat(3 << 19));
+        for key in ["new-large{a}", "new-large{b}", "new-large{c}"] {
+            insist::<()>(connection, &["set", key, &value]);
+            assert_eq!(insist::<usize>(connection, &["strlen", key]), value.len());
+            insist::<()>(connection, &["del", key]);
+        }
+    }
+
     /// Runs `synod kv backup` or `restore` of some release.
     fn transfer(&self, program: &Path, command: &str, file: &Path) {
         if command == "restore" {
@@ -220,6 +230,9 @@ fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
             for through in 1..=3 {
                 round += 1;
                 store.write(through, round);
+            }
+            if node == 1 {
+                store.write_large(node);
             }
         }
         check_none_set_aside(&store.cluster);
