@@ -450,6 +450,18 @@ impl Storage {
         if self.is_only_purging() && group.kind.is_user_group() && !group.replica.is_witness() {
             return Some(TrimBlocker::Retention);
         }
+        self.blocking_consumer(group, up_to, self.retention.hold_entries(self.writer.bytes_live()), cx)
+            .or_else(|| self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention))
+    }
+
+    /// The state machine, voter or reader that needs an entry up to an anchor, whatever the retention policy.
+    pub(super) fn blocking_consumer(
+        &self,
+        group: &Group,
+        up_to: &Anchor,
+        hold_entries: u64,
+        cx: &Context,
+    ) -> Option<TrimBlocker> {
         let slot = up_to.slot;
         let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
@@ -467,11 +479,7 @@ impl Storage {
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
         }
-        let hold_entries = self.retention.hold_entries(self.writer.bytes_live());
-        if slot > group.unpinned(hold_entries, self.served_from(group, cx)) {
-            return Some(TrimBlocker::Reader);
-        }
-        self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention)
+        (slot > group.unpinned(hold_entries, self.served_from(group, cx))).then_some(TrimBlocker::Reader)
     }
 
     /// Whether damage is the only reason to reclaim segments, so that no log should get shorter.
@@ -483,7 +491,7 @@ impl Storage {
     }
 
     /// Whether a group's retention policy covers any entry up to an anchor (a possible log start).
-    fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
+    pub(super) fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
         if up_to.next_index <= group.first_index().max(group.released_index()) || is(Bug::PromisesToKeepAreIgnored) {
             return false;
         }
