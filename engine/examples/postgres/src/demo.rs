@@ -152,7 +152,7 @@ pub(crate) fn compare() -> Result<()> {
     require_standbys(&host, 2, "ANY 2 (a, b, c)", 3)?;
     for clients in [1, 16] {
         let measure = |port| -> Result<f64> {
-            let report = host.run(port, &format!("pgbench -n -c {clients} -T 2"))?;
+            let report = host.run(port, &format!("pgbench -n -c {clients} -T 4"))?;
             let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
             rate.ok_or_else(|| invalid(report))
         };
