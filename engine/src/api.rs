@@ -1,6 +1,7 @@
 //! The types that users and state machines see. None of them depends on a shard.
 
 pub(crate) mod answers;
+pub(crate) mod backup;
 pub mod batch;
 pub(crate) mod binding;
 pub(crate) mod calls;

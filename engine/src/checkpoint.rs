@@ -16,6 +16,7 @@ pub(crate) mod reading;
 pub(crate) mod scrub;
 pub(crate) mod sets;
 pub(crate) mod store;
+pub(crate) mod streams;
 pub(crate) mod writing;
 
 use synod_core::Slot;
@@ -24,6 +25,7 @@ use self::export::Exported;
 use self::format::FormatError;
 use self::reading::RestoreError;
 use self::scrub::ScrubStep;
+use self::streams::{StreamOp, StreamReply, Streamed};
 use self::writing::{WriteRequest, Written};
 use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;
@@ -77,6 +79,8 @@ pub(crate) enum StoreOp {
     Forward(StoreDone),
     /// Read bytes of a checkpoint's file for a peer.
     Read { request: u64, uid: u128, slot: u64, offset: u64, bytes: u32 },
+    /// Serve a client.
+    Stream(StreamOp, StreamReply),
     /// Start or resume a fetch.
     Begin { group: GroupIdx, part: FetchId },
     /// Append fetched bytes.
@@ -147,6 +151,11 @@ pub(crate) enum StoreDone {
         result: Result<u64, RestoreError>,
     },
     Scrubbed(ScrubStep),
+    Streamed {
+        uid: u128,
+        result: Result<Streamed, String>,
+        reply: StreamReply,
+    },
 }
 
 impl StoreDone {
@@ -155,7 +164,7 @@ impl StoreDone {
             Self::Written { group, .. } | Self::Begun { group, .. } | Self::Appended { group, .. } => Some(*group),
             Self::Finished { group, .. } | Self::Restored { group, .. } | Self::Exported { group, .. } => Some(*group),
             Self::Imported { group, .. } | Self::MigrationPersisted { group, .. } => Some(*group),
-            Self::Read { .. } | Self::Scrubbed(_) => None,
+            Self::Read { .. } | Self::Scrubbed(_) | Self::Streamed { .. } => None,
         }
     }
 }
@@ -176,6 +185,7 @@ impl StoreOp {
             Self::Import { .. } => "import",
             Self::PersistMigration { .. } => "note",
             Self::Remove { .. } | Self::RemoveGroup { .. } => "remove",
+            Self::Stream(..) => "stream",
             Self::Scrub => "scrub",
             Self::RewriteDamagedPacks => "rewrite",
         }

@@ -7,7 +7,7 @@
 
 mod admin;
 mod appender;
-mod async_client;
+pub(crate) mod async_client;
 pub(crate) mod background;
 mod connector;
 mod depth;

@@ -8,16 +8,18 @@ use synod_core::{Ballot, Body, MemberId, Slot, Value};
 use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
+use crate::api::backup::{Beginning, Claim, Opening};
 use crate::api::keep::Keep;
 use crate::api::log::{Bounds, LogError};
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, Order, Policy, Replicas};
 use crate::checkpoint::{format, packs};
 use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::codec::wire;
-use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
+use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
 use crate::state::apply::ApplyState;
+use crate::state::backup::BackupCommand;
 use crate::state::catalog::{self, CatalogState, placing};
 use crate::state::compact;
 use crate::state::control::LogCommand;
@@ -154,6 +156,22 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
     assert_eq!(lines(&[Order::DrainBeside { directory: 2, node: 3, drained: vec![3, 4] }]), "040203020304\n");
 }
 
+/// The words of the apply state after these batches.
+fn state_after(kinds: &[BatchKind]) -> Vec<u64> {
+    let (mut state, mut bytes) = (ApplyState::default(), Vec::new());
+    let batches = kinds
+        .iter()
+        .map(|kind| kind.header())
+        .map(|(client, sequence)| Body::Batch(BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() }));
+    for body in [Body::EpochStart].into_iter().chain(batches) {
+        state.apply_header(state.slot.next(), &Value { origin: Ballot::new(1, MemberId(1)), body });
+    }
+    state.encode(&mut bytes);
+    let words = Vec::from_iter(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+    assert_eq!(ApplyState::decode(&mut words.iter().copied()), Some(state));
+    words
+}
+
 #[test]
 fn writers_have_the_bytes_of_their_first_version() {
     let commands =
@@ -163,17 +181,8 @@ fn writers_have_the_bytes_of_their_first_version() {
         Stamp::Conditional { session: 4, index: 5 },
         Stamp::Exclusive { epoch: 1, index: 1 },
     ];
-    let ([fence, truncate, seal], mut state, mut bytes) =
-        (commands.map(BatchKind::Log), ApplyState::default(), Vec::new());
-    let batches = [fence, stamps[2].into(), truncate, seal].map(BatchKind::header);
-    let batches = batches
-        .map(|(client, sequence)| Body::Batch(BatchHeader { entries: 1, client, sequence, ..BatchHeader::default() }));
-    for body in [Body::EpochStart].into_iter().chain(batches) {
-        state.apply_header(state.slot.next(), &Value { origin: Ballot::new(1, MemberId(1)), body });
-    }
-    state.encode(&mut bytes);
-    let words = Vec::from_iter(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-    assert_eq!(ApplyState::decode(&mut words.iter().copied()), Some(state));
+    let [fence, truncate, seal] = commands.map(BatchKind::Log);
+    let words = state_after(&[fence, stamps[2].into(), truncate, seal]);
 
     let operations =
         [Operation::Bounds, Operation::Read { from_index: 3 }, Operation::OpenSession, Operation::CloseSession(4)];
@@ -205,4 +214,38 @@ fn writers_have_the_bytes_of_their_first_version() {
         ]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/writers-1.txt"));
+}
+
+#[test]
+fn backups_have_the_bytes_of_their_first_version() {
+    let commands = [
+        BackupCommand::Begin(Beginning { token: 3, first_index: 9, has_checkpoint: true }),
+        BackupCommand::Loaded,
+        BackupCommand::RequestClient { index: 5, client: 1 << 63 | 6 },
+        BackupCommand::RequestFingerprint { index: 5, fingerprint: 7 },
+        BackupCommand::Open(Opening { next_index: 9, writer_epoch: 4, is_sealed: true }),
+        BackupCommand::Release { archive: 8 },
+        BackupCommand::Claim(Claim { archive: 8, next_index: 0, blocks_writes: true }),
+    ];
+    let (kinds, headers) =
+        (commands.map(BatchKind::Backup), commands.map(|command| BatchKind::Backup(command).header()));
+    assert_eq!(headers.map(BatchKind::of), kinds);
+    let calls = [
+        BackupCall::State { since: 2 },
+        BackupCall::Checkpoint { index: 2 },
+        BackupCall::Download { slot: 2, id: 3, offset: 4 },
+        BackupCall::StartUpload { upload: 2 },
+        BackupCall::Upload { upload: 2, offset: 3.try_into().unwrap(), is_last: true },
+        BackupCall::Remember,
+    ];
+    let text = [
+        format!("{headers:x?}\n{:x?}\n", state_after(&kinds)),
+        lines(&Vec::from_iter(calls.into_iter().chain(commands.map(BackupCall::Command)).map(Operation::Backup))),
+        lines(&[
+            LogOutcome::Checkpoint { slot: 2, id: 3, bytes: 4 },
+            LogOutcome::Data(vec![5]),
+            LogOutcome::Failed(LogError::Conflict("a".into())),
+        ]),
+    ];
+    assert_eq!(text.join("\n"), include_str!("../tests/golden/backups-1.txt"));
 }

@@ -127,6 +127,8 @@ pub struct ShardMetrics {
     /// The age of the oldest outdated checkpoint: the longest time since a checkpoint, or since startup, among groups
     /// that have applied entries since.
     pub checkpoint_age: Duration,
+    /// The longest time for which an entry has waited to be archived, at least; zero without an archive.
+    pub archive_lag: Duration,
     /// The latest heartbeat round-trip time to each connected peer.
     pub round_trips: BTreeMap<NodeId, Duration>,
     /// For each connection, its node and its bytes per round trip; 0 unless the link is long and saturated.

@@ -6,6 +6,7 @@
 //!
 //! This module is for Synod's own tests, and may change in any release. Users should use `synod::testing`.
 
+mod backup;
 pub mod disk;
 mod embedding;
 mod files;
@@ -14,6 +15,7 @@ mod node;
 pub mod pipes;
 mod writers;
 
+pub use self::backup::SimBackup;
 pub use self::embedding::{SimBinding, SimJob};
 pub use self::files::SimFiles;
 pub use self::node::{SimStoreDone, SimStoreOp};

@@ -2,6 +2,7 @@
 
 pub(crate) mod anchors;
 pub(crate) mod apply;
+pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod compact;
 pub(crate) mod compacted;

@@ -7,15 +7,22 @@
 //! - `features`: what a seed turns on.
 //! - `cluster` and `network`: the nodes, and the schedule of their events.
 //! - `machine`: the state machines, and the history against which they are checked.
+//! - `bare_log`: the history of a group without a state machine.
 //! - `calls`: the callers, and the checks of their outcomes.
 //! - `writers`: ordered and exclusive writers, seals and truncations, and their checks.
+//! - `restores` and `archivers`: the two sides of backups, and their checks.
+//! - `link`: the faulty path of their calls, and of those of writers.
 //! - `script`: the phases of a run, its admin commands and its faults.
 
+mod archivers;
+mod bare_log;
 mod calls;
 mod cluster;
 mod features;
+mod link;
 mod machine;
 mod network;
+mod restores;
 mod script;
 mod writers;
 
@@ -24,7 +31,7 @@ pub use script::{Report, run};
 use synod_core::planted::Bug;
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [Bug; 9] = [
+pub const BUGS: [Bug; 13] = [
     Bug::MachinesOutliveTheirGroups,
     Bug::DroppedMachinesKeepTheirData,
     Bug::SubmissionsFollowTheId,
@@ -34,4 +41,8 @@ pub const BUGS: [Bug; 9] = [
     Bug::WritersLeaveGaps,
     Bug::FirstIndexesGoBack,
     Bug::SealsAdmitTheirWriter,
+    Bug::HalfRestoredGroupsAreRead,
+    Bug::OneCheckpointSuffices,
+    Bug::RestoresForgetRequests,
+    Bug::ClaimsAreIgnored,
 ];

@@ -333,6 +333,14 @@ RepairsStayOnTheirShard,
     FirstIndexesGoBack,
     /// A sealed log takes the entries of exclusive writers.
     SealsAdmitTheirWriter,
+    /// A group is readable before its restore has ended.
+    HalfRestoredGroupsAreRead,
+    /// A restored group opens although only its leader has the checkpoint.
+    OneCheckpointSuffices,
+    /// A restored group does not recognize the retries of restored requests.
+    RestoresForgetRequests,
+    /// Entries are trimmed before they are archived.
+    ClaimsAreIgnored,
 }
 
 #[cfg(feature = "planted")]

@@ -76,4 +76,7 @@ pub enum LogError {
     /// The call timed out, or this node or client has stopped. The text has the last obstacle.
     #[error("unavailable: {0}")]
     Unavailable(String),
+    /// A call of a [backup or a restore](crate::backup) does not fit the group.
+    #[error("{0}")]
+    Conflict(String),
 }

@@ -84,6 +84,7 @@ pub enum Overload {
     Session,
     /// The state machine is 16 MiB behind on an apply thread, or it uses `before_propose` and is being restored.
     /// Or the group has no leader because the state machine lacks its state: `synod status` has the remedy.
+    /// Or the group is being restored from a backup.
     Machine,
     /// The shard or the node has the maximum number of large entries queued.
     Large,

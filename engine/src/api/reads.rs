@@ -65,7 +65,7 @@ pub enum ReadError {
     /// There is no such group.
     #[error("there is no group {0} on this node")]
     UnknownGroup(GroupId),
-    /// The log could not be read, or the group cannot serve because it lacks its state.
+    /// The log could not be read, or the group cannot serve because it lacks its state or is being restored from a backup.
     #[error("the log could not be read: {0}")]
     Disk(String),
     /// The node is stopping.

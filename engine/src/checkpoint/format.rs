@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use synod_core::planted::{Bug, is};
 
 use super::manifest::Manifest;
+use crate::api::backup::CheckpointFile;
 use crate::state::apply::ApplyState;
 use crate::state::compact;
 use crate::state::sessions::NUMBER_MAX;
@@ -29,6 +30,9 @@ const TRAILER_BYTES: usize = 32;
 const STATE_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of an extension: enough for about 100,000 file names.
 pub(super) const EXTENSION_BYTES_MAX: usize = 4 << 20;
+pub(crate) const HEAD_BYTES_MAX: usize = HEADER_BYTES + STATE_BYTES_MAX + EXTENSION_BYTES_MAX;
+/// The most input that [`Decoder::take_chunk`] reads.
+pub(crate) const NEXT_CHUNK_BYTES_MAX: usize = CHUNK_HEADER_BYTES + CHUNK_BYTES;
 
 /// Everything in a file before the first chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +115,17 @@ fn u128_at(bytes: &[u8], at: usize) -> u128 {
 impl Head {
     pub(crate) fn new(cluster: u128, uid: u128, state: ApplyState) -> Self {
         Self { cluster, uid, state, extension: Extension::default() }
+    }
+
+    /// `None` if the list is invalid or too long.
+    pub(crate) fn with_files(mut self, files: Option<Vec<CheckpointFile>>) -> Option<Self> {
+        self.extension.files = files.map(|entries| Manifest { entries });
+        let fits = compact::encode(&self.extension).len() <= EXTENSION_BYTES_MAX;
+        (fits && self.extension.files.as_ref().is_none_or(Manifest::is_valid)).then_some(self)
+    }
+
+    pub(crate) fn files(&self) -> Option<&[CheckpointFile]> {
+        Some(&self.extension.files.as_ref()?.entries)
     }
 
     pub(crate) fn is_extended(&self) -> bool {
@@ -227,49 +242,17 @@ impl Totals {
     }
 }
 
-/// Writes a checkpoint's data in chunks.
-pub(crate) struct Encoder<'a> {
-    out: &'a mut dyn FnMut(&[u8]) -> io::Result<()>,
-    header_crc: u32,
+type Output<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+
+/// Turns data into chunks and a trailer, which do not depend on the head.
+#[derive(Default)]
+pub(crate) struct Chunker {
     chunk: Vec<u8>,
     totals: Totals,
-    written: u64,
 }
 
-impl<'a> Encoder<'a> {
-    /// Writes the head to `out`.
-    pub(crate) fn new(head: &Head, out: &'a mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<Self> {
-        let head = head.encode();
-        out(&head)?;
-        let chunk = Vec::with_capacity(CHUNK_HEADER_BYTES + CHUNK_BYTES);
-        let (header_crc, written) = (u32_at(&head, 12), head.len() as u64);
-        Ok(Self { out, header_crc, chunk, totals: Totals::default(), written })
-    }
-
-    fn flush_chunk(&mut self) -> io::Result<()> {
-        if self.chunk.len() > CHUNK_HEADER_BYTES {
-            let data = &self.chunk[CHUNK_HEADER_BYTES..];
-            let (len, crc) = (data.len() as u32, chunk_crc(self.totals.chunks, data));
-            self.totals.add(data);
-            self.chunk[..4].copy_from_slice(&len.to_le_bytes());
-            self.chunk[4..8].copy_from_slice(&crc.to_le_bytes());
-            (self.out)(&self.chunk)?;
-            self.written += self.chunk.len() as u64;
-        }
-        self.chunk.clear();
-        Ok(())
-    }
-
-    /// Writes the trailer. Returns the file size and the checkpoint's id.
-    pub(crate) fn finish(mut self) -> io::Result<(u64, u64)> {
-        self.flush_chunk()?;
-        (self.out)(&self.totals.encode())?;
-        Ok((self.written + TRAILER_BYTES as u64, self.totals.id(self.header_crc)))
-    }
-}
-
-impl Write for Encoder<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+impl Chunker {
+    fn write(&mut self, bytes: &[u8], out: Output<'_>) -> io::Result<usize> {
         if self.chunk.is_empty() {
             self.chunk.resize(CHUNK_HEADER_BYTES, 0);
         }
@@ -277,9 +260,70 @@ impl Write for Encoder<'_> {
         let taken = bytes.len().min(room);
         self.chunk.extend_from_slice(&bytes[..taken]);
         if taken == room {
-            self.flush_chunk()?;
+            self.flush_chunk(out)?;
         }
         Ok(taken)
+    }
+
+    fn flush_chunk(&mut self, out: Output<'_>) -> io::Result<()> {
+        if self.chunk.len() > CHUNK_HEADER_BYTES {
+            let data = &self.chunk[CHUNK_HEADER_BYTES..];
+            let (len, crc) = (data.len() as u32, chunk_crc(self.totals.chunks, data));
+            self.totals.add(data);
+            self.chunk[..4].copy_from_slice(&len.to_le_bytes());
+            self.chunk[4..8].copy_from_slice(&crc.to_le_bytes());
+            out(&self.chunk)?;
+        }
+        self.chunk.clear();
+        Ok(())
+    }
+
+    fn finish(&mut self, out: Output<'_>) -> io::Result<()> {
+        self.flush_chunk(out)?;
+        out(&self.totals.encode())
+    }
+
+    pub(crate) fn append_to(&mut self, out: &mut Vec<u8>, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            bytes = &bytes[self.write(bytes, &mut |chunk| out.write_all(chunk)).expect("a vector takes all bytes")..];
+        }
+    }
+
+    pub(crate) fn finish_to(&mut self, out: &mut Vec<u8>) {
+        self.finish(&mut |chunk| out.write_all(chunk)).expect("a vector takes all bytes");
+    }
+}
+
+/// Writes a checkpoint's file.
+pub(crate) struct Encoder<'a> {
+    out: Output<'a>,
+    header_crc: u32,
+    head_bytes: u64,
+    chunker: Chunker,
+}
+
+impl<'a> Encoder<'a> {
+    /// Writes the head to `out`.
+    pub(crate) fn new(head: &Head, out: Output<'a>) -> io::Result<Self> {
+        let head = head.encode();
+        out(&head)?;
+        Ok(Self { out, header_crc: u32_at(&head, 12), head_bytes: head.len() as u64, chunker: Chunker::default() })
+    }
+
+    /// Writes the trailer. Returns the file size and the checkpoint's id.
+    pub(crate) fn finish(mut self) -> io::Result<(u64, u64)> {
+        self.chunker.finish(self.out)?;
+        let totals @ Totals { chunks, bytes, .. } = self.chunker.totals;
+        Ok((
+            self.head_bytes + chunks * CHUNK_HEADER_BYTES as u64 + bytes + TRAILER_BYTES as u64,
+            totals.id(self.header_crc),
+        ))
+    }
+}
+
+impl Write for Encoder<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.chunker.write(bytes, self.out)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -304,14 +348,17 @@ pub(crate) struct Decoder<R> {
 
 impl<R: Read> Decoder<R> {
     /// Reads the head, and checks that it belongs to this cluster and group.
-    pub(crate) fn open(mut input: R, cluster: u128, uid: u128) -> Result<Self, FormatError> {
+    pub(crate) fn open(input: R, cluster: u128, uid: u128) -> Result<Self, FormatError> {
+        match Self::new(input)? {
+            decoder if decoder.head.cluster != cluster => Err(FormatError::Cluster),
+            decoder if decoder.head.uid != uid => Err(FormatError::Group),
+            decoder => Ok(decoder),
+        }
+    }
+
+    /// Reads the head.
+    pub(crate) fn new(mut input: R) -> Result<Self, FormatError> {
         let (head, header_crc) = Head::decode(&mut input)?;
-        if head.cluster != cluster {
-            return Err(FormatError::Cluster);
-        }
-        if head.uid != uid {
-            return Err(FormatError::Group);
-        }
         let intact = head.encode().len() as u64;
         let (chunk, totals) = (Vec::new(), Totals::default());
         Ok(Self { input, head, header_crc, chunk, taken: 0, totals, ended: false, intact, failure: None })
@@ -320,6 +367,15 @@ impl<R: Read> Decoder<R> {
     /// The length of the file's verified prefix.
     pub(crate) fn intact(&self) -> u64 {
         self.intact
+    }
+
+    pub(crate) fn input(&mut self) -> &mut R {
+        &mut self.input
+    }
+
+    /// The data of the next chunk, or `None` after the trailer.
+    pub(crate) fn take_chunk(&mut self) -> Result<Option<&[u8]>, FormatError> {
+        Ok((!self.check_more(1)?).then_some(&self.chunk))
     }
 
     /// Why a read has failed, whatever the reader has made of the error.

@@ -9,20 +9,13 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use crate::api::backup::CheckpointFile as Entry;
 use crate::state::sessions::NUMBER_MAX;
 
 /// Sorted by path, so a directory comes before its contents.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(super) entries: Vec<Entry>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
-    /// A relative path, separated by slashes.
-    pub(super) path: String,
-    /// `None` for a directory.
-    pub(super) bytes: Option<u64>,
 }
 
 /// Prefixes an error with `path`.

@@ -21,6 +21,7 @@ use super::packs::{self, Member, pack_name};
 use super::reading::{self, CheckpointReader, RestoreError};
 use super::scrub::{STEP_BYTES, ScrubCursor, ScrubStep};
 use super::sets::Sets;
+use super::streams::StreamOp;
 use super::writing::{Unnamed, Writer, Written};
 use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
 use crate::api::machine::StateMachine;
@@ -306,6 +307,9 @@ impl Store {
                 let result = self.confirm_loss(uid, slot, |store| store.read(uid, slot, offset, bytes as usize));
                 StoreDone::Read { request, result }
             }
+            StoreOp::Stream(op @ (StreamOp::Download { uid, .. } | StreamOp::Upload { uid, .. }), reply) => {
+                StoreDone::Streamed { uid, result: self.stream(op).map_err(|error| error.to_string()), reply }
+            }
             StoreOp::Begin { group, part } => {
                 let result = self.begin(&part).map_err(text);
                 StoreDone::Begun { group, part, result }
@@ -386,7 +390,7 @@ impl Store {
     /// Reads bytes for a peer. The whole checkpoint is verified before the first bytes are sent, so that corruption
     /// does not spread. A retry does not verify it again, unless the peer had read to the end: then the peer rejected
     /// the file.
-    fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
+    pub(super) fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
         if offset == 0 && !self.checked.contains_key(&(uid, slot)) {
             let info = self.check(uid, slot)?;
             self.checked.insert((uid, slot), info.bytes);
@@ -538,6 +542,16 @@ impl Store {
         Ok(intact)
     }
 
+    /// Like [`Self::begin`], but leaves an empty file.
+    pub(super) fn start_over(&mut self, part: &FetchId) -> io::Result<()> {
+        self.begin(part)?;
+        self.files.truncate(&part_name(part), 0)
+    }
+
+    pub(super) fn part_bytes(&mut self, part: &FetchId) -> io::Result<u64> {
+        self.files.len(&part_name(part))
+    }
+
     fn part_decoder(&mut self, part: &FetchId) -> Result<Decoder<CheckpointReader<'_>>, FormatError> {
         let reading = CheckpointReader::new(&mut self.files, (part_name(part), 0..u64::MAX));
         Decoder::open(reading, self.writer.cluster, part.uid)
@@ -559,24 +573,29 @@ impl Store {
     }
 
     pub(super) fn finish(&mut self, part: &FetchId) -> Result<CheckpointInfo, String> {
-        let name = part_name(part);
-        let info = self.part_decoder(part).and_then(verify).map_err(|error| error.to_string())?;
+        let info = self.verify_part(part).map_err(|error| error.to_string())?;
         if (info.slot(), info.id) != (Slot(part.slot), part.id) && !is(Bug::ChunksAreNotChecked) {
             return Err("it is not the one that was offered".into());
         }
-        self.forget(part.uid, part.slot);
-        let mut durable = || -> io::Result<()> {
-            if !is(Bug::CheckpointsAreInstalledEarly) {
-                self.files.sync(&name)?;
-            }
-            self.files.rename(&name, &own_file_name(part.uid, part.slot))?;
-            if !is(Bug::CheckpointsAreInstalledEarly) {
-                self.files.sync_names()?;
-            }
-            Ok(())
-        };
-        durable().map_err(|error| error.to_string())?;
-        self.contents.add(part.uid, part.slot, Location::OwnFile);
+        self.name_part(part, info).map_err(|error| error.to_string())
+    }
+
+    pub(super) fn verify_part(&mut self, part: &FetchId) -> Result<CheckpointInfo, FormatError> {
+        self.part_decoder(part).and_then(verify)
+    }
+
+    /// Gives a verified file its final name, durably.
+    pub(super) fn name_part(&mut self, part: &FetchId, info: CheckpointInfo) -> io::Result<CheckpointInfo> {
+        let (name, slot) = (part_name(part), info.slot().0);
+        self.forget(part.uid, slot);
+        if !is(Bug::CheckpointsAreInstalledEarly) {
+            self.files.sync(&name)?;
+        }
+        self.files.rename(&name, &own_file_name(part.uid, slot))?;
+        if !is(Bug::CheckpointsAreInstalledEarly) {
+            self.files.sync_names()?;
+        }
+        self.contents.add(part.uid, slot, Location::OwnFile);
         Ok(info)
     }
 }

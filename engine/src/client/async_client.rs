@@ -11,6 +11,7 @@ mod pool;
 mod reading;
 mod routing;
 mod socket;
+pub(crate) mod source;
 mod submitting;
 
 use std::sync::Arc;
@@ -163,8 +164,14 @@ impl AsyncClient {
         group: GroupId,
         from_index: u64,
     ) -> impl Stream<Item = Result<CommittedEntries, CallError>> + Send + Unpin + use<> {
-        let start = (self.clone(), reading::Cursor::new(group, from_index.max(1)));
-        Box::pin(futures_util::stream::try_unfold(start, |(client, mut cursor)| async move {
+        self.follow(reading::Cursor::new(group, from_index.max(1)))
+    }
+
+    fn follow(
+        &self,
+        cursor: reading::Cursor,
+    ) -> impl Stream<Item = Result<CommittedEntries, CallError>> + Send + Unpin + use<> {
+        Box::pin(futures_util::stream::try_unfold((self.clone(), cursor), |(client, mut cursor)| async move {
             let entries = client.background.enter(cursor.next(&client.readers, client.timeout)).await?;
             Ok(entries.map(|entries| (entries, (client, cursor))))
         }))

@@ -1,11 +1,13 @@
 //! [`Log`]: a group's writers and log commands, over any [`Link`] to a node.
 
 pub(crate) mod commit;
+pub(crate) mod download;
 pub(crate) mod pipeline;
+pub(crate) mod restore;
 pub(crate) mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -15,11 +17,13 @@ use self::writer::Writer;
 use super::background::Background;
 use super::milliseconds;
 use super::retry::{Deadline, Failure, GRACE};
+use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::log::{Bounds, LogError};
-use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
 use crate::random::random_u128;
+use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
 
 /// Carries one group's calls to a node, normally in the order of the futures' first polls. It repeats nothing.
@@ -68,7 +72,7 @@ impl Log {
     /// If there is no such group, or no leader responds in time.
     pub async fn bounds(&self) -> Result<Bounds, LogError> {
         let bounds = |outcome: &LogOutcome| if let LogOutcome::Bounds(bounds) = outcome { Some(*bounds) } else { None };
-        let bounds = self.retry(Operation::Bounds, self.deadline(), bounds).await?;
+        let bounds = self.retry(Operation::Bounds, &Arc::default(), self.deadline(), bounds).await?;
         if self.binding.bind(bounds.uid) { Ok(bounds) } else { Err(LogError::NotFound) }
     }
 
@@ -148,26 +152,52 @@ impl Log {
     }
 
     async fn commit(&self, operation: Operation, deadline: Deadline) -> Result<u64, LogError> {
-        let number = |outcome: &LogOutcome| if let LogOutcome::Done(number) = outcome { Some(*number) } else { None };
-        self.retry(operation, deadline, number).await
+        self.retry(operation, &Arc::default(), deadline, number_in).await
+    }
+
+    pub(super) fn bound_to(self, uid: u128) -> Self {
+        Self { binding: Binding::to(uid), ..self }
+    }
+
+    pub(super) async fn state(&self, since: u64) -> Result<GroupState, LogError> {
+        let state_in =
+            |outcome: &LogOutcome| if let LogOutcome::State(state) = outcome { Some(state.clone()) } else { None };
+        let state = self.backup_call(BackupCall::State { since }, &[], state_in).await?;
+        if self.binding.bind(state.bounds.uid) { Ok(*state) } else { Err(LogError::NotFound) }
+    }
+
+    pub(super) async fn backup_command(&self, command: BackupCommand) -> Result<u64, LogError> {
+        if !command.is_valid() {
+            return Err(LogError::Conflict("an index or an epoch is out of range".into()));
+        }
+        self.backup_call(BackupCall::Command(command), &[], number_in).await
+    }
+
+    async fn backup_call<T>(
+        &self,
+        call: BackupCall,
+        data: &[u8],
+        result_in: fn(&LogOutcome) -> Option<T>,
+    ) -> Result<T, LogError> {
+        self.retry(Operation::Backup(call), &BackupCall::entries(data)?.into(), self.deadline(), result_in).await
     }
 
     async fn retry<T>(
         &self,
         operation: Operation,
+        entries: &Arc<Entries>,
         deadline: Deadline,
         result_in: fn(&LogOutcome) -> Option<T>,
     ) -> Result<T, LogError> {
-        let in_doubt = &AtomicBool::new(false);
+        let in_doubt = &AtomicU32::new(0);
         let attempt = || async move {
             let wait_ms = milliseconds(deadline.left()).min(ATTEMPT_TIMEOUT_MS);
             let call = LogCall { uid: self.binding.uid(), wait_ms, operation };
-            let was_in_doubt = in_doubt.swap(true, Ordering::Relaxed);
+            let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
             let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
-            let outcome = tokio::time::timeout(limit, self.link.call(call, Arc::default())).await;
+            let outcome = tokio::time::timeout(limit, self.link.call(call, Arc::clone(entries))).await;
             let outcome = outcome.unwrap_or(LogOutcome::Unknown);
-            let is_open = outcome == LogOutcome::Unknown || was_in_doubt && !matches!(outcome, LogOutcome::Failed(_));
-            in_doubt.store(is_open, Ordering::Relaxed);
+            in_doubt.store(outcome.attempts_in_doubt(open), Ordering::Relaxed);
             result_in(&outcome).ok_or_else(|| match outcome {
                 LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
                 outcome => {
@@ -178,10 +208,18 @@ impl Log {
         };
         let retried = deadline.retry_async(attempt, || obstacle_and_pause(LogOutcome::Unknown).0);
         self.background.enter(retried).await.map_err(|error| match operation {
-            Operation::Command(_) if in_doubt.load(Ordering::Relaxed) => LogError::OutcomeUnknown(error.to_string()),
+            Operation::Command(_) | Operation::Backup(BackupCall::Command(_))
+                if in_doubt.load(Ordering::Relaxed) > 0 =>
+            {
+                LogError::OutcomeUnknown(error.to_string())
+            }
             _ => error,
         })
     }
+}
+
+fn number_in(outcome: &LogOutcome) -> Option<u64> {
+    if let LogOutcome::Done(number) = outcome { Some(*number) } else { None }
 }
 
 impl std::fmt::Debug for Log {

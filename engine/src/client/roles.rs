@@ -6,7 +6,8 @@ use super::log_requests::{AdminRequest, LogRequest};
 use super::protocol::Request;
 use super::submissions::SubmitRequest;
 use super::texts::DENIED;
-use crate::codec::wire::log_calls::Operation;
+use crate::codec::wire::log_calls::{BackupCall, Operation, Stamp};
+use crate::state::backup::RESTORER;
 
 impl Request {
     pub(crate) fn needs(&self) -> Access {
@@ -53,7 +54,11 @@ impl SubmitRequest {
         match self {
             Self::Terms { .. } | Self::Uid { .. } | Self::Submit { .. } | Self::Fragment { .. } => Access::Write,
             Self::Log { call, .. } => match call.operation {
-                Operation::Bounds | Operation::Read { .. } => Access::Read,
+                Operation::Bounds | Operation::Read { .. } | Operation::Backup(BackupCall::State { .. }) => {
+                    Access::Read
+                }
+                // A checkpoint has data that the log no longer shows, and costs the leader work.
+                Operation::Backup(_) | Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => Access::Admin,
                 Operation::OpenSession | Operation::CloseSession(_) | Operation::Append(_) => Access::Write,
                 // None of them can be undone.
                 Operation::Command(_) => Access::Admin,

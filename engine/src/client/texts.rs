@@ -23,3 +23,7 @@ pub(super) const REFUSED: &str = "the group's state machine refuses the entry";
 pub(super) const TOO_LARGE: &str = "an entry is larger than 64 MiB";
 /// Prefix of the error for a connection that was never established.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";
+
+/// Why a group cannot be read. No client matches this text.
+pub(crate) const RESTORING: &str =
+    "the group is being restored from a backup: if that was interrupted, run the restore again";

@@ -52,6 +52,14 @@ impl Config {
         }
     }
 
+    /// Whether one catalog has created both groups, in this order. Of two groups with one id, the earlier is dropped.
+    pub(crate) fn precedes(&self, earlier: u128, later: u128) -> bool {
+        matches!(
+            (self.origin_of(earlier), self.origin_of(later)),
+            (Origin::Catalog(one, first), Origin::Catalog(other, second)) if one == other && first < second
+        )
+    }
+
     /// Whether a uid belongs to a dynamic group.
     pub(crate) fn is_dynamic_uid(&self, uid: u128) -> bool {
         matches!(self.origin_of(uid), Origin::Catalog(..))

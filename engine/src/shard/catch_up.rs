@@ -18,6 +18,7 @@ pub(crate) mod on_demand;
 mod scrub;
 pub(crate) mod serve;
 pub(crate) mod steps;
+pub(crate) mod streams;
 
 use crate::checkpoint::StoreOp;
 use checkpoints::{CheckpointPolicy, Checkpoints};

@@ -31,11 +31,12 @@ use super::writes::proposals::GroupProposals;
 use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
 use crate::api::oneshot::Completer;
-use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
+use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::responses::Responder;
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
 use crate::state::apply::ApplyState;
+use crate::state::backup::RESTORER;
 use crate::state::indexes::Indexes;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::Payload;
@@ -389,11 +390,22 @@ impl Group {
         self.first_index().max(self.apply.control().first_index())
     }
 
-    /// Whether a proposal could never take effect, because the log is sealed or has an exclusive writer.
+    /// Fails if a proposal could not take effect: the log is sealed, has an exclusive writer, or is being restored.
     #[inline]
-    pub(crate) fn refuses(&self, session: Option<(u64, u64)>, entries: usize) -> bool {
-        let kind = || BatchKind::of(self.convert_session_id(session).unwrap_or_default());
-        self.apply.has_control() && self.apply.refusal(kind(), entries).is_some()
+    pub(crate) fn check_writer(&self, session: Option<(u64, u64)>, entries: usize) -> Result<(), Rejection> {
+        if !self.apply.has_control() {
+            Ok(())
+        } else if self
+            .apply
+            .refusal(BatchKind::of(self.convert_session_id(session).unwrap_or_default()), entries)
+            .is_some()
+        {
+            Err(Rejection::Refused)
+        } else if self.apply.backup().is_restoring() && !is_restored(session) {
+            Err(Overload::Machine.rejection())
+        } else {
+            Ok(())
+        }
     }
 
     /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.
@@ -426,8 +438,14 @@ impl Group {
     }
 
     /// Whether neither the log nor a checkpoint has the group's first entries. As leader, this replica could not bring
-    /// a lagging follower up to date and might never commit, whereas another replica could.
+    /// a lagging follower up to date and might never commit, whereas another replica could. But a group that
+    /// waits for its first checkpoint needs a leader to receive it.
     pub(crate) fn lacks_state(&self) -> bool {
-        self.checkpoints.needs_fetch
+        self.checkpoints.needs_fetch && !self.is_loading()
     }
+}
+
+/// Whether a batch with this header comes from a backup.
+pub(crate) fn is_restored(header: Option<(u64, u64)>) -> bool {
+    matches!(header.map(BatchKind::of), Some(BatchKind::Exclusive { epoch: RESTORER, .. }))
 }

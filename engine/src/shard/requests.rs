@@ -4,6 +4,7 @@
 //! passes through the mailbox even if the connection is on that shard.
 
 pub(crate) mod admin;
+mod backup;
 #[cfg(feature = "simulation")]
 pub(crate) mod census;
 pub(crate) mod connections;

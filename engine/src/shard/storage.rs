@@ -11,6 +11,7 @@
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
 //! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
+mod archive;
 mod background;
 pub(crate) mod batches;
 pub(crate) mod cache;

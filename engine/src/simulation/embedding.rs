@@ -78,6 +78,13 @@ fn calls<T: Send + 'static>(count: usize, fallback: fn() -> T) -> (Responder<T>,
 #[derive(Clone, Debug)]
 pub struct SimBinding(Binding);
 
+impl SimBinding {
+    /// Binds to the group with this uid.
+    pub fn to(uid: u128) -> Self {
+        Self(Binding::to(uid))
+    }
+}
+
 impl Default for SimBinding {
     fn default() -> Self {
         Self(Binding::on_first_use())

@@ -19,7 +19,11 @@ use crate::state::control::LogCommand;
 pub struct SimCall(LogCall, Arc<Entries>);
 
 impl SimCall {
-    fn new(uid: Option<u128>, operation: Operation) -> Self {
+    pub(super) fn with(self, entries: Entries) -> Self {
+        Self(self.0, entries.into())
+    }
+
+    pub(super) fn new(uid: Option<u128>, operation: Operation) -> Self {
         Self(LogCall { uid, wait_ms: 5000, operation }, Arc::default())
     }
 
@@ -51,7 +55,7 @@ impl SimCall {
 
 /// An attempt's outcome.
 #[derive(Debug)]
-pub struct SimOutcome(LogOutcome);
+pub struct SimOutcome(pub(super) LogOutcome);
 
 impl SimOutcome {
     /// The response is lost.

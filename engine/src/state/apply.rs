@@ -11,6 +11,7 @@ use synod_wal::record::body_crc;
 use crate::api::keep::Keep;
 use crate::api::log::LogError;
 use crate::marks::{Mark, mark};
+use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
 use crate::state::configuration;
 use crate::state::control::LogControl;
@@ -22,10 +23,11 @@ use crate::state::sessions::command::Command;
 use crate::state::sessions::{NUMBER_MAX, SequenceCheck, Sessions};
 
 /// Flags in the encoded state: the leader's epoch has no gap; a request deduplication table follows at the end;
-/// the log's control state follows after that.
+/// the log's control state follows after that; and then the state of backups.
 const EPOCH_OPEN: u64 = 1;
 const HAS_REQUESTS: u64 = 2;
 const HAS_CONTROL: u64 = 4;
+const HAS_BACKUP: u64 = 8;
 
 /// The replicated state of one group after applying slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,6 +57,8 @@ pub(crate) struct ApplyState {
     pub(crate) requests: Option<Box<Requests>>,
     /// Likewise, from the first log command or conditional append on.
     control: Option<Box<LogControl>>,
+    /// Likewise, from the first command of a backup on. It implies `control`.
+    backup: Option<Box<BackupState>>,
 }
 
 /// A partly applied large entry. Unless the next slot holds its next part, it never takes effect.
@@ -92,7 +96,7 @@ pub(crate) enum Effect {
     Refused,
     /// Any command. A newly opened session's id is the command's slot.
     Command,
-    /// A batch that does not take effect, because a leader change left a gap before it.
+    /// A batch that does not take effect, because a leader change left a gap before it, or the group is being restored.
     Void,
     /// A no-op, a new leader's epoch start, or a membership change: no entries.
     Nothing,
@@ -110,6 +114,7 @@ impl Default for ApplyState {
             sessions: Sessions::default(),
             requests: None,
             control: None,
+            backup: None,
             configuration: None,
             catalog: CatalogState::default(),
             keep: None,
@@ -167,6 +172,7 @@ impl ApplyState {
         // An older release that skips placement or log commands must get a different checksum.
         link[16] |= u8::from(self.catalog.placements().is_some()) << 1;
         link[16] |= u8::from(self.has_control()) << 2;
+        link[16] |= u8::from(self.has_backup()) << 3;
         link[17] = self.catalog.len() as u8;
         // There are at most 1024 sessions, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
@@ -244,6 +250,14 @@ impl ApplyState {
         self.control.is_some()
     }
 
+    pub(crate) fn backup(&self) -> &BackupState {
+        self.backup.as_deref().unwrap_or(&BackupState::UNUSED)
+    }
+
+    pub(crate) fn has_backup(&self) -> bool {
+        self.backup.is_some()
+    }
+
     /// Why a batch of `entries` can never take effect. A retry of a session's or a request's batch that may have taken
     /// effect is not refused.
     #[inline]
@@ -262,7 +276,11 @@ impl ApplyState {
                     .refusal(0)
                     .or((index < self.next_index).then_some(LogError::UnexpectedIndex { expected: index }))
             }
-            BatchKind::Command(_) | BatchKind::Log(_) | BatchKind::Catalog(_) | BatchKind::Unknown(..) => None,
+            BatchKind::Command(_)
+            | BatchKind::Log(_)
+            | BatchKind::Backup(_)
+            | BatchKind::Catalog(_)
+            | BatchKind::Unknown(..) => None,
         }
     }
 
@@ -272,7 +290,18 @@ impl ApplyState {
         if self.refusal(kind, batch.entries as usize).is_some() {
             return Effect::Refused;
         }
+        let backup = self.backup();
         match kind {
+            BatchKind::Backup(command) => self.apply_backup(slot, command),
+            BatchKind::Exclusive { epoch: RESTORER, index }
+                if (backup.phase(), index) == (Phase::Filling, first_index) =>
+            {
+                Effect::Entries { first_index }
+            }
+            // A refusal would be final, but a retry after the restore may take effect.
+            _ if backup.is_restoring() && !matches!(kind, BatchKind::Command(_) | BatchKind::Catalog(_)) => {
+                Effect::Void
+            }
             BatchKind::Plain => Effect::Entries { first_index },
             BatchKind::Session { session, sequence } => self.append_in(session, sequence, slot, batch),
             BatchKind::Request(key) => match self.requests.get_or_insert_default().append(key, slot, first_index) {
@@ -307,6 +336,22 @@ impl ApplyState {
             }
             BatchKind::Unknown(..) => Effect::UnknownSession,
         }
+    }
+
+    fn apply_backup(&mut self, slot: Slot, command: BackupCommand) -> Effect {
+        let control = self.control.get_or_insert_default();
+        match self.backup.get_or_insert_default().apply(command, self.next_index, control) {
+            Some(Change::SkipTo(index)) => self.next_index = index,
+            Some(Change::Remember { index, header: (client, fingerprint) }) => {
+                if let Some(key) = RequestKey::of(client, fingerprint).filter(|_| !is(Bug::RestoresForgetRequests)) {
+                    // The client has checked that its requests fit the table.
+                    let _ = self.requests.get_or_insert_default().append(key, slot, index);
+                }
+            }
+            Some(Change::Open(opening)) => control.open(opening),
+            None => {}
+        }
+        Effect::Command
     }
 
     /// Exactly-once: within a session only the next sequence number takes effect.
@@ -357,7 +402,8 @@ impl ApplyState {
         }
         let flags = (EPOCH_OPEN * u64::from(self.epoch.open))
             | (HAS_REQUESTS * u64::from(self.requests.is_some()))
-            | (HAS_CONTROL * u64::from(self.has_control()));
+            | (HAS_CONTROL * u64::from(self.has_control()))
+            | (HAS_BACKUP * u64::from(self.has_backup()));
         out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
@@ -365,6 +411,7 @@ impl ApplyState {
         out.extend(self.catalog.encode_words().flat_map(u64::to_le_bytes));
         out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
         out.extend(self.control.iter().flat_map(|control| control.numbers()).flat_map(u64::to_le_bytes));
+        out.extend(self.backup.iter().flat_map(|backup| backup.numbers()).flat_map(u64::to_le_bytes));
     }
 
     /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
@@ -390,6 +437,10 @@ impl ApplyState {
             0 => None,
             _ => Some(Box::new(LogControl::take(next_index, numbers)?)),
         };
+        let backup = match flags & HAS_BACKUP {
+            0 => None,
+            _ => Some(Box::new(BackupState::take(next_index, numbers)?)),
+        };
         Some(Self {
             slot,
             next_index,
@@ -400,6 +451,7 @@ impl ApplyState {
             sessions,
             requests,
             control,
+            backup,
             configuration,
             catalog,
             keep: None,

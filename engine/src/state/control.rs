@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use synod_core::planted::{Bug, is};
 
 use super::kind::TAGGED_MAX;
+use crate::api::backup::Opening;
 use crate::api::log::LogError;
 
 /// A fenced writer learns which of its entries are in the log, unless more writers than this have followed it.
@@ -103,6 +104,11 @@ impl LogControl {
             LogCommand::Truncate { before, .. } if before <= next_index => self.first_index = before,
             LogCommand::Fence { .. } | LogCommand::Truncate { .. } => {}
         }
+    }
+
+    /// Continues the log that a group was restored from.
+    pub(super) fn open(&mut self, Opening { next_index, writer_epoch, is_sealed }: Opening) {
+        (self.epoch, self.is_sealed, self.starts) = (writer_epoch, is_sealed, [next_index; EPOCHS_KEPT as usize]);
     }
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {

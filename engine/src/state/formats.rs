@@ -16,19 +16,24 @@ pub(crate) const COMPRESSION: Format = Format::new("synod.compression", 1);
 /// The format of log commands, of exclusive and conditional appends, and of apply states after any of them.
 const WRITERS: Format = Format::new("synod.writers", 1);
 
+/// The format of the commands of backups, and of apply states after any of them.
+const BACKUPS: Format = Format::new("synod.backups", 1);
+
 /// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION, WRITERS];
+pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS, COMPRESSION, WRITERS, BACKUPS];
 
 /// The format that a batch requires.
 pub(crate) fn of_batch(kind: BatchKind) -> Option<Format> {
     match kind {
         BatchKind::Request(_) => Some(REQUESTS),
         BatchKind::Exclusive { .. } | BatchKind::Conditional { .. } | BatchKind::Log(_) => Some(WRITERS),
+        BatchKind::Backup(_) => Some(BACKUPS),
         _ => None,
     }
 }
 
 /// The formats that a group's state requires in a summary or a checkpoint.
 pub(crate) fn of_state(state: &ApplyState) -> impl Iterator<Item = Format> + use<> {
-    state.requests.as_ref().map(|_| REQUESTS).into_iter().chain(state.has_control().then_some(WRITERS))
+    let used = [(state.requests.is_some(), REQUESTS), (state.has_control(), WRITERS), (state.has_backup(), BACKUPS)];
+    used.into_iter().filter_map(|(is_used, format)| is_used.then_some(format))
 }

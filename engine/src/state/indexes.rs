@@ -31,6 +31,10 @@ impl Indexes {
         self.large.get(&slot).copied().unwrap_or(1)
     }
 
+    pub(crate) fn has_large(&self) -> bool {
+        !self.large.is_empty()
+    }
+
     /// Like `VecDeque::partition_point`, but tries the newest element first: most searches end there, and each step of
     /// a binary search is a cache miss.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&(Slot, u64)) -> bool) -> usize {

@@ -9,10 +9,12 @@
 //! | `e0` | entries of the exclusive writer | its epoch | the first index |
 //! | `e1` | conditional entries of a session | the session | the first index |
 //! | `e2` to `e4` | [log commands](super::control) | an epoch | a token or an index |
+//! | `f0` to `f6` | [commands of backups](super::backup) | arguments | |
 //! | `ff` | [session commands](super::sessions::command), and more catalog commands | | |
 //!
 //! A command is a batch of one empty entry, so a replica that reads only headers can apply it too.
 
+use super::backup::BackupCommand;
 use super::catalog::CatalogCommand;
 use super::control::LogCommand;
 use super::payload::{BATCH, PART};
@@ -27,6 +29,7 @@ const CONDITIONAL: u8 = 0xe1;
 const FENCE: u8 = 0xe2;
 const SEAL: u8 = 0xe3;
 const TRUNCATE: u8 = 0xe4;
+const BACKUP: u8 = 0xf0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BatchKind {
@@ -47,6 +50,7 @@ pub(crate) enum BatchKind {
     },
     Command(Command),
     Log(LogCommand),
+    Backup(BackupCommand),
     Catalog(CatalogCommand),
     /// A command of a later release. It has no effect.
     Unknown(u64, u64),
@@ -71,6 +75,7 @@ impl BatchKind {
             _ => (RequestKey::of(client, sequence).map(Self::Request))
                 .or_else(|| Command::of(client, sequence).map(Self::Command))
                 .or_else(|| CatalogCommand::of(client, sequence).map(Self::Catalog))
+                .or_else(|| BackupCommand::of(tag(client).checked_sub(BACKUP)?, rest, sequence).map(Self::Backup))
                 .unwrap_or(Self::Unknown(client, sequence)),
         }
     }
@@ -91,6 +96,10 @@ impl BatchKind {
             Self::Log(LogCommand::Fence { epoch, token }) => (tagged(FENCE, epoch), token),
             Self::Log(LogCommand::Seal) => (tagged(SEAL, 0), 0),
             Self::Log(LogCommand::Truncate { epoch, before }) => (tagged(TRUNCATE, epoch), before),
+            Self::Backup(command) => {
+                let (number, short, long) = command.fields();
+                (tagged(BACKUP + number, short), long)
+            }
             Self::Catalog(command) => command.header(),
         }
     }
@@ -100,6 +109,7 @@ impl BatchKind {
         use CatalogCommand::{BeginDrop, FinishDrop, Piece};
         match self {
             Self::Command(command) => !matches!(command, Command::Open { .. }),
+            Self::Backup(command) => matches!(command, BackupCommand::Claim(_) | BackupCommand::Release { .. }),
             kind => matches!(kind, Self::Log(_) | Self::Catalog(BeginDrop { .. } | FinishDrop { .. } | Piece(_))),
         }
     }
@@ -114,9 +124,9 @@ pub(crate) fn is_command(client: u64) -> bool {
     !matches!(tag(client), ..0xc0 | EXCLUSIVE | CONDITIONAL)
 }
 
-/// Whether a batch is a truncation, which may use the reserve of a full disk.
-pub(crate) fn is_truncation(client: u64) -> bool {
-    tag(client) == TRUNCATE
+/// Whether a batch ends the retention of entries, and so may use the reserve of a full disk.
+pub(crate) fn releases_entries(client: u64) -> bool {
+    tag(client) == TRUNCATE || (BACKUP..0xff).contains(&tag(client)) && BatchKind::of((client, 0)).frees_space()
 }
 
 pub(crate) fn is_session(client: u64) -> bool {

@@ -13,6 +13,7 @@ use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
+use crate::api::backup::LastRequest;
 use crate::api::batch::Entries;
 use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::submit::RequestId;
@@ -72,14 +73,14 @@ pub(crate) enum RequestStatus {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct LastRequest {
+struct Remembered {
     key: RequestKey,
     first_index: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Requests {
-    by_slot: BTreeMap<Slot, LastRequest>,
+    by_slot: BTreeMap<Slot, Remembered>,
     slots: BTreeMap<u64, Slot>,
 }
 
@@ -97,6 +98,15 @@ impl Requests {
     /// The slot and log index of the oldest request in the deduplication table.
     pub(crate) fn oldest(&self) -> Option<(Slot, u64)> {
         self.by_slot.first_key_value().map(|(slot, last)| (*slot, last.first_index))
+    }
+
+    /// The requests from an index on, in log order.
+    pub(crate) fn since(&self, index: u64) -> Vec<LastRequest> {
+        let newest_first = self.by_slot.values().rev().take_while(|last| last.first_index >= index).map(|last| {
+            let (client, fingerprint) = last.key.header();
+            LastRequest { index: last.first_index, client, fingerprint }
+        });
+        Vec::from_iter(newest_first).into_iter().rev().collect()
     }
 
     pub(crate) fn status(&self, key: RequestKey) -> RequestStatus {
@@ -123,7 +133,7 @@ impl Requests {
         if let Some(previous) = self.slots.insert(key.client, slot) {
             self.by_slot.remove(&previous);
         }
-        self.by_slot.insert(slot, LastRequest { key, first_index });
+        self.by_slot.insert(slot, Remembered { key, first_index });
         Ok(())
     }
 
@@ -135,7 +145,7 @@ impl Requests {
     }
 
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
-        let words = |(slot, last): (&Slot, &LastRequest)| {
+        let words = |(slot, last): (&Slot, &Remembered)| {
             let (client, sequence) = last.key.header();
             [client, sequence, slot.0, last.first_index]
         };
@@ -153,7 +163,7 @@ impl Requests {
             if requests.slots.insert(key.client, Slot(at)).is_some() {
                 return None;
             }
-            requests.by_slot.insert(Slot(at), LastRequest { key, first_index });
+            requests.by_slot.insert(Slot(at), Remembered { key, first_index });
             before = (at, first_index);
         }
         Some(requests)

@@ -62,6 +62,8 @@ struct Call {
     boot: u64,
     id: GroupId,
     deadline_ns: u64,
+    /// The end of the timeout on the node's clock.
+    local_deadline_ns: u64,
     /// When the call began: the number of acknowledged writes, and of requests to drop the group.
     acknowledged: usize,
     drops: u64,
@@ -145,7 +147,9 @@ impl Calls {
         let (deadline_ns, boot) = (cluster.now_ns + timeout_ns.max(repair_ns), cluster.boot(at.0));
         let (acknowledged, drops) = (self.acknowledged.len(), self.drops(id));
         tracing::debug!(ms = cluster.now_ms(), number, node = at.0 + 1, id, name);
-        self.open.insert(number, Call { name, node: at.0, boot, id, deadline_ns, acknowledged, drops });
+        let local_deadline_ns = cluster.clock_ns(at.0) + timeout_ns;
+        self.open
+            .insert(number, Call { name, node: at.0, boot, id, deadline_ns, local_deadline_ns, acknowledged, drops });
         let respond = Box::new(move |response| drop(sender.send((number, response))));
         cluster.with_shard(at, |shard| call(shard, timeout_ns, respond));
     }
@@ -220,6 +224,10 @@ impl Calls {
         self.call(cluster, ("subscribe", cluster.host_of(node, id), id), |shard, timeout_ns, respond| {
             shard.tail((id, &binding), from, timeout_ns, |entries| respond(Response::Tailed(subscription, entries)));
         });
+        // The shard cannot recall a read from the disk: there the handle enforces the timeout.
+        if cluster.runs(cluster.host_of(node, id)) && cluster.allows(Feature::SlowDisks) {
+            self.clear_last_deadline();
+        }
     }
 
     /// Lets one of the subscribers that are between two reads go on.
@@ -288,7 +296,10 @@ impl Calls {
         match response {
             Response::Written(Write { row, .. }, Ok(Executed { committed, answer })) => {
                 // `execute` has no response if its replica skipped the entry by a checkpoint.
-                let is_own = answer.map_or(call.name == "execute", |answer| row_of(&answer) == row);
+                let is_own = answer
+                    .map_or(call.name == "execute" || cluster.shared.lock().is_bare(call.id), |answer| {
+                        row_of(&answer) == row
+                    });
                 assert!(is_own, "row {row} does not get its response: {call:?}");
                 self.acknowledged.push((row, committed.first_index));
                 self.answered.insert(row);
@@ -297,7 +308,8 @@ impl Calls {
                 self.acknowledged.push((write.row, committed.first_index));
             }
             Response::Written(write, Err(SubmitError::Rejected(rejection))) => {
-                let exists = write.expects_group && is_undropped && cluster.now_ns < call.deadline_ns;
+                let exists =
+                    write.expects_group && is_undropped && cluster.clock_ns(call.node) < call.local_deadline_ns;
                 assert!(!exists || rejection != Rejection::UnknownGroup, "unknown after its creation: {call:?}");
                 self.rejected.extend((!write.is_repeated).then_some(write.row));
             }
@@ -331,7 +343,10 @@ impl Calls {
             }
             Response::Created(true) if is_undropped => {
                 self.created.insert(call.id);
-                (0..cluster.nodes()).for_each(|node| _ = self.submit(cluster, &[node], call.id, false));
+                // Only an empty group can be restored.
+                if !cluster.allows(Feature::Restores) {
+                    (0..cluster.nodes()).for_each(|node| _ = self.submit(cluster, &[node], call.id, false));
+                }
             }
             Response::Written(..) | Response::Queried(None) | Response::Created(_) | Response::Other => {}
         }

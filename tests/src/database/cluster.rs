@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, VecDeque};
 use synod::simulation::{
     Files, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPlace, SimShard, SimStoreDone, SimStoreOp, member,
 };
-use synod::{Config, GroupId};
+use synod::{Config, GroupId, Keep};
 use synod_wal::Expect;
 
 use super::features::{Feature, Features};
 use super::machine::{Row, Shared};
 use super::network::Network;
 use crate::disk::harm::{Harm, records};
-use crate::disk::{Dice, Outcome, SimDisk};
+use crate::disk::{Dice, OpKind, Outcome, SimDisk};
 use crate::shards::MS;
 
 /// A node and one of its shards.
@@ -44,6 +44,13 @@ pub(super) enum Event {
     Pass(Box<SimPass>),
 }
 
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum DiskFault {
+    Full,
+    Slow,
+    Failing,
+}
+
 /// An event's time and sequence number.
 type Key = (u64, u64);
 
@@ -54,6 +61,9 @@ struct Node {
     /// How often the node has lost its WALs.
     losses: u128,
     has_rotted: bool,
+    disk_fault: Option<DiskFault>,
+    /// How far the node's clock is ahead.
+    skew_ns: u64,
     boot: u64,
     /// Empty while the node is down.
     threads: Vec<Thread>,
@@ -63,6 +73,7 @@ struct Thread {
     shard: SimShard,
     store_ops: VecDeque<SimStoreOp>,
     is_turn_due: bool,
+    has_written: bool,
     wake: Key,
     blocked_until_ns: u64,
 }
@@ -106,6 +117,8 @@ impl Cluster {
         // A batch must fit into a frame of these small segments.
         config.batch_entries_max = 20;
         config.compression = features.uses(Feature::Compression);
+        config.quorum_reads = features.allows(Feature::ClockJumps);
+        config.keep = Keep::UntilTrimmed;
         let node = |node| {
             let mut config = config.clone();
             config.node = node;
@@ -115,6 +128,8 @@ impl Cluster {
                 volumes: empty_volumes(shards),
                 losses: 0,
                 has_rotted: false,
+                disk_fault: None,
+                skew_ns: 0,
                 boot: 0,
                 threads: Vec::new(),
             }
@@ -155,6 +170,10 @@ impl Cluster {
 
     pub(super) fn has_rotted(&self, node: usize) -> bool {
         self.nodes[node].has_rotted
+    }
+
+    pub(super) fn clock_ns(&self, node: usize) -> u64 {
+        self.now_ns + self.nodes[node].skew_ns
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -218,7 +237,7 @@ impl Cluster {
     }
 
     pub(super) fn running(&mut self, at: At) -> &mut SimShard {
-        let now_ns = self.now_ns;
+        let now_ns = self.clock_ns(at.0);
         let shard = &mut self.thread(at).shard;
         shard.set_now(now_ns);
         shard
@@ -286,13 +305,7 @@ impl Cluster {
                 self.schedule(self.now_ns + DIAL_NS, at, Event::Dial);
             }
             Event::Receive { from, connection, bytes } => self.receive(at, from, connection, &bytes),
-            Event::Disk => {
-                let (disk, _) = &mut self.nodes[at.0].volumes[at.1];
-                let ready = Vec::from_iter(disk.pending().iter().filter(|op| op.ready).map(|op| op.id));
-                if let Some(done) = disk.finish(ready[self.dice.below(ready.len())], Outcome::Done) {
-                    self.with_shard(at, |shard| shard.on_disk(done).expect("the disk never fails"));
-                }
-            }
+            Event::Disk => self.finish_disk_op(at),
             Event::Store => self.run_store_op(at),
             Event::Restored(table, done) => {
                 self.shared.lock().hosts[at.0].finish_restore(table);
@@ -302,6 +315,26 @@ impl Cluster {
             Event::Job(job) => self.with_shard(at, |shard| shard.run_job(*job)),
             Event::Pass(pass) => self.with_shard(at, |shard| shard.on_pass(*pass)),
         }
+    }
+
+    fn finish_disk_op(&mut self, at: At) {
+        let Node { volumes, disk_fault, .. } = &mut self.nodes[at.0];
+        let (disk, _) = &mut volumes[at.1];
+        let ready = Vec::from_iter(disk.pending().into_iter().filter(|op| op.ready));
+        let op = ready[self.dice.below(ready.len())];
+        let fails = *disk_fault == Some(DiskFault::Failing) && matches!(op.kind, OpKind::Write { .. });
+        let (is_full, mut stops) = (*disk_fault == Some(DiskFault::Full), false);
+        if let Some(done) = disk.finish(op.id, if fails { Outcome::Eio } else { Outcome::Done }) {
+            self.with_shard(at, |shard| stops = shard.on_disk(done).is_err());
+        }
+        // A node cannot start without room for a segment.
+        assert!(
+            stops == fails || is_full && !self.thread(at).has_written,
+            "node {} stops: {stops}, after {op:?}",
+            at.0 + 1
+        );
+        self.thread(at).has_written |= matches!(op.kind, OpKind::Write { .. });
+        self.shared.lock().hosts[at.0].is_dead |= stops;
     }
 
     /// Writes and restores have threads of their own, so later operations overtake them.
@@ -337,7 +370,8 @@ impl Cluster {
         }
         self.thread(at).is_turn_due = false;
         self.start_io(at);
-        let (earlier, wake_ns) = (self.thread(at).wake, self.running(at).next_wake_ns().max(self.now_ns + 1000));
+        let wake_ns = self.running(at).next_wake_ns().saturating_sub(self.nodes[at.0].skew_ns).max(self.now_ns + 1000);
+        let earlier = self.thread(at).wake;
         if earlier.0 != wake_ns {
             self.agenda.remove(&earlier);
             self.thread(at).wake = self.schedule(wake_ns, at, Event::Wake);
@@ -350,7 +384,8 @@ impl Cluster {
         }
         for op in self.running(at).take_disk_ops() {
             self.nodes[at.0].volumes[at.1].0.start(op);
-            self.schedule_within(2 * MS, at, Event::Disk);
+            let is_slow = self.nodes[at.0].disk_fault == Some(DiskFault::Slow);
+            self.schedule_within(if is_slow { 2 * self.failover_ns() } else { 2 * MS }, at, Event::Disk);
         }
         for op in self.running(at).take_store_ops() {
             self.thread(at).store_ops.push_back(op);
@@ -372,6 +407,7 @@ impl Cluster {
             return;
         }
         let _span = tracing::error_span!("start", ms = self.now_ms(), node = node + 1).entered();
+        self.set_disk_fault(node, None);
         self.nodes[node].boot += 1;
         self.nodes[node].moves = self.nodes[node].moves.started(&self.nodes[node].config);
         for shard in 0..self.shards() {
@@ -384,8 +420,14 @@ impl Cluster {
                 }
                 Err(reason) => panic!("node {} does not start: {reason}", node + 1),
             };
-            let thread =
-                Thread { shard, store_ops: VecDeque::new(), is_turn_due: false, wake: (0, 0), blocked_until_ns: 0 };
+            let thread = Thread {
+                shard,
+                store_ops: VecDeque::new(),
+                is_turn_due: false,
+                has_written: false,
+                wake: (0, 0),
+                blocked_until_ns: 0,
+            };
             self.nodes[node].threads.push(thread);
         }
         for shard in 0..self.shards() {
@@ -425,6 +467,28 @@ impl Cluster {
             shard.use_apply_threads(2000);
         }
         Ok(Some(shard))
+    }
+
+    pub(super) fn set_disk_fault(&mut self, node: usize, fault: Option<DiskFault>) {
+        fault.inspect(|fault| tracing::info!(ms = self.now_ms(), node = node + 1, ?fault, "a disk fault"));
+        self.nodes[node].disk_fault = fault;
+        let is_full = fault == Some(DiskFault::Full);
+        for (disk, files) in &mut self.nodes[node].volumes {
+            disk.limit_bytes(if is_full { disk.bytes() } else { u64::MAX });
+            files.set_full(is_full);
+        }
+    }
+
+    pub(super) fn pause(&mut self, node: usize) {
+        let until_ns = self.blocked_until_ns(node).max(self.now_ns + self.below(3 * self.failover_ns()));
+        tracing::info!(ms = self.now_ms(), node = node + 1, until_ms = until_ns / MS, "a pause");
+        self.nodes[node].threads.iter_mut().for_each(|thread| thread.blocked_until_ns = until_ns);
+    }
+
+    pub(super) fn jump_clock(&mut self, node: usize) {
+        let by_ms = 3_600_000 >> self.below(14);
+        tracing::info!(ms = self.now_ms(), node = node + 1, by_ms, "a clock jumps");
+        self.nodes[node].skew_ns += by_ms * MS;
     }
 
     /// Kills a node's process, or cuts its power.

@@ -95,6 +95,24 @@ features! {
     Seals,
     /// Logs are truncated.
     Truncation,
+    /// The group that is fenced and sealed has no state machine.
+    BareLogs,
+    /// A node's disks have no more space.
+    FullDisks,
+    /// A WAL write fails, which stops the node.
+    DiskErrors,
+    /// A node's disks take up to seconds for each operation.
+    SlowDisks,
+    /// A process is paused.
+    Pauses,
+    /// A node's clock jumps ahead by up to an hour. Reads then rely on no lease.
+    ClockJumps,
+    /// A shard's connections close, and lose the bytes in flight.
+    BrokenConnections,
+    /// New groups begin from backups.
+    Restores,
+    /// Slow archivers claim the logs, and download checkpoints.
+    Archives,
 }
 
 /// The pairs that no run has. `docs/internals/simulator.md` explains each.

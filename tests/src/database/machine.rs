@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, MachineFactory, StateMachine};
 
 use super::features::{Feature, Features};
+use super::script::FENCED;
 use crate::disk::Dice;
 
 pub(super) type Row = u64;
@@ -64,6 +65,8 @@ pub(super) struct Database {
     /// The node at which every checkpoint fails.
     pub(super) without_checkpoints: Option<usize>,
     pub(super) hosts: Vec<Host>,
+    /// The number of rows in the backup of each restored group, by uid.
+    pub(super) restored: BTreeMap<u128, u64>,
     /// The rows of each group, by uid.
     histories: BTreeMap<u128, Vec<Row>>,
     /// The group and the index of each row.
@@ -81,6 +84,7 @@ impl Shared {
             has_faults: true,
             without_checkpoints: None,
             hosts: (0..nodes).map(|_| Host::default()).collect(),
+            restored: BTreeMap::new(),
             histories: BTreeMap::new(),
             positions: BTreeMap::new(),
         })))
@@ -94,6 +98,9 @@ impl Shared {
         let shared = self.clone();
         Arc::new(move |id| {
             let (mut database, uid) = (shared.lock(), Arc::default());
+            if database.is_bare(id) && database.features.uses(Feature::BareLogs) {
+                return Ok(None);
+            }
             database.hosts[node].opened.insert(id, Arc::clone(&uid));
             let in_memory = database.is_in_memory(id);
             let on_demand = !in_memory && id != 3 && database.features.uses(Feature::OnDemand);
@@ -105,6 +112,24 @@ impl Shared {
 impl Database {
     fn is_in_memory(&mut self, id: GroupId) -> bool {
         id % 2 == 1 && self.features.uses(Feature::InMemory)
+    }
+
+    pub(super) fn is_bare(&self, id: GroupId) -> bool {
+        id == FENCED && self.features.allows(Feature::BareLogs)
+    }
+
+    /// Checks an entry against its group's history, or extends that history.
+    pub(super) fn record(&mut self, position @ (uid, index): (u128, u64), entry: &[u8]) {
+        let (row, history) = (row_of(entry), self.histories.entry(uid).or_default());
+        assert_eq!(*self.positions.entry(row).or_insert(position), position, "double write of row {row}");
+        assert!(entry.chunks(size_of::<Row>()).all(|copy| row_of(copy) == row), "row {row} has changed");
+        history.extend((index > history.len() as u64).then_some(row));
+        assert_eq!(history.get(index as usize - 1), Some(&row), "divergence at index {index}");
+    }
+
+    /// Checks the number of rows that a reader sees.
+    pub(super) fn check_visible(&self, uid: u128, rows: u64) {
+        assert!(self.restored.get(&uid).is_none_or(|all| rows == 0 || rows >= *all), "a half-restored group is read");
     }
 
     /// Whether a fault strikes now: once in `calls`, if the run has the fault.
@@ -169,7 +194,9 @@ impl Machine {
     pub(super) fn query(&self) -> (u128, u64) {
         let database = self.shared.lock();
         database.check(self.node, self.id, self.uid());
-        (self.uid(), database.hosts[self.node].rows(self.id).len() as u64)
+        let rows = database.hosts[self.node].rows(self.id).len() as u64;
+        database.check_visible(self.uid(), rows);
+        (self.uid(), rows)
     }
 }
 
@@ -190,24 +217,21 @@ impl StateMachine for Machine {
             database.hosts[node].is_blocked = true;
         }
         let table = database.hosts[node].tables.entry(id).or_default();
-        let history = database.histories.entry(self.uid()).or_default();
         for (index, entry) in batch.iter() {
-            let (row, position) = (row_of(entry), (self.uid(), index));
+            let row = row_of(entry);
             assert_eq!(
                 table.rows.len() as u64 + 1,
                 index,
                 "divergence: the next index of group {id} at node {}",
                 node + 1
             );
-            assert_eq!(*database.positions.entry(row).or_insert(position), position, "double write of row {row}");
-            assert!(entry.chunks(size_of::<Row>()).all(|copy| row_of(copy) == row), "row {row} has changed");
             table.rows.push(row);
-            history.extend((index > history.len() as u64).then_some(row));
             batch.answer(index, || row.to_le_bytes().to_vec());
         }
         if database.dice.below(3) == 0 {
             table.synced = table.rows.len();
         }
+        batch.iter().for_each(|(index, entry)| database.record((self.uid(), index), entry));
         database.check(node, id, self.uid());
         Ok(())
     }

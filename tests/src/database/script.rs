@@ -12,16 +12,19 @@ use synod::placement::{GroupLayout, Order, Replicas};
 use synod::simulation::DIRECTORIES;
 use synod::{GroupId, MadeGroup};
 
+use super::archivers::Archivers;
+use super::bare_log::BareLog;
 use super::calls::Calls;
-use super::cluster::{At, Cluster, PART_BYTES};
+use super::cluster::{At, Cluster, DiskFault, PART_BYTES};
 use super::features::Feature;
+use super::restores::Restores;
 use super::writers::{Goal, Writers};
 
 const STATIC: GroupId = 1;
 const DYNAMIC: RangeInclusive<GroupId> = 2..=3;
 const GROUPS: RangeInclusive<GroupId> = STATIC..=*DYNAMIC.end();
 /// Only this group is fenced and sealed, so that the others still take submissions.
-const FENCED: GroupId = 2;
+pub(super) const FENCED: GroupId = 2;
 /// A step lasts this fraction of the failover time.
 const STEPS_PER_FAILOVER: u64 = 30;
 const FAULTY_STEPS: u64 = 15 * STEPS_PER_FAILOVER;
@@ -47,7 +50,15 @@ pub struct Report {
 /// If a promise is broken.
 pub fn run(seed: u64) -> Report {
     let mut cluster = Cluster::new(seed);
-    let mut run = Run { victim: cluster.any_node(), cluster, calls: Calls::new(), writers: Writers::default() };
+    let mut run = Run {
+        victim: cluster.any_node(),
+        cluster,
+        calls: Calls::new(),
+        writers: Writers::default(),
+        bare_log: BareLog::default(),
+        restores: Restores::default(),
+        archivers: Archivers::default(),
+    };
     run.under_faults();
     run.with_a_healthy_quorum();
     run.without_faults();
@@ -67,6 +78,9 @@ struct Run {
     cluster: Cluster,
     calls: Calls,
     writers: Writers,
+    bare_log: BareLog,
+    restores: Restores,
+    archivers: Archivers,
     /// The only node that loses data, and the one that stays faulty in the second phase.
     victim: usize,
 }
@@ -75,7 +89,10 @@ impl Run {
     fn step(&mut self) {
         self.cluster.run_for(self.cluster.failover_ns() / STEPS_PER_FAILOVER);
         self.calls.check(&mut self.cluster);
+        self.bare_log.read(&mut self.cluster);
         self.writers.step(&mut self.cluster);
+        self.restores.step(&mut self.cluster);
+        self.archivers.step(&mut self.cluster);
     }
 
     /// True once in `times`, if the run has the feature.
@@ -120,8 +137,9 @@ impl Run {
 
     fn under_faults(&mut self) {
         self.heal();
-        let (fault_steps, admin_steps) = (15 + self.cluster.below(60), 5 + self.cluster.below(25));
+        let (fault_steps, admin_steps) = (10 + self.cluster.below(40), 5 + self.cluster.below(25));
         for _ in 0..FAULTY_STEPS {
+            self.back_up();
             self.load();
             self.write_logs();
             self.administer(admin_steps);
@@ -140,8 +158,26 @@ impl Run {
         self.writers.check_histories(&self.cluster);
     }
 
+    fn back_up(&mut self) {
+        for id in GROUPS {
+            let node = self.cluster.any_node();
+            let Some(uid) = self.cluster.shard(self.cluster.host_of(node, id)).and_then(|shard| shard.uid(id)) else {
+                continue;
+            };
+            self.restores.on_group(&mut self.cluster, id, uid);
+            if self.draws(Feature::Archives, 60) {
+                self.archivers.follow(&mut self.cluster, id, uid);
+            }
+        }
+    }
+
     fn load(&mut self) {
         let (node, other, id) = (self.cluster.any_node(), self.cluster.any_node(), self.any_group());
+        let may_begin =
+            self.restores.is_beginning(id) || self.cluster.allows(Feature::Restores) && self.group_leader(id).is_none();
+        if may_begin && self.cluster.below(20) > 0 {
+            return;
+        }
         for _ in 0..self.cluster.below(3) {
             let has_request_id = self.draws(Feature::RequestIds, 2);
             let nodes = 1 + usize::from(has_request_id && self.draws(Feature::Retries, 3));
@@ -224,7 +260,7 @@ impl Run {
     fn inject_fault(&mut self) {
         let cluster = &mut self.cluster;
         let (node, nodes) = (cluster.any_node(), cluster.nodes());
-        match cluster.below(14) {
+        match cluster.below(21) {
             0 if cluster.uses(Feature::Crashes) => {
                 (0..nodes).for_each(|node| cluster.crash(node));
                 self.heal();
@@ -244,7 +280,16 @@ impl Run {
             }
             9..11 if cluster.uses(Feature::MissingLink) => cluster.cut(node, (node + 1) % nodes),
             11 if cluster.uses(Feature::Hangs) => cluster.hanging = Some(node),
-            12.. if cluster.uses(Feature::BitRot) => cluster.rot(self.victim),
+            12..14 if cluster.uses(Feature::BitRot) => cluster.rot(self.victim),
+            14 if cluster.uses(Feature::FullDisks) => cluster.set_disk_fault(node, Some(DiskFault::Full)),
+            15 if cluster.uses(Feature::FullDisks) => {
+                (0..nodes).for_each(|node| cluster.set_disk_fault(node, Some(DiskFault::Full)))
+            }
+            16 if cluster.uses(Feature::SlowDisks) => cluster.set_disk_fault(node, Some(DiskFault::Slow)),
+            17 if cluster.uses(Feature::DiskErrors) => cluster.set_disk_fault(node, Some(DiskFault::Failing)),
+            18 if cluster.uses(Feature::Pauses) => cluster.pause(node),
+            19 if cluster.uses(Feature::ClockJumps) => cluster.jump_clock(node),
+            20 if cluster.uses(Feature::BrokenConnections) => cluster.close(cluster.host_of(node, FENCED), |_, _| true),
             _ => {}
         }
     }
@@ -254,11 +299,15 @@ impl Run {
         self.cluster.repair_links();
         self.cluster.hanging = None;
         self.cluster.shared.lock().without_checkpoints = None;
-        (0..self.cluster.nodes()).for_each(|node| self.cluster.start(node));
+        for node in 0..self.cluster.nodes() {
+            self.cluster.set_disk_fault(node, None);
+            self.cluster.start(node);
+        }
     }
 
     fn with_a_healthy_quorum(&mut self) {
         self.heal();
+        self.wait(|run, _| (!run.restores.are_done()).then(|| "a restore never ends".into()));
         // Until then the victim may have the only copy of entries that others have trimmed, or the only vote of a group.
         self.converge();
         let (victim, nodes) = (self.victim, self.cluster.nodes());
@@ -310,6 +359,7 @@ impl Run {
         GROUPS.for_each(|id| self.writers.start(&mut self.cluster, id, Goal::Bounds));
         self.wait(|run, _| (!run.writers.are_done()).then(|| "a writer or a log command never ends".into()));
         self.converge();
+        self.wait(|run, _| run.archivers.lagging(&run.cluster).map(|id| format!("group {id} cannot be archived")));
     }
 
     /// Waits until each node has committed a new row in each group that exists.
@@ -360,7 +410,8 @@ impl Run {
                 Some(info) => {
                     info.votes
                         && info.first_index >= self.writers.first_index(uid)
-                        && database.hosts[node].rows(id) == database.history(uid)
+                        && info.next_index == next_index
+                        && (database.is_bare(id) || database.hosts[node].rows(id) == database.history(uid))
                 }
                 None => layout.policy.is_some() && !layout.is_on(node as u64 + 1),
             }

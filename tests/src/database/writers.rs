@@ -4,9 +4,9 @@
 //! - After a fence, only rows of that epoch or later ones follow. After a seal, none does.
 //! - Bounds reflect every command that was acknowledged before they were requested.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::sync::mpsc::Receiver;
 use std::task::{Context, Poll, Waker};
 
 use synod::GroupId;
@@ -15,6 +15,7 @@ use synod::simulation::{SimCall, SimOutcome, SimWriter};
 
 use super::cluster::{Cluster, PART_BYTES};
 use super::features::Feature;
+use super::link::{Link, Pipe, receive};
 use super::machine::{Database, Row};
 
 /// The rows of other callers are lower.
@@ -55,44 +56,10 @@ struct Append {
 }
 
 struct Writer {
-    id: GroupId,
     uid: u128,
-    node: usize,
     opened_at: Bounds,
-    pipeline: SimWriter,
-    outcomes: VecDeque<Receiver<SimOutcome>>,
+    pipe: Pipe,
     appends: Vec<Append>,
-}
-
-#[derive(Default)]
-struct Link {
-    /// Attempts that their callers have given up on, with the times of their arrivals.
-    late: Vec<(u64, GroupId, SimCall)>,
-}
-
-impl Link {
-    fn send(&mut self, cluster: &mut Cluster, node: usize, id: GroupId, call: SimCall) -> Receiver<SimOutcome> {
-        let ((sender, outcome), at) = (channel(), cluster.host_of(node, id));
-        let has_faults = cluster.shared.lock().has_faults;
-        // An attempt arrives at most once, as over TCP: its rejection proves that it has no effect.
-        match has_faults.then(|| cluster.below(24)) {
-            Some(0..2) => self.late.push((cluster.now_ns + cluster.below(4 * cluster.failover_ns()), id, call)),
-            _ if !cluster.runs(at) => {}
-            Some(2) => {}
-            Some(3) => cluster.with_shard(at, |shard| shard.log_call(id, call, drop)),
-            _ => cluster.with_shard(at, |shard| shard.log_call(id, call, move |outcome| drop(sender.send(outcome)))),
-        }
-        outcome
-    }
-
-    fn send_anywhere(&mut self, cluster: &mut Cluster, id: GroupId, call: SimCall) -> Receiver<SimOutcome> {
-        let node = cluster.any_node();
-        self.send(cluster, node, id, call)
-    }
-}
-
-fn receive(outcome: &Receiver<SimOutcome>) -> Option<SimOutcome> {
-    outcome.try_recv().map_or_else(|error| (error == TryRecvError::Disconnected).then_some(SimOutcome::UNKNOWN), Some)
 }
 
 #[derive(Default)]
@@ -120,13 +87,13 @@ impl Writers {
             let expected =
                 (cluster.below(24) == 0).then(|| [end, end, end, end - 1, end + 2][cluster.below(5) as usize]);
             let copies = if cluster.below(32) == 0 && cluster.uses(Feature::LargeEntries) { PART_BYTES / 2 } else { 1 };
-            let commit = writer.pipeline.append(expected, &row.to_le_bytes().repeat(copies));
+            let commit = writer.pipe.writer.append(expected, &row.to_le_bytes().repeat(copies));
             writer.appends.extend(commit.map(|commit| Append { row, expected, commit }));
         }
     }
 
     pub(super) fn are_done(&self) -> bool {
-        self.commands.is_empty() && self.writers.iter().all(|writer| writer.pipeline.settled().is_some())
+        self.commands.is_empty() && self.writers.iter().all(|writer| writer.pipe.writer.settled().is_some())
     }
 
     /// No replica that has caught up may show an earlier first index.
@@ -135,15 +102,12 @@ impl Writers {
     }
 
     pub(super) fn step(&mut self, cluster: &mut Cluster) {
-        let now_ns = cluster.now_ns;
-        for (_, id, call) in Vec::from_iter(self.link.late.extract_if(.., |(at_ns, ..)| *at_ns <= now_ns)) {
-            self.link.send_anywhere(cluster, id, call);
-        }
+        self.link.deliver_late(cluster);
         for command in std::mem::take(&mut self.commands) {
             let open = self.step_command(cluster, command);
             self.commands.extend(open);
         }
-        self.writers.iter_mut().for_each(|writer| writer.step(cluster, &mut self.link));
+        self.writers.iter_mut().for_each(|writer| writer.pipe.step(cluster, &mut self.link));
     }
 
     fn step_command(&mut self, cluster: &mut Cluster, mut command: Command) -> Option<Command> {
@@ -160,7 +124,11 @@ impl Writers {
                 Goal::Share => SimCall::open(bounds),
                 Goal::Fence => SimCall::fence(bounds, cluster.below(u64::MAX)),
                 Goal::Seal => SimCall::seal(bounds),
-                Goal::Truncate => SimCall::truncate(bounds, 1 + cluster.below(bounds.next_index)),
+                Goal::Truncate => {
+                    // The history of a bare log comes from reads.
+                    let known = cluster.shared.lock().history(uid).len() as u64;
+                    SimCall::truncate(bounds, 1 + cluster.below(bounds.next_index.min(known + 1)))
+                }
             };
         } else if let Some(result) = outcome.result() {
             self.on_done(cluster, &command, result.ok()?);
@@ -183,16 +151,8 @@ impl Writers {
             Goal::Truncate => return promises.first_index = promises.first_index.max(number),
         };
         let timeout_ns = [2 * cluster.failover_ns(), u64::MAX][cluster.below(2) as usize];
-        let (pipeline, node) = (SimWriter::new(opened_at, session, timeout_ns, 40), cluster.any_node());
-        self.writers.push(Writer {
-            id,
-            uid,
-            node,
-            opened_at,
-            pipeline,
-            outcomes: VecDeque::new(),
-            appends: Vec::new(),
-        });
+        let pipe = Pipe::new(id, cluster.any_node(), SimWriter::new(opened_at, session, timeout_ns, 40));
+        self.writers.push(Writer { uid, opened_at, pipe, appends: Vec::new() });
     }
 
     pub(super) fn check_histories(&mut self, cluster: &Cluster) {
@@ -212,29 +172,9 @@ impl Writers {
 }
 
 impl Writer {
-    fn step(&mut self, cluster: &mut Cluster, link: &mut Link) {
-        loop {
-            let outcome = self.outcomes.front().and_then(receive);
-            let has_outcome = outcome.is_some() && self.outcomes.pop_front().is_some();
-            if outcome.as_ref().is_some_and(|outcome| outcome.result().is_none()) {
-                tracing::debug!(ms = cluster.now_ms(), self.id, node = self.node + 1, ?outcome, "a writer retries");
-                self.node = cluster.any_node();
-            }
-            if !self.pipeline.advance(outcome, cluster.now_ns) {
-                self.outcomes.clear();
-            }
-            if !has_outcome {
-                break;
-            }
-        }
-        while let Some(call) = self.pipeline.next_call(cluster.now_ns) {
-            self.outcomes.push_back(link.send(cluster, self.node, self.id, call));
-        }
-    }
-
     /// A group may be dropped before a state machine has applied its last rows, so the history may end early.
     fn check(&mut self, database: &Database) {
-        let (history, settled) = (database.history(self.uid), self.pipeline.settled().and_then(Result::ok));
+        let (history, settled) = (database.history(self.uid), self.pipe.writer.settled().and_then(Result::ok));
         let mut previous = Some(0);
         for (number, Append { row, expected, commit }) in (0..).zip(&mut self.appends) {
             let position = database.position(*row);

@@ -9,6 +9,7 @@ use super::CallError;
 use super::connection::{Lost, PendingResponse, Purpose};
 use super::routing::Router;
 use crate::api::batch::Entries;
+use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::ErrorKind;
@@ -17,7 +18,8 @@ use crate::client::message::Response;
 use crate::client::protocol::ReplyV1;
 use crate::client::retry::Failure;
 use crate::client::submissions::{SubmitResponse, encode_log_call};
-use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::codec::checkpoints::PULL_BYTES_MAX;
+use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
 
 pub(super) struct ClientLink {
     router: Arc<Router>,
@@ -33,9 +35,16 @@ impl ClientLink {
 
     async fn start(&self, node: NodeId, call: LogCall, entries: &Entries) -> Result<PendingResponse, CallError> {
         // A connection for submissions needs the role `write`.
-        let purpose = if call.operation == Operation::Bounds { Purpose::Reads } else { Purpose::Submissions };
+        let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
         let connection = self.router.connection(node, self.group, purpose)?;
-        let reservation = connection.reserve(0).await?;
+        let response_bytes = match call.operation {
+            Operation::Backup(BackupCall::State { since }) if since < u64::MAX => {
+                REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
+            }
+            Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
+            _ => 0,
+        };
+        let reservation = connection.reserve(response_bytes).await?;
         if purpose == Purpose::Submissions && !connection.terms()?.knows_uids {
             return Err(connection.older_release());
         }

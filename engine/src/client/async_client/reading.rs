@@ -60,6 +60,8 @@ pub(super) struct Cursor {
     next_index: u64,
     /// Whether the last read reached the end of the log.
     is_at_end: bool,
+    /// Entries that one replica has trimmed are sought at the others.
+    seeks_trimmed: bool,
     incarnation: Mutex<Incarnation>,
     /// The connection of the last read, and the reads that were sent ahead there.
     ahead: Option<(Connection, ReadPipeline<PendingResponse>)>,
@@ -71,14 +73,18 @@ enum Incarnation {
     #[default]
     Unbound,
     /// The group's uid, and the connection that confirmed it last.
-    Bound(u128, Connection),
+    Bound(u128, Option<Connection>),
     /// Synod's first release reports no uids.
     Unreported,
 }
 
 impl Cursor {
     pub(super) fn new(group: GroupId, next_index: u64) -> Self {
-        Self { group, next_index, is_at_end: false, incarnation: Mutex::default(), ahead: None }
+        Self { group, next_index, is_at_end: false, seeks_trimmed: false, incarnation: Mutex::default(), ahead: None }
+    }
+
+    pub(super) fn of_backup(group: GroupId, uid: u128, next_index: u64) -> Self {
+        Self { seeks_trimmed: true, incarnation: Incarnation::Bound(uid, None).into(), ..Self::new(group, next_index) }
     }
 
     /// Returns at least one entry, or `None` at the end of a sealed log. Fails if no node responds for `timeout`.
@@ -92,7 +98,12 @@ impl Cursor {
             // The other half of the time is for the other nodes.
             let read = match tokio::time::timeout(timeout / 2, self.receive_ahead()).await {
                 Ok(Some(read)) => read,
-                _ => self.read_plain(router, deadline).await?,
+                _ => match self.read_plain(router, deadline).await {
+                    Err(error) if self.seeks_trimmed && error.kind() == ErrorKind::Trimmed => {
+                        Box::pin(self.read_anywhere(router, error)).await?
+                    }
+                    read => read?,
+                },
             };
             self.next_index = self.next_index.saturating_add(read.entries.len() as u64);
             self.is_at_end = read.entries.is_empty() || self.next_index >= read.next_index;
@@ -139,6 +150,21 @@ impl Cursor {
         Ok(read)
     }
 
+    /// A replica that has caught up from a checkpoint lacks entries that the others retain.
+    async fn read_anywhere(&self, router: &Router, mut trimmed: CallError) -> Result<CommittedEntries, CallError> {
+        for node in router.nodes() {
+            let Ok(connection) = router.connection(node, self.group, Purpose::Reads) else { continue };
+            match self.read_same_group(connection).await {
+                Ok(read) if !read.entries.is_empty() => return Ok(read),
+                Err(Failure::Final(error)) if (Some(0)..trimmed.first_index()).contains(&error.first_index()) => {
+                    trimmed = error
+                }
+                _ => {}
+            }
+        }
+        Err(trimmed)
+    }
+
     /// Reads ahead only on a long link: a client may have thousands of subscriptions.
     fn send_ahead(&mut self, read: &CommittedEntries) {
         while let Some((connection, pipeline)) = &mut self.ahead
@@ -173,14 +199,14 @@ impl Cursor {
         let (bound, before) = match incarnation {
             Incarnation::Unreported => return entries(&connection, group, self.next_index).await,
             Incarnation::Unbound => (None, self.uid_at(&connection, None).await?),
-            Incarnation::Bound(uid, last) if last.is_same(&connection) => (Some(uid), uid),
+            Incarnation::Bound(uid, Some(last)) if last.is_same(&connection) => (Some(uid), uid),
             Incarnation::Bound(uid, _) => (Some(uid), self.uid_at(&connection, Some(uid)).await?),
         };
         let read = entries(&connection, group, self.next_index).await;
         if self.uid_at(&connection, bound).await? != before {
             return Err(Failure::transient(CallError::no_group(group)));
         }
-        read.inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, connection))
+        read.inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, Some(connection)))
     }
 
     /// The log's end, if a node knows that the log is sealed.

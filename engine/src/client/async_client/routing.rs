@@ -89,6 +89,10 @@ impl Router {
         self.next_node(group, &self.route(group)).await
     }
 
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        self.pool.nodes()
+    }
+
     /// Sends a group's next attempts to other nodes.
     pub(super) fn avoid(&self, group: GroupId, node: NodeId) {
         self.route(group).avoid(|other| other == node);

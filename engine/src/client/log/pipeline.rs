@@ -269,12 +269,7 @@ impl Pipeline {
     /// Handles the outcome of the oldest call in flight.
     pub(crate) fn on_outcome(&mut self, outcome: LogOutcome, now_ns: u64) {
         assert!(self.awaits_outcomes(), "each outcome has its call");
-        let open_attempts = &mut self.sent[0].open_attempts;
-        match outcome {
-            LogOutcome::Failed(_) => *open_attempts = 0,
-            LogOutcome::Rejected(_) | LogOutcome::Retry { .. } | LogOutcome::NotLeader(_) => *open_attempts -= 1,
-            _ => {}
-        }
+        self.sent[0].open_attempts = outcome.attempts_in_doubt(self.sent[0].open_attempts);
         match outcome {
             LogOutcome::Done(first_index) => self.on_committed(first_index, now_ns),
             LogOutcome::Failed(error) | LogOutcome::Rejected(error) => self.fail(error),

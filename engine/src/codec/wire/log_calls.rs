@@ -3,11 +3,15 @@
 //!
 //! The types are sent in postcard's encoding: add variants at the end, and change no fields.
 
+use std::num::NonZeroU64;
+
 use serde::{Deserialize, Serialize};
 
+use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{NodeId, Rejection};
+use crate::state::backup::BackupCommand;
 use crate::state::control::LogCommand;
 use crate::state::kind::{BatchKind, TAGGED_MAX};
 
@@ -31,6 +35,57 @@ pub(crate) enum Operation {
     CloseSession(u64),
     Command(LogCommand),
     Append(Stamp),
+    Backup(BackupCall),
+}
+
+/// The most requests in one [`BackupCall::Remember`].
+pub(crate) const REMEMBERED_MAX: usize = 256;
+
+/// A call of a backup or a restore: `docs/internals/backup.md`. The last three have their data in one entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum BackupCall {
+    State {
+        since: u64,
+    },
+    /// Requests a checkpoint that covers this index.
+    Checkpoint {
+        index: u64,
+    },
+    Download {
+        slot: u64,
+        id: u64,
+        offset: u64,
+    },
+    /// The result of `Loaded` is 0 while the leader lacks the checkpoint.
+    Command(BackupCommand),
+    /// The data is the optional list of files. The result is the next offset, or 0 once the leader has the checkpoint.
+    StartUpload {
+        upload: u64,
+    },
+    /// The data continues the checkpoint's file after its head. The result is as above.
+    Upload {
+        upload: u64,
+        offset: NonZeroU64,
+        is_last: bool,
+    },
+    /// The data is a list of requests.
+    Remember,
+}
+
+impl BackupCall {
+    pub(crate) fn entries(data: &[u8]) -> Result<Entries, LogError> {
+        if data.is_empty() { Ok(Entries::new()) } else { Entries::one(data).map_err(|_| LogError::TooLarge) }
+    }
+}
+
+impl Operation {
+    pub(crate) fn only_reads(self) -> bool {
+        use BackupCall::{Checkpoint, Download, State};
+        matches!(
+            self,
+            Self::Bounds | Self::Read { .. } | Self::Backup(State { .. } | Checkpoint { .. } | Download { .. })
+        )
+    }
 }
 
 /// Identifies a writer's batch, so that it takes effect once and in order. A session's id has the log's form.
@@ -68,10 +123,19 @@ pub(crate) enum LogOutcome {
     Rejected(LogError),
     /// No attempt has taken effect, and none will.
     Failed(LogError),
+    State(Box<GroupState>),
+    /// The leader's checkpoint, and the size of its file.
+    Checkpoint {
+        slot: u64,
+        id: u64,
+        bytes: u64,
+    },
+    /// A piece of that file.
+    Data(Vec<u8>),
 }
 
 impl LogCall {
-    /// Whether the call's numbers fit a batch header, and it has entries exactly if it is an append.
+    /// Whether the call's numbers fit a batch header, and it has entries exactly if it needs some.
     pub(crate) fn is_valid_with(&self, entries: &Entries) -> bool {
         match self.operation {
             Operation::Append(
@@ -83,6 +147,8 @@ impl LogCall {
             Operation::Command(LogCommand::Fence { epoch, .. } | LogCommand::Truncate { epoch, .. }) => {
                 epoch <= TAGGED_MAX && entries.is_empty()
             }
+            Operation::Backup(BackupCall::Command(command)) => command.is_valid() && entries.is_empty(),
+            operation @ Operation::Backup(_) if !operation.only_reads() => entries.len() == 1,
             _ => entries.is_empty(),
         }
     }
@@ -103,6 +169,15 @@ impl From<Stamp> for BatchKind {
 }
 
 impl LogOutcome {
+    /// How many attempts may still take effect, if `open` might before this outcome of one of them.
+    pub(crate) fn attempts_in_doubt(&self, open: u32) -> u32 {
+        match self {
+            Self::Failed(_) => 0,
+            Self::Rejected(_) | Self::Retry { .. } | Self::NotLeader(_) => open - 1,
+            _ => open,
+        }
+    }
+
     pub(crate) fn retry(reason: impl ToString) -> Self {
         Self::Retry { reason: reason.to_string(), after_ms: 0 }
     }

@@ -40,7 +40,9 @@ impl Applier {
         }
         if group.delivery.machine_next < group.first_index() {
             let (id, next, first) = (group.ids.id, group.delivery.machine_next, group.first_index());
-            if group.checkpoints.supported && !peers.is_empty() {
+            if group.checkpoints.supported && group.is_loading() {
+                group.checkpoints.needs_fetch = true;
+            } else if group.checkpoints.supported && !peers.is_empty() {
                 mark(Mark::CheckpointLacks);
                 tracing::error!(
                     group = id,

@@ -18,6 +18,7 @@ use crate::shard::storage::batches::batches_within;
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
 use crate::state::apply::Effect;
+use crate::state::backup::BackupCommand;
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::BatchKind;
@@ -84,7 +85,14 @@ impl Shard {
                 }
                 catalog.schedule_placed(idx, false, groups, peers);
             }
-            Effect::Command if matches!(kind, BatchKind::Log(_)) => {}
+            // A beginning leaves the state machine behind the log's start, so it requests the checkpoint.
+            Effect::Command if matches!(kind, BatchKind::Backup(BackupCommand::Begin(_))) => {
+                applier.replay_to_machine(idx, cx, groups, peers, storage);
+            }
+            Effect::Command if matches!(kind, BatchKind::Backup(BackupCommand::Open(_))) => {
+                writes.expiry().on_request_id(idx, slot, cx.now_ns);
+            }
+            Effect::Command if matches!(kind, BatchKind::Log(_) | BatchKind::Backup(_)) => {}
             Effect::Command => {
                 writes.expiry().on_session_command(idx, slot, cx.now_ns);
                 if let Some(requests) = &group.apply.requests {

@@ -79,7 +79,9 @@ pub(crate) fn needs_lookup(
 /// Whether the shard can serve or redirect a call without a lookup.
 fn is_known(id: GroupId, uid: Option<u128>, cx: &Context, groups: &Groups) -> bool {
     match groups.find(id).map(|idx| &groups[idx]) {
-        Some(group) => uid.map_or(!group.dropping, |uid| uid == group.ids.uid),
+        Some(group) => {
+            uid.map_or(!group.dropping, |uid| uid == group.ids.uid || cx.config.precedes(uid, group.ids.uid))
+        }
         None => {
             let is_elsewhere = groups.assignment_of(id).is_some_and(|assignment| !assignment.wants(cx.node));
             is_elsewhere && groups.is_listed(id) && uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid))

@@ -14,6 +14,7 @@ use super::CatchUp;
 use super::fetch::{CheckpointFetch, CheckpointTransfers};
 use super::limit::RateLimit;
 use super::on_demand::{may_checkpoint_ahead, offer_demanded_checkpoint};
+use super::streams::GroupStreams;
 use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
@@ -120,6 +121,7 @@ pub(crate) struct GroupCheckpoints {
     /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
     pub(crate) needs_fetch: bool,
     pub(super) fetch: Option<Box<CheckpointFetch>>,
+    pub(crate) streams: GroupStreams,
 }
 
 impl std::fmt::Debug for GroupCheckpoints {
@@ -324,6 +326,7 @@ impl CatchUp {
                     self.cancel_queued_checkpoint(idx, groups);
                 }
                 storage.expire_pins(&mut groups[idx], cx);
+                groups[idx].sample_archive_lag(cx);
                 self.drop_old_checkpoints(&mut groups[idx], cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
             }
@@ -532,7 +535,9 @@ impl CatchUp {
         checkpoints.served.retain(|_, served| served.until_ns > cx.now_ns);
         let mut older = checkpoints.retained.len().saturating_sub(KEPT_MAX);
         checkpoints.retained.retain(|kept| {
-            let is_needed = older == 0 || checkpoints.served.values().any(|served| served.slot == kept.slot());
+            let is_needed = older == 0
+                || checkpoints.streams.retains(kept.slot(), cx)
+                || checkpoints.served.values().any(|served| served.slot == kept.slot());
             older = older.saturating_sub(1);
             if !is_needed {
                 self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });

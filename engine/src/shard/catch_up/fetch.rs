@@ -62,6 +62,8 @@ pub(crate) struct CheckpointTransfers {
     /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
     pub(super) reads: HashMap<u64, (usize, GroupIdx, FetchId, u64)>,
     pub(super) next_read: u64,
+    /// Clients' operations in flight at the store.
+    pub(super) streams: usize,
     /// Groups that are fetching a checkpoint.
     fetching: Vec<GroupIdx>,
     rate: RateLimit,
@@ -72,7 +74,7 @@ pub(crate) struct CheckpointTransfers {
 
 impl CheckpointTransfers {
     pub(crate) fn new(rate: RateLimit) -> Self {
-        Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_turn: 0 }
+        Self { reads: HashMap::new(), next_read: 0, streams: 0, fetching: Vec::new(), rate, want_ns: 0, want_turn: 0 }
     }
 }
 

@@ -7,6 +7,7 @@ use synod_core::planted::{Bug, is};
 use super::CatchUp;
 use crate::checkpoint::StoreOp;
 use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 
 /// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
@@ -27,6 +28,23 @@ pub(crate) struct MissingEntries {
 }
 
 impl MissingEntries {
+    /// Records that a peer's log begins at `first_index`, after the entry `from`. Returns whether that is news.
+    pub(super) fn on_trimmed(&mut self, from: u64, peer: usize, first_index: u64, now_ns: u64) -> bool {
+        if self.from != from {
+            *self = Self { from, since_ns: now_ns, trimmed_by: BTreeSet::new(), lowest_first_index: u64::MAX };
+        }
+        self.lowest_first_index = self.lowest_first_index.min(first_index);
+        self.trimmed_by.insert(peer)
+    }
+
+    /// Whether another of the `replicas` may still send the entries in time. After a restart, a peer that has not
+    /// connected yet may be about to.
+    pub(super) fn may_arrive(&self, replicas: &[usize], peers: &Peers, now_ns: u64) -> bool {
+        let may_respond = |peer: usize| peers[peer].connection.is_some() || !peers[peer].has_connected;
+        now_ns < self.since_ns + ENTRY_FETCH_TIMEOUT_NS
+            && replicas.iter().any(|peer| may_respond(*peer) && !self.trimmed_by.contains(peer))
+    }
+
     /// When a peer first reported the missing entries as trimmed; 0 if none has.
     pub(crate) fn since_ns(&self) -> u64 {
         self.since_ns

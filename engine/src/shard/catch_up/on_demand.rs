@@ -49,6 +49,7 @@ impl CatchUp {
         let checkpoints = &group.checkpoints;
         let is_unused = !checkpoints.is_in_progress()
             && checkpoints.served.is_empty()
+            && !checkpoints.retained.iter().any(|kept| checkpoints.streams.retains(kept.slot(), cx))
             && checkpoints.durable_ns + SERVED_NS <= cx.now_ns;
         if !checkpoints.on_demand || checkpoints.retained.is_empty() || !is_unused {
             return;

@@ -7,7 +7,7 @@ use synod_wal::ops::RecordPlace;
 
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
 use super::fetch::fetch_failed;
-use super::install::{ENTRY_FETCH_TIMEOUT_NS, MissingEntries};
+use super::install::ENTRY_FETCH_TIMEOUT_NS;
 use super::learners::{ask_elsewhere_if_stalled, polls_rarely};
 use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
 use super::serve::{cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
@@ -15,6 +15,7 @@ use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::checkpoint::reading::RestoreError;
 use crate::checkpoint::store::StartupDamage;
+use crate::checkpoint::streams::Streamed;
 use crate::checkpoint::{CheckpointInfo, FetchId, StoreDone};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
@@ -73,12 +74,14 @@ impl Shard {
     }
 
     fn on_offer(&mut self, idx: GroupIdx, peer: usize, offer: CheckpointInfo) {
+        self.groups[idx].record_offer(self.peers[peer].node, offer.index());
         let group = &self.groups[idx];
         let is_behind = group.replica.can_install(offer.slot());
         let fills_gap = group.checkpoints.needs_fetch && offer.index() + 1 >= group.first_index();
-        if !is_behind && !fills_gap {
+        if !fills_gap && (!is_behind || self.awaits_claimed_log(idx, peer, &offer.state)) {
             return;
         }
+        let group = &self.groups[idx];
         // Installing discards the log up to the offer, so applied entries count only if they survive a restart without
         // the log.
         let durable = group.restored_index();
@@ -91,6 +94,18 @@ impl Shard {
         if !group.checkpoints.restoring && group.checkpoints.restore.is_none() {
             self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &mut self.groups, &mut self.peers);
         }
+    }
+
+    /// Whether to try the other replicas' logs before a peer's checkpoint. Installing discards the log, so a gap in the
+    /// entries that an archive has claimed would spread from one replica to all.
+    fn awaits_claimed_log(&mut self, idx: GroupIdx, peer: usize, offered: &ApplyState) -> bool {
+        let (group, now_ns) = (&mut self.groups[idx], self.cx.now_ns);
+        let claimed = offered.backup().claim().map_or(u64::MAX, |claim| claim.next_index);
+        if claimed >= offered.next_index || claimed > group.apply.next_index {
+            return false;
+        }
+        group.missing.on_trimmed(group.apply.next_index, peer, offered.next_index, now_ns);
+        group.missing.may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns)
     }
 
     fn on_fetch_finished(&mut self, idx: GroupIdx, part: FetchId, result: Result<CheckpointInfo, String>) {
@@ -132,12 +147,15 @@ impl Shard {
     }
 
     /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
+    /// Installing discards the log, so a replica whose readers need that log learns the slots instead.
     pub(crate) fn install_local_checkpoints(&mut self) {
         for idx in self.groups.indexes() {
             let group = &self.groups[idx];
             if let Some(kept) = group.checkpoints.newest()
                 && group.delivery.machine_next() > kept.index()
                 && group.replica.can_install(kept.slot())
+                && kept.state.backup().claim().is_none_or(|claim| claim.next_index > kept.index())
+                && group.cursors().all(|(_, index)| index > kept.index())
             {
                 mark(Mark::CheckpointBeforeLog);
                 self.install_state(idx, kept.state.clone());
@@ -243,6 +261,15 @@ impl Shard {
             StoreDone::Appended { group, part, result } => {
                 catch_up.on_fetch_appended(group, part, result, cx, groups, peers)
             }
+            StoreDone::Streamed { uid, result, reply } => {
+                catch_up.checkpoints.transfers.streams -= 1;
+                let idx = groups.find_uid(uid).filter(|idx| !groups[*idx].frozen && groups[*idx].awaits_upload());
+                if let (Some(idx), Ok(Streamed::Complete(kept))) = (idx, &result) {
+                    groups[idx].checkpoints.cancel_fetch();
+                    self.install_checkpoint(idx, (**kept).clone());
+                }
+                reply(result);
+            }
             StoreDone::Scrubbed(step) => catch_up.on_scrubbed(step, cx, groups),
             StoreDone::Finished { group, part, result } => self.on_fetch_finished(group, part, result),
             StoreDone::Restored { group, machine, result } => self.on_restored(group, machine, result),
@@ -279,12 +306,7 @@ impl Shard {
         if first_missing < state.next_index && !group.replica.is_witness() {
             let now_ns = self.cx.now_ns;
             let (has_machine, missing) = (group.has_machine(), &mut group.missing);
-            if missing.from != first_missing {
-                let (from, trimmed_by) = (first_missing, Default::default());
-                *missing = MissingEntries { from, since_ns: now_ns, trimmed_by, lowest_first_index: u64::MAX };
-            }
-            let is_new_report = missing.trimmed_by.insert(peer);
-            missing.lowest_first_index = missing.lowest_first_index.min(state.next_index);
+            let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, now_ns);
             let has_longest_log = missing.lowest_first_index == state.next_index;
             let (trimmed_by, since_ns) = (&missing.trimmed_by, missing.since_ns);
             let has_trimmed = |peer: usize| trimmed_by.contains(&peer);
@@ -321,10 +343,7 @@ impl Shard {
                 return;
             }
             // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
-            // After a restart, a peer that has not connected yet may be about to.
-            let may_respond = |peer: usize| self.peers[peer].connection.is_some() || !self.peers[peer].has_connected;
-            let may_have = |peer: usize| may_respond(peer) && !has_trimmed(peer);
-            if now_ns < since_ns + ENTRY_FETCH_TIMEOUT_NS && replica_peers.into_iter().any(may_have) {
+            if missing.may_arrive(&replica_peers, &self.peers, now_ns) {
                 return;
             }
             // The peer whose log begins earliest is preferred.

@@ -16,6 +16,7 @@ use crate::api::limits::{LOG_READS_MAX, POINT_READS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::{Epoch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::client::protocol::ReplyV1;
+use crate::client::texts::RESTORING;
 use crate::codec::wire::read_index::{ListEntry, ListHeader};
 use crate::codec::wire::{Malformed, read_index};
 use crate::marks::{Mark, mark};
@@ -34,6 +35,9 @@ impl Shard {
         };
         let group = &self.groups[idx];
         let (first_index, next_index) = (group.visible_first_index(), group.apply.next_index);
+        if group.apply.backup().hides(next_index) {
+            return self.clients.send_response(reply, failed(RESTORING), &mut self.cx);
+        }
         if index < group.first_readable_index() {
             return self.clients.send_response(reply, ReplyV1::Trimmed { first_index }, &mut self.cx);
         }
@@ -110,7 +114,7 @@ impl Shard {
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
-        let is_restoring = group.checkpoints.restoring || group.lacks_state();
+        let is_restoring = group.checkpoints.restoring || group.lacks_state() || group.apply.backup().hides(ready + 1);
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let servable = |read: &IndexRead| match (&read.reply, read.consistency) {
             // The follower waits for its own state machine.
@@ -150,6 +154,8 @@ impl Shard {
                 || !possible_leaders(&self.groups[idx], &self.peers).is_empty();
             let error = if self.groups[idx].is_stranded(&self.cx, &self.peers) {
                 ReadError::Disk(self.groups[idx].describe_missing_state())
+            } else if self.groups[idx].apply.backup().is_restoring() {
+                ReadError::Disk(RESTORING.into())
             } else if has_leader || read.consistency == Consistency::Stale {
                 ReadError::TimedOut
             } else {
@@ -287,6 +293,9 @@ impl Shard {
         storage.enable_full_cache(cx);
         let group = &mut groups[idx];
         let next_index = group.apply.next_index;
+        if group.apply.backup().hides(next_index) {
+            return clients.send_response(request.reply, Err(ReadError::Disk(RESTORING.into())), cx);
+        }
         group.retention.record_read(request.from_index.min(next_index));
         if request.from_index >= next_index {
             // The response to a client cannot show the seal, so the client would repeat its read without a pause.

@@ -3,13 +3,16 @@
 //! Invariant: a call fails for good only because of applied state that never changes back, so even a deposed leader
 //! responds correctly.
 
+use crate::api::backup::GroupState;
+use crate::api::batch::Entries;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::client::submissions::SubmitResponse;
+use crate::client::texts::RESTORING;
 use crate::codec::wire::forwarding::ForwardMessage;
-use crate::codec::wire::log_calls::{LogOutcome, Operation, Stamp};
+use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, Stamp};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::group::{Group, ProposalReply, ProposalRun};
@@ -21,6 +24,7 @@ use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served};
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::apply::ApplyState;
+use crate::state::backup::{Phase, RESTORER};
 use crate::state::control::LogCommand;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::BatchKind;
@@ -71,6 +75,7 @@ impl Shard {
                 let proposed = self.propose_header(idx, BatchKind::Log(command), run);
                 return self.report_rejection(proposed);
             }
+            Operation::Backup(call) => return self.serve_backup(idx, call, entries, deadline_ns, caller),
             Operation::OpenSession => {
                 ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply: reply(caller) }
             }
@@ -97,13 +102,22 @@ impl Shard {
                 (Served::Read(Ok(_)), _) => Overload::Memory.rejection().into(),
                 (Served::Read(Err(ReadError::Trimmed { first_index })), _) => LogOutcome::Trimmed { first_index },
                 (Served::Read(Err(ReadError::Disk(reason))), _) => LogOutcome::Rejected(LogError::Unavailable(reason)),
-                (Served::Read(Err(error)) | Served::ReadIndex(Err(error)), _) => LogOutcome::retry(error),
-                (Served::ReadIndex(Ok(_)), Some(group)) if group.dropping => LogOutcome::Rejected(LogError::NotFound),
+                (Served::Read(Err(error)) | Served::ReadIndex(Err(error)) | Served::State(_, Err(error)), _) => {
+                    LogOutcome::retry(error)
+                }
+                (Served::ReadIndex(Ok(_)) | Served::State(..), Some(group)) if group.dropping => {
+                    LogOutcome::Rejected(LogError::NotFound)
+                }
                 (Served::ReadIndex(Ok(_)), Some(group)) => LogOutcome::Bounds(group.bounds()),
                 (Served::Proposal(operation, count, outcome), Some(group)) => {
                     decided(&group.apply, operation, count).unwrap_or_else(|| outcome_of(group, operation, outcome))
                 }
-                (Served::ReadIndex(Ok(_)) | Served::Proposal(..), None) => LogOutcome::Unknown,
+                (Served::State(since, Ok(formats)), Some(group)) => {
+                    let formats = formats.iter().map(|format| format.name().into()).collect();
+                    LogOutcome::State(GroupState { formats, ..group.backup_state(since, &self.cx) }.into())
+                }
+                (Served::Outcome(outcome), _) => outcome,
+                (Served::ReadIndex(Ok(_)) | Served::State(..) | Served::Proposal(..), None) => LogOutcome::Unknown,
             };
             self.respond_to(caller, outcome);
         }
@@ -115,6 +129,11 @@ impl Shard {
             Caller::Client(connection, request) => {
                 self.clients.send_reply(connection, request, &SubmitResponse::Log(outcome).encode(), &mut self.cx);
             }
+            // These may be large. If there is no room, the caller repeats its read.
+            Caller::Peer(connection, number) if matches!(outcome, LogOutcome::State(_) | LogOutcome::Data(_)) => {
+                let message = ForwardMessage::Return { number, outcome };
+                self.writes.forwarding().fragments().push(connection, (0, None), &message, &Entries::new());
+            }
             Caller::Peer(connection, number) => {
                 if let Some(peer) = self.peers.peer_by_connection(connection) {
                     send_forwarding(peer, 0, &ForwardMessage::Return { number, outcome }, &mut self.peers);
@@ -125,7 +144,7 @@ impl Shard {
 }
 
 impl Group {
-    fn bounds(&self) -> Bounds {
+    pub(super) fn bounds(&self) -> Bounds {
         Bounds {
             first_index: self.visible_first_index(),
             next_index: self.apply.next_index,
@@ -147,6 +166,20 @@ fn send_entries(caller: &Caller, read: &CommittedEntries, fragments: &mut Fragme
 fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<LogOutcome> {
     let control = state.control();
     match operation {
+        Operation::Append(Stamp::Exclusive { epoch: RESTORER, index }) => {
+            let end = state.backup().restored_end(state.next_index);
+            if index.saturating_add(count as u64) <= end {
+                return Some(LogOutcome::Done(index));
+            }
+            (index < end || state.backup().phase() == Phase::Open)
+                .then_some(LogOutcome::Failed(LogError::UnexpectedIndex { expected: index }))
+        }
+        Operation::Backup(BackupCall::Command(command)) => Some(
+            state
+                .backup()
+                .result(command, state.next_index, control)?
+                .map_or_else(LogOutcome::Failed, LogOutcome::Done),
+        ),
         Operation::Append(Stamp::Exclusive { epoch, index }) => match control.end_of(epoch, state.next_index) {
             Some(end) if index.saturating_add(count as u64) <= end => Some(LogOutcome::Done(index)),
             Some(_) => control.refusal(epoch).map(LogOutcome::Failed),
@@ -157,13 +190,18 @@ fn decided(state: &ApplyState, operation: Operation, count: usize) -> Option<Log
             Some(control.result(command, state.next_index)?.map_or_else(LogOutcome::Failed, LogOutcome::Done))
         }
         Operation::OpenSession => control.refusal(0).map(LogOutcome::Failed),
-        Operation::Bounds | Operation::Read { .. } | Operation::CloseSession(_) => None,
+        Operation::Bounds | Operation::Read { .. } | Operation::CloseSession(_) | Operation::Backup(_) => None,
     }
 }
 
 /// Why the leader does not propose a call now.
 fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOutcome> {
     match operation {
+        Operation::Backup(BackupCall::Command(_) | BackupCall::Remember) => outdated_replica(group, peers),
+        Operation::Backup(_) | Operation::Read { .. } => None,
+        Operation::Append(Stamp::Exclusive { epoch: RESTORER, .. }) => (group.apply.backup().phase() != Phase::Filling)
+            .then(|| LogOutcome::retry("the group waits for its checkpoint")),
+        _ if group.apply.backup().is_restoring() => Some(LogOutcome::Retry { reason: RESTORING.into(), after_ms: 100 }),
         Operation::Command(LogCommand::Truncate { before, .. }) => {
             let pinned = group.pinned_below(before).map(|reason| LogOutcome::Rejected(LogError::Pinned(reason)));
             pinned.or_else(|| outdated_replica(group, peers))
@@ -199,7 +237,7 @@ fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
 fn outcome_of(group: &Group, operation: Operation, outcome: Outcome) -> LogOutcome {
     match (operation, outcome) {
         (Operation::Append(_), Ok(committed)) => LogOutcome::Done(committed.first_index),
-        (Operation::Command(_), Ok(_)) => LogOutcome::retry("the command is ahead of the log"),
+        (Operation::Command(_) | Operation::Backup(_), Ok(_)) => LogOutcome::retry("the command is ahead of the log"),
         (_, Ok(committed)) => LogOutcome::Done(committed.slot ^ group.kind.session_id_prefix()),
         (Operation::Append(Stamp::Conditional { index, .. }), Err(ProposeError::OutOfSession)) => {
             LogOutcome::Failed(LogError::UnexpectedIndex { expected: index })

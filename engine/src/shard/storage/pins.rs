@@ -112,9 +112,10 @@ impl Group {
         self.retention.pins.by_name.insert(name, Pin { index, until_ns: None, is_durable: true, is_hold: false });
     }
 
-    /// The first index that a read may name. A truncation takes nothing from a reader that only this node knows of.
+    /// The first index that a read may name. A truncation takes nothing from an archive, or from a reader that only
+    /// this node knows of.
     pub(crate) fn first_readable_index(&self) -> u64 {
-        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index);
+        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index).chain(self.unarchived_index());
         pinned.fold(self.apply.control().first_index(), u64::min).max(self.first_index())
     }
 
@@ -196,7 +197,7 @@ impl Storage {
     }
 
     /// Whether the WAL is well below the limits at which proposals are rejected.
-    fn has_room_for_holds(&self) -> bool {
+    pub(super) fn has_room_for_holds(&self) -> bool {
         self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
             && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
             && self.writer.out_of_space().is_none()

@@ -13,6 +13,7 @@ use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 
 use super::Storage;
+use super::archive::ArchiveLag;
 use super::pins::Pins;
 use crate::api::keep::Keep;
 use crate::api::limits::MIB;
@@ -50,6 +51,8 @@ pub(super) enum TrimBlocker {
     StateMachine,
     /// A reader or a peer catching up from a checkpoint needs the segment, or trimming is paused.
     Reader,
+    /// The group's archive lacks entries in the segment.
+    Archive,
     /// The group's retention policy covers entries in the segment.
     Retention,
     /// The group has no durable summary record in a newer WAL segment yet.
@@ -71,6 +74,9 @@ impl TrimBlocker {
                 "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
             }
             Self::Retention => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
+            Self::Archive => {
+                "its entries are not archived yet: check `synod archive run`, or end the archive with `synod archive release`"
+            }
             Self::Summary => "the group's summary is being rewritten",
         }
     }
@@ -106,6 +112,7 @@ pub(crate) struct GroupRetention {
     unread: UnreadEntries,
     /// Readers' pins, by name. Each retains the log from an index on.
     pub(super) pins: Pins,
+    pub(super) archive_lag: ArchiveLag,
     /// The generation of the segment whose unchosen values were last re-appended.
     pub(super) rewritten_for: u64,
     /// The state machine's next entry is in a damaged record.
@@ -478,6 +485,9 @@ impl Storage {
         let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
+        }
+        if self.claimed_index(group).is_some_and(|index| up_to.next_index > index) && !is(Bug::ClaimsAreIgnored) {
+            return Some(TrimBlocker::Archive);
         }
         (slot > group.unpinned(hold_entries, self.served_from(group, cx))).then_some(TrimBlocker::Reader)
     }

@@ -16,7 +16,7 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
-use crate::state::kind::is_truncation;
+use crate::state::kind::releases_entries;
 use crate::state::payload::Payload;
 
 /// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
@@ -104,7 +104,8 @@ impl Storage {
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
         let Body::Batch(batch) = &value.body else { return true };
-        if !group.kind.is_user_group() || is_truncation(batch.header().client) || *slot <= group.replica.log().last() {
+        if !group.kind.is_user_group() || releases_entries(batch.header().client) || *slot <= group.replica.log().last()
+        {
             return true;
         }
         // The spare segment is opened as soon as the current one fills, so part of the current one is reserved too.

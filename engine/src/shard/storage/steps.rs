@@ -176,9 +176,11 @@ impl Shard {
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
                 TrimBlocker::Summary => {}
-                TrimBlocker::StateMachine | TrimBlocker::Voter | TrimBlocker::Reader | TrimBlocker::Retention => {
-                    retaining.push(*idx)
-                }
+                TrimBlocker::StateMachine
+                | TrimBlocker::Voter
+                | TrimBlocker::Reader
+                | TrimBlocker::Archive
+                | TrimBlocker::Retention => retaining.push(*idx),
             }
         }
         if !retaining.is_empty() && retaining.len() == blockers.len() && !self.catalog.is_migrating() {

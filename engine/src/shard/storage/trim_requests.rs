@@ -150,6 +150,7 @@ impl TrimBlocker {
                 "a reader has pinned it, another replica is catching up from an older checkpoint, trimming is paused, or \
                  `hold_entries` covers it"
             }
+            Self::Archive => "that part is not archived yet",
             Self::Retention => "its retention policy covers that part",
             Self::Summary => "its summary in a newer segment is not durable yet",
         }

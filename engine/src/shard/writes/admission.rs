@@ -85,16 +85,16 @@ impl Writes {
     }
 
     /// Like [`Self::admit`], for a command that may free space. A full disk admits only
-    /// catalog commands and truncations.
+    /// catalog commands, truncations and the progress of archives.
     pub(crate) fn admit_command(
         &self,
         group: &Group,
-        is_truncation: bool,
+        releases_entries: bool,
         cx: &Context,
         peers: &Peers,
         storage: &Storage,
     ) -> Result<(), Rejection> {
-        let uses_reserve = group.kind == GroupKind::Catalog || is_truncation;
+        let uses_reserve = group.kind == GroupKind::Catalog || releases_entries;
         match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
             Err(Rejection::Overloaded { what: Overload::Disk, .. }) if uses_reserve => Ok(()),

@@ -14,10 +14,10 @@ use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection}
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats};
 use crate::shard::Shard;
-use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun};
+use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun, is_restored};
 use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::{BatchKind, is_truncation};
+use crate::state::kind::{BatchKind, releases_entries};
 use crate::state::large::{LargePermit, SplitLimits};
 use crate::state::sessions::command::Command;
 
@@ -145,10 +145,13 @@ impl Shard {
         mut run: ProposalRun,
         permit: Option<LargePermit>,
     ) -> Result<(), Rejected> {
-        if self.groups[idx].refuses(session, entries.len()) {
-            return Err((run, Rejection::Refused));
+        if let Err(rejection) = self.groups[idx].check_writer(session, entries.len()) {
+            return Err((run, rejection));
         }
-        if self.groups[idx].proposals.rewrites_proposals && !self.groups[idx].is_repeated(session, entries.len()) {
+        if self.groups[idx].proposals.rewrites_proposals
+            && !is_restored(session)
+            && !self.groups[idx].is_repeated(session, entries.len())
+        {
             if let Err(rejection) = self.admit(idx, 0, run.submitted_ns) {
                 return Err((run, rejection));
             }
@@ -219,7 +222,7 @@ impl Shard {
         let admitted = match session.filter(|header| BatchKind::of(*header).frees_space()) {
             Some((client, _)) => self.writes.admit_command(
                 &self.groups[idx],
-                is_truncation(client),
+                releases_entries(client),
                 &self.cx,
                 &self.peers,
                 &self.storage,
@@ -255,9 +258,7 @@ impl Shard {
         tag: u64,
     ) -> Result<(), Rejection> {
         let now_ns = self.cx.now_ns;
-        if self.groups[idx].refuses(None, 1) {
-            return Err(Rejection::Refused);
-        }
+        self.groups[idx].check_writer(None, 1)?;
         let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.split_limits;
         self.admit(idx, if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 }, now_ns)?;
         let entry = &*self.groups[idx].rewrite_entry(entry)?;
@@ -290,8 +291,10 @@ impl Shard {
         run: ProposalRun,
     ) -> Result<(), Rejected> {
         let group = &self.groups[idx];
-        if request == SessionRequest::Open && group.refuses(None, 1) {
-            return Err((run, Rejection::Refused));
+        if request == SessionRequest::Open
+            && let Err(rejection) = group.check_writer(None, 1)
+        {
+            return Err((run, rejection));
         }
         // At `sessions_max` a new session replaces another.
         let adds =

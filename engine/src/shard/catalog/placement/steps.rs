@@ -510,7 +510,11 @@ impl Shard {
         let mut leaving: Vec<&Voter> = current.voters.iter().filter(|voter| !assignment.wants(voter.node)).collect();
         if joining.is_empty() && leaving.is_empty() {
             let is_durable = group.replica.low() > group.replica.configured_at();
-            if is_durable && wanted.iter().all(|holder| ready.contains(&holder.node)) || is(Bug::MovesSettleEarly) {
+            // The old replicas are deleted next, and may have the only copies of what this one lacks.
+            let is_complete = !group.lacks_state() && !group.lacks_unarchived();
+            if is_durable && is_complete && wanted.iter().all(|holder| ready.contains(&holder.node))
+                || is(Bug::MovesSettleEarly)
+            {
                 self.report_move_done(idx);
             }
             return;
@@ -554,7 +558,8 @@ impl Shard {
         self.send_to_catalog(id, PlacementMessage::Settled { id, version });
     }
 
-    /// Handles a leader's request to catch up. Reports this replica's commit index once it has all readers' cursors.
+    /// Handles a leader's request to catch up. Reports this replica's commit index once it has its state and all
+    /// readers' cursors.
     fn on_awaited(&mut self, peer: usize, uid: u128, mut cursors: Vec<(String, u64)>) {
         let Some(idx) = self.groups.find_uid(uid) else { return };
         let group = &self.groups[idx];
@@ -562,7 +567,7 @@ impl Shard {
         cursors.truncate(if self.cx.is_witness() { 0 } else { PINS_MAX });
         // No new cursor can precede a truncation.
         cursors.iter_mut().for_each(|(_, index)| *index = group.apply.control().first_index().max(*index));
-        let has_cursors = group.has_cursors(&cursors);
+        let is_complete = group.has_cursors(&cursors) && !group.lacks_state();
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if group.catch_up.known_chosen() <= chosen && !group.checkpoints.is_fetching() && group.missing.since_ns() == 0
@@ -571,7 +576,7 @@ impl Shard {
             self.redirect_learner(idx, leader);
         }
         self.groups[idx].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
-        if has_cursors {
+        if is_complete {
             self.peers.send_placement(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }
         self.catalog

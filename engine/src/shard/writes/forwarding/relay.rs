@@ -2,13 +2,14 @@
 //!
 //! Invariant: a relayed call ends by its deadline. Only reads are repeated here; a writer repeats its own calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crossbeam_channel::{Receiver, Sender};
 
 use super::replica_peers;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
+use crate::api::formats::Formats;
 use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::{GroupId, NodeId, Outcome};
 use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
@@ -74,6 +75,9 @@ pub(crate) enum Served {
     Proposal(Operation, usize, Outcome),
     ReadIndex(Result<ReadPoint, ReadError>),
     Read(Result<CommittedEntries, ReadError>),
+    /// The index since which requests are wanted, and the state machine's formats.
+    State(u64, Result<Formats, ReadError>),
+    Outcome(LogOutcome),
 }
 
 /// With the group's id and uid.
@@ -169,7 +173,13 @@ impl Relay {
             |(peer, connection): (usize, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
         let overdue =
             self.relayed.iter().filter(|(_, call)| call.deadline_ns <= now_ns || !call.sent_to.is_some_and(is_open));
-        Vec::from_iter(overdue.map(|(number, _)| *number)).into_iter().filter_map(|number| self.take(number)).collect()
+        let numbers = Vec::from_iter(overdue.map(|(number, _)| *number));
+        let overdue = Vec::from_iter(numbers.into_iter().filter_map(|number| self.take(number)));
+        // Once per group: a multiple of the number of replicas would lead back to the silent one.
+        let unanswered =
+            BTreeSet::from_iter(overdue.iter().filter(|call| call.sent_to.is_some()).map(|call| call.group));
+        unanswered.into_iter().for_each(|group| self.on_miss(group, None));
+        overdue
     }
 
     /// A callback that queues a call's result for [`Self::next_served`].

@@ -16,7 +16,7 @@ use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::writes::proposals::Proposals;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::{is_command, is_truncation};
+use crate::state::kind::{is_command, releases_entries};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
@@ -137,7 +137,8 @@ impl Shard {
     fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
         let group = &self.groups[idx];
         let batch = group.proposals.open.front()?;
-        if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| is_truncation(id)) {
+        if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| releases_entries(id))
+        {
             mark(Mark::ReserveKept);
             return None;
         }

@@ -1,0 +1,92 @@
+//! Checkpoints that clients download, and the first checkpoint of a restored group: a client uploads it to the leader,
+//! and the other replicas fetch it as usual.
+//!
+//! Invariant: a restored group takes entries only after a majority of its data voters has offered the checkpoint.
+
+use synod_core::Slot;
+use synod_core::planted::{Bug, is};
+
+use super::CatchUp;
+use super::fetch::send_checkpoint;
+use super::serve::offer_newest;
+use crate::checkpoint::StoreOp;
+use crate::checkpoint::streams::{StreamOp, StreamReply};
+use crate::codec::checkpoints::CheckpointMessage;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::peers::Peers;
+use crate::state::backup::Phase;
+
+/// Clients' operations in flight at a shard's store.
+const OPERATIONS_MAX: usize = 64;
+/// A checkpoint is retained for this long after a client's last request. A client may wait for a slow bucket.
+const DOWNLOAD_NS: u64 = 60_000_000_000;
+
+#[derive(Default)]
+pub(crate) struct GroupStreams {
+    /// The checkpoints that clients download, each with the end of its retention.
+    downloads: Vec<(Slot, u64)>,
+    /// The nodes that have offered the first checkpoint.
+    holders: Vec<u64>,
+}
+
+impl GroupStreams {
+    pub(crate) fn retain(&mut self, slot: Slot, cx: &Context) {
+        self.downloads.retain(|(other, until_ns)| *other != slot && *until_ns > cx.now_ns);
+        self.downloads.push((slot, cx.now_ns + DOWNLOAD_NS));
+    }
+
+    pub(crate) fn release(&mut self, slot: Slot) {
+        self.downloads.retain(|(other, _)| *other != slot);
+    }
+
+    pub(super) fn retains(&self, slot: Slot, cx: &Context) -> bool {
+        self.downloads.iter().any(|(other, until_ns)| *other == slot && *until_ns > cx.now_ns)
+    }
+}
+
+impl Group {
+    /// Whether the group has begun from a checkpoint that too few replicas may have.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.apply.backup().phase() == Phase::Loading
+    }
+
+    /// Whether this replica still lacks the checkpoint from which the group has begun.
+    pub(crate) fn awaits_upload(&self) -> bool {
+        self.is_loading() && self.restored_index() + 1 < self.apply.next_index
+    }
+
+    pub(super) fn record_offer(&mut self, node: u64, index: u64) {
+        if self.is_loading() && index + 1 >= self.apply.next_index && !self.checkpoints.streams.holders.contains(&node)
+        {
+            self.checkpoints.streams.holders.push(node);
+        }
+    }
+
+    /// Offers the leader's first checkpoint to the other voters, and asks them for theirs. Returns whether a majority
+    /// has one.
+    pub(crate) fn spread_first_checkpoint(&mut self, cx: &Context, peers: &mut Peers) -> bool {
+        let voters = self.replica.configuration().voters.iter().filter(|voter| !voter.is_witness());
+        let (holding, lacking): (Vec<_>, Vec<_>) = voters
+            .map(|voter| (voter.node, voter.member))
+            .partition(|(node, _)| *node == cx.node || self.checkpoints.streams.holders.contains(node));
+        for (_, member) in &lacking {
+            if let Some(peer) = peers.peer_of(self, *member).filter(|peer| peers[*peer].is_up()) {
+                offer_newest(self, peer, cx, peers);
+                send_checkpoint(self, peer, &CheckpointMessage::Want { index: self.apply.next_index - 1 }, peers);
+            }
+        }
+        holding.len() > lacking.len() || is(Bug::OneCheckpointSuffices)
+    }
+}
+
+impl CatchUp {
+    pub(crate) fn has_stream_room(&self) -> bool {
+        self.checkpoints.transfers.streams < OPERATIONS_MAX
+    }
+
+    pub(crate) fn start_stream(&mut self, op: StreamOp, reply: StreamReply) {
+        self.checkpoints.transfers.streams += 1;
+        self.checkpoints.ops.push(StoreOp::Stream(op, reply));
+    }
+}

@@ -1,0 +1,217 @@
+//! Serves the [log calls](crate::codec::wire::log_calls) of backups and restores at the leader.
+
+use synod_core::Slot;
+
+use crate::api::backup::{Beginning, CheckpointFile, GroupState, LastRequest};
+use crate::api::batch::Entries;
+use crate::api::log::LogError;
+use crate::api::outcome::Overload;
+use crate::api::reads::Consistency;
+use crate::checkpoint::format::Head;
+use crate::checkpoint::streams::{StreamOp, Streamed};
+use crate::codec::checkpoints::PULL_BYTES_MAX;
+use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, REMEMBERED_MAX};
+use crate::shard::Shard;
+use crate::shard::clients::ClientLiveness;
+use crate::shard::context::Context;
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
+use crate::shard::writes::forwarding::relay::{Caller, Served};
+use crate::state::backup::BackupCommand;
+use crate::state::compact;
+use crate::state::group_idx::GroupIdx;
+use crate::state::kind::BatchKind;
+
+/// How to serve a call that has no outcome yet.
+enum Work {
+    /// Reads the state, with the requests since an index.
+    Read(u64),
+    Propose(Vec<BackupCommand>),
+    Store(StreamOp),
+}
+
+impl Shard {
+    pub(super) fn serve_backup(
+        &mut self,
+        idx: GroupIdx,
+        call: BackupCall,
+        data: Entries,
+        deadline_ns: u64,
+        caller: Caller,
+    ) {
+        let name @ (id, _) = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
+        let work = self.work_for(idx, call, data.bytes);
+        let relay = self.writes.forwarding().relay();
+        match work {
+            Err(outcome) => self.respond_to(caller, outcome),
+            Ok(Work::Store(op)) if self.catch_up.has_stream_room() => {
+                self.catch_up
+                    .start_stream(op, relay.on_served(name, caller, |result| Served::Outcome(outcome_of(result))));
+            }
+            Ok(Work::Store(_)) => self.respond_to(caller, Overload::Shard.rejection().into()),
+            Ok(Work::Read(since)) => {
+                let respond = relay.on_served(name, caller, move |formats| Served::State(since, formats));
+                let reply = match since {
+                    0 => IndexReadReply::Query(Box::new(|read| {
+                        respond(read.map(|(_, machine)| machine.map(|machine| machine.formats()).unwrap_or_default()));
+                    })),
+                    _ => IndexReadReply::Callback(Box::new(|read| respond(read.map(|_| Default::default())))),
+                };
+                let client = ClientLiveness::default();
+                self.start_index_read(id, IndexRead::new(Consistency::Linearizable, deadline_ns, client, reply));
+            }
+            Ok(Work::Propose(mut commands)) => {
+                let (last, submitted_ns) = (commands.pop().expect("there is a command"), self.cx.now_ns);
+                let served = move |outcome| Served::Proposal(Operation::Backup(BackupCall::Command(last)), 0, outcome);
+                let reply = relay.on_served(name, caller, served);
+                let run = |reply| ProposalRun {
+                    reply: ProposalReply::Callback(reply),
+                    tag: 0,
+                    count: 0,
+                    submitted_ns,
+                    handle: None,
+                };
+                // A prefix of the commands takes effect, so the last one's outcome stands for all.
+                let earlier = commands
+                    .into_iter()
+                    .try_for_each(|command| self.propose_header(idx, BatchKind::Backup(command), run(Box::new(drop))));
+                let proposed = match earlier {
+                    Ok(()) => self.propose_header(idx, BatchKind::Backup(last), run(reply)),
+                    Err((_, rejection)) => Err((run(reply), rejection)),
+                };
+                self.report_rejection(proposed);
+            }
+        }
+    }
+
+    fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {
+        let Self { cx, groups, peers, catch_up, .. } = self;
+        let group = &mut groups[idx];
+        let (uid, is_restoring) = (group.ids.uid, group.apply.backup().is_restoring());
+        match call {
+            BackupCall::State { .. } if is_restoring => Err(LogOutcome::State(group.backup_state(u64::MAX, cx).into())),
+            BackupCall::State { since } => Ok(Work::Read(since)),
+            BackupCall::Command(command @ BackupCommand::Begin(beginning)) => {
+                mismatch(group, beginning).map_or(Ok(Work::Propose(vec![command])), |reason| Err(conflict(reason)))
+            }
+            BackupCall::Command(BackupCommand::Loaded) | BackupCall::StartUpload { .. } | BackupCall::Upload { .. }
+                if !group.is_loading() =>
+            {
+                // A leader that has not seen the beginning is deposed.
+                Err(if group.apply.backup().restored_end(1) == 0 {
+                    LogOutcome::NotLeader(None)
+                } else {
+                    LogOutcome::Done(0)
+                })
+            }
+            BackupCall::Command(BackupCommand::Loaded) if group.awaits_upload() => Err(LogOutcome::Done(0)),
+            BackupCall::Command(BackupCommand::Loaded) => match group.spread_first_checkpoint(cx, peers) {
+                true => Ok(Work::Propose(vec![BackupCommand::Loaded])),
+                false => Err(pending("a majority of the replicas has yet to fetch the checkpoint")),
+            },
+            BackupCall::Command(command) => Ok(Work::Propose(vec![command])),
+            BackupCall::Remember => {
+                let halves = |LastRequest { index, client, fingerprint }| {
+                    [
+                        BackupCommand::RequestClient { index, client },
+                        BackupCommand::RequestFingerprint { index, fingerprint },
+                    ]
+                };
+                let requests =
+                    compact::decode::<Vec<LastRequest>>(&data).filter(|all| (1..=REMEMBERED_MAX).contains(&all.len()));
+                let commands = requests.map(|all| Vec::from_iter(all.into_iter().flat_map(halves)));
+                let commands = commands.filter(|all| all.iter().all(|command| command.is_valid()));
+                commands.map(Work::Propose).ok_or_else(|| conflict("the list of requests is invalid"))
+            }
+            BackupCall::StartUpload { .. } | BackupCall::Upload { .. } if !group.awaits_upload() => {
+                Err(LogOutcome::Done(0))
+            }
+            BackupCall::StartUpload { upload } => {
+                let head = Head::new(
+                    cx.config.cluster_id().expect("the config is valid"),
+                    uid,
+                    group.apply.at_entry_boundary(),
+                );
+                let head =
+                    compact::decode::<Option<Vec<CheckpointFile>>>(&data).and_then(|files| head.with_files(files));
+                let bytes = head.ok_or_else(|| conflict("the checkpoint's list of files is invalid"))?.encode();
+                Ok(Work::Store(StreamOp::Upload { uid, upload, offset: 0, bytes, is_last: false }))
+            }
+            BackupCall::Upload { upload, offset, is_last } => {
+                Ok(Work::Store(StreamOp::Upload { uid, upload, offset: offset.get(), bytes: data, is_last }))
+            }
+            BackupCall::Checkpoint { .. } if !group.checkpoints.supported => {
+                Err(conflict("the group has no state machine that takes checkpoints"))
+            }
+            BackupCall::Checkpoint { index } => match group.checkpoints.newest().filter(|kept| kept.index() >= index) {
+                Some(kept) => {
+                    let (slot, id, bytes) = (kept.slot(), kept.id, kept.bytes);
+                    group.checkpoints.streams.retain(slot, cx);
+                    Err(LogOutcome::Checkpoint { slot: slot.0, id, bytes })
+                }
+                None => {
+                    catch_up.schedule_checkpoint(idx, cx, groups);
+                    Err(pending("the leader has not finished a checkpoint: its log reports any failure"))
+                }
+            },
+            BackupCall::Download { slot, id, offset } => {
+                let kept = group.checkpoints.retained.iter().find(|kept| (kept.slot().0, kept.id) == (slot, id));
+                let kept = kept.ok_or_else(|| outcome_of(Err("the leader no longer has that checkpoint".into())))?;
+                if offset.saturating_add(PULL_BYTES_MAX.into()) < kept.bytes {
+                    group.checkpoints.streams.retain(Slot(slot), cx);
+                } else {
+                    group.checkpoints.streams.release(Slot(slot));
+                }
+                Ok(Work::Store(StreamOp::Download { uid, slot, offset, bytes: PULL_BYTES_MAX as usize }))
+            }
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn backup_state(&self, since: u64, cx: &Context) -> GroupState {
+        let requests = self.apply.requests.as_deref();
+        GroupState {
+            bounds: self.bounds(),
+            keep: self.apply.keep.unwrap_or(cx.config.keep),
+            has_machine: self.has_machine(),
+            takes_checkpoints: self.checkpoints.supported,
+            formats: Vec::new(),
+            has_large_entries: self.indexes.has_large(),
+            is_restoring: self.apply.backup().is_restoring(),
+            claim: self.apply.backup().claim(),
+            requests: requests.map(|requests| requests.since(since)).unwrap_or_default(),
+            first_request_index: requests.and_then(|of| of.oldest()).map_or(self.apply.next_index, |(_, index)| index),
+        }
+    }
+}
+
+/// Why the group's state machine cannot begin there.
+fn mismatch(group: &Group, beginning: Beginning) -> Option<&'static str> {
+    if beginning.has_checkpoint {
+        (!group.checkpoints.supported)
+            .then_some("the backup is a checkpoint, but the group has no state machine that takes one")
+    } else {
+        (group.has_machine() && beginning.first_index > 1)
+            .then_some("the group's state machine needs a checkpoint, or the log from index 1")
+    }
+}
+
+fn conflict(reason: &str) -> LogOutcome {
+    LogOutcome::Rejected(LogError::Conflict(reason.into()))
+}
+
+fn pending(reason: &str) -> LogOutcome {
+    LogOutcome::Retry { reason: reason.into(), after_ms: 20 }
+}
+
+fn outcome_of(result: Result<Streamed, String>) -> LogOutcome {
+    match result {
+        Ok(Streamed::Read(bytes)) => LogOutcome::Data(bytes),
+        Ok(Streamed::Stored(bytes)) => LogOutcome::Done(bytes),
+        Ok(Streamed::Complete(_)) => LogOutcome::Done(0),
+        Err(reason) => {
+            LogOutcome::Rejected(LogError::Unavailable(format!("the checkpoint's transfer must start over: {reason}")))
+        }
+    }
+}

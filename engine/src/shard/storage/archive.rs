@@ -1,0 +1,41 @@
+//! Retains the entries that an [archive](crate::backup::Claim) has yet to store, and measures how long they wait.
+
+use super::Storage;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+
+/// A sample of the log's end, and its time. The next sample is taken once the archive has reached this one.
+#[derive(Default)]
+pub(crate) struct ArchiveLag(Option<(u64, u64)>);
+
+impl Group {
+    /// The first index that this replica stores and the group's archive does not.
+    pub(super) fn unarchived_index(&self) -> Option<u64> {
+        let claim = self.apply.backup().claim().filter(|_| !self.replica.is_witness())?;
+        Some(claim.next_index.max(self.first_index()))
+    }
+
+    /// Whether the archive needs entries from before the start of this replica's log.
+    pub(crate) fn lacks_unarchived(&self) -> bool {
+        self.apply.backup().claim().is_some_and(|claim| claim.next_index < self.first_index())
+    }
+
+    pub(crate) fn sample_archive_lag(&mut self, cx: &Context) {
+        let is_behind = |end: u64| self.apply.backup().claim().is_some_and(|claim| claim.next_index < end);
+        let samples = [self.retention.archive_lag.0, Some((self.apply.next_index, cx.now_ns))];
+        self.retention.archive_lag.0 = samples.into_iter().flatten().find(|(end, _)| is_behind(*end));
+    }
+
+    /// A lower bound on the age of the oldest entry that is not archived.
+    pub(crate) fn archive_lag_ns(&self, cx: &Context) -> u64 {
+        self.retention.archive_lag.0.map_or(0, |(_, since_ns)| cx.now_ns.saturating_sub(since_ns))
+    }
+}
+
+impl Storage {
+    /// The index from which the group's log is retained for its archive.
+    pub(super) fn claimed_index(&self, group: &Group) -> Option<u64> {
+        let claim = group.apply.backup().claim()?;
+        group.unarchived_index().filter(|_| claim.blocks_writes || self.has_room_for_holds())
+    }
+}
