@@ -97,6 +97,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is close to wal_mib_max. Trim logs, or raise the limit."
+      - alert: SynodArchiveBehind
+        expr: synod_archive_lag_seconds > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has entries that are not archived. Check the log of `synod archive run`."
       - alert: SynodCertificateEnds
         expr: synod_certificate_expiry_seconds < 14 * 86400
         for: 5m

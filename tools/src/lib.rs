@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod append;
+mod archive;
 mod backup;
 mod balance;
 mod certs;
@@ -88,6 +89,7 @@ enum Command {
     Reader(reader::Args),
     Export(export::Args),
     Import(import::Args),
+    Archive(archive::Args),
     Member(member::Args),
     Group(group::Args),
     Log(log::Args),
@@ -117,6 +119,7 @@ pub fn main() -> ExitCode {
         Command::Reader(args) => reader::run(&args),
         Command::Export(args) => export::run(&args),
         Command::Import(args) => import::run(&args),
+        Command::Archive(args) => archive::run(&args),
         Command::Member(args) => member::run(&args),
         Command::Group(args) => group::run(&args),
         Command::Log(args) => log::run(&args),

@@ -19,7 +19,9 @@ use signal_hook::flag;
 use synod::client::log_requests::check_reader_name;
 use synod::client::{Client, ClientError, ErrorKind};
 use synod::{CommittedEntries, GroupId, NodeId, time_text};
+use synod_archive::Archive;
 
+use crate::archive::block_on;
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
 use crate::reader::{self, CursorUpdater};
@@ -32,6 +34,7 @@ Examples:
   synod tail --cluster demo/cluster.toml --node 3 --group 1 --from 1001
   synod tail --cluster demo/cluster.toml --node 2 --group 1 --reader billing |
     ./billing
+  synod tail --cluster demo/cluster.toml --group 1 --archive s3://backups/demo
 
 Entries are written verbatim, without separators, so lines appended with `synod append` come out unchanged.
 
@@ -72,7 +75,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Write a group's committed entries to stdout, and follow the log
 #[derive(clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("cluster", optional_with_archive))]
 pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
@@ -88,9 +91,15 @@ pub(crate) struct Args {
     /// Resume from this named cursor, and keep it up to date
     #[arg(long, value_name = "NAME")]
     reader: Option<String>,
+    /// Begin in this archive, and pass over to the live log; without a cluster, end with the archive
+    #[arg(long, value_name = "URL", conflicts_with_all = ["reader", "node", "zone", "patience"])]
+    archive: Option<String>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    if let Some(url) = &args.archive {
+        return block_on(copy_from_archive(args, url));
+    }
     if let Some(name) = &args.reader {
         check_reader_name(name).map_err(ToolError::Usage)?;
     }
@@ -114,6 +123,26 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let copied = copier.copy(from, &output);
     output.drain();
     copied.and(updater.finish())
+}
+
+fn optional_with_archive(cluster: clap::Arg) -> clap::Arg {
+    if cluster.is_required_set() { cluster.required(false).required_unless_present("archive") } else { cluster }
+}
+
+async fn copy_from_archive(args: &Args, url: &str) -> Result<(), ToolError> {
+    let (cluster, group, output) = (args.source.optional_cluster()?, args.source.group, Output::new()?);
+    let mut next = args.from.unwrap_or(1);
+    let mut reader = Archive::open(url)?.read(group, next, cluster.as_ref()).await?;
+    let end = match cluster.filter(|_| args.until_end) {
+        Some(cluster) => cluster.client().leader(group)?.1.next_index,
+        None => u64::MAX,
+    };
+    while next < end && !output.should_stop() {
+        let Ok(read) = tokio::time::timeout(LONG_POLL, reader.next()).await else { continue };
+        let Some(read) = read? else { break };
+        next = output.write(&read, end)?;
+    }
+    Ok(())
 }
 
 /// Writes a node's entries from index `from` up to, but not including, `end` to stdout.

@@ -167,6 +167,13 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// The cluster, if a file or the environment names one.
+    pub(crate) fn optional_cluster(&self) -> Result<Option<Connector>, ToolError> {
+        (self.cluster.cluster.is_some() || std::env::var_os("SYNOD_MEMBERS").is_some())
+            .then(|| self.cluster.read())
+            .transpose()
+    }
+
     /// Creates a client, and chooses the node to read from.
     pub(crate) fn open(&self) -> Result<(Client, NodeId), ToolError> {
         let cluster = self.cluster.read()?;

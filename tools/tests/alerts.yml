@@ -52,8 +52,10 @@ tests:
       - { series: 'synod_damage_found_total{instance="ill"}', values: 1x20 }
       - { series: 'synod_damage_unrepaired{instance="well"}', values: 0x18 1 0 }
       - { series: 'synod_damage_unrepaired{instance="ill"}', values: 1x20 }
+      - { series: 'synod_archive_lag_seconds{instance="well"}', values: 2x20 }
+      - { series: 'synod_archive_lag_seconds{instance="ill"}', values: 0+60x20 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - { labels: '{instance="ill"}', value: 18 }
+          - { labels: '{instance="ill"}', value: 19 }

@@ -2,9 +2,11 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use synod::{Config, MachineError};
 use synod_sim::Cluster;
+use synod_sim::archiver::TestArchive;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -62,4 +64,47 @@ fn any_node_serves_and_one_that_was_away_gets_a_snapshot() {
     assert_eq!((three.ask("get key7"), three.ask("get key8")), ("ok new".into(), "ok 8".into()));
     assert!(three.ask("get large") == format!("ok {large}"));
     [one, two, three].into_iter().for_each(|server| server.stop(&runtime));
+}
+
+#[test]
+fn the_database_comes_back_from_its_archive() {
+    let archive = TestArchive::default();
+    let start = |nodes| {
+        let cluster = Cluster::prepare(nodes, |config| config.groups = 4);
+        (Vec::from_iter(cluster.configs.iter().map(|config| Server::start(&archive.runtime, config))), cluster)
+    };
+    let stop = |servers: Vec<Server>| servers.into_iter().for_each(|server| server.stop(&archive.runtime));
+    let (servers, old) = start(3);
+    (0..16).for_each(|key| assert_eq!(servers[0].ask(&format!("set key{key} {key}")), "ok "));
+    let covered = archive.start(&old.configs[0], |options| options.checkpoint_interval = Duration::ZERO).catch_up();
+    archive.runtime.block_on(archive.archive.prune(covered)).unwrap();
+
+    let archiver = archive.start(&old.configs[0], |_| ());
+    let mut client = TcpStream::connect(servers[2].address).unwrap();
+    let load = std::thread::spawn(move || {
+        let mut replies = BufReader::new(client.try_clone().unwrap()).lines();
+        let mut set =
+            |count| client.write_all(format!("set count {count}\n").as_bytes()).and_then(|()| replies.next().unwrap());
+        (1_u64..).find(|count| !set(*count).is_ok_and(|reply| reply.starts_with("ok"))).unwrap()
+    });
+    let count = |server: &Server| server.ask("get count")[3..].parse::<u64>().unwrap_or(0);
+    synod_sim::wait_until("some load", || count(&servers[0]) > 5);
+    let before = (count(&servers[0]), Some(archiver.catch_up()), "ok 7");
+    assert_eq!(servers[1].ask("set key7 "), "ok 7");
+    let newest = (count(&servers[0]), None, "ok ");
+    archiver.catch_up();
+    drop(archiver);
+    stop(servers);
+    drop(old);
+    let last = load.join().unwrap();
+
+    for (nodes, (archived, time, key7)) in [(3, newest), (1, before)] {
+        let (servers, new) = start(nodes);
+        archive.restore(&new.configs[0], |options| options.time = time).unwrap();
+        for server in &servers {
+            assert!((archived..=last).contains(&count(server)) && server.ask("get key7") == key7);
+            (8..16).for_each(|key| assert_eq!(server.ask(&format!("set key{key} {key}")), format!("ok {key}")));
+        }
+        stop(servers);
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests across crates. They are one program, which links once and overlaps the waits of all tests.
 
 mod answers;
+mod archive;
 mod async_client;
 mod calls;
 mod chaos;

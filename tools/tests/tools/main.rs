@@ -1,6 +1,7 @@
 //! Process tests of the `synod` command, with real nodes, disks and sockets.
 
 mod absent;
+mod archive;
 mod async_client;
 mod backup;
 mod bad_input;

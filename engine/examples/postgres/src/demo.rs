@@ -1,5 +1,6 @@
 //! The demo, which fails if a commit is lost, and the comparison with `pg_receivewal`.
 
+pub(crate) mod disaster;
 mod host;
 
 use std::fs;
@@ -83,15 +84,21 @@ fn show_refusal(host: &Host, line: &str) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn run() -> Result<()> {
-    println!("Starting three Synod nodes, and PostgreSQL (server 1) with Synod as its synchronous standby");
-    let mut host = Host::start(8)?;
-    let mut first = (host.create(1, 1)?, host.spawn(1, &receiver(1))?);
-    require_standbys(&host, 1, "synod", 1)?;
+/// Starts server 1 and its receiver, takes a base backup, and then creates the tables.
+fn start_primary(host: &Host) -> Result<(Process, Process)> {
+    println!("Starting PostgreSQL (server 1), with three Synod nodes as its synchronous standby");
+    let first = (host.create(1, 1)?, host.spawn(1, &receiver(1))?);
+    require_standbys(host, 1, "synod", 1)?;
     host.run(1, "pg_basebackup -N -c fast -X none -D backup")?;
     host.run(1, "pgbench -iq")?;
     host.sql(1, "CREATE TABLE commits (server int, client int)")?;
     fs::write(host.path("transaction"), TRANSACTION)?;
+    Ok(first)
+}
+
+pub(crate) fn run() -> Result<()> {
+    let mut host = Host::start(8)?;
+    let mut first = start_primary(&host)?;
     let mut first_load = start_load(&host, 1)?;
     println!("Killed Synod's leader, node {}, under pgbench's load", host.kill_leader()?);
     await_commits(&host, 1)?;

@@ -95,6 +95,8 @@ enum Command {
     },
     /// Run three nodes and PostgreSQL in a temporary directory, destroy the primary under load, and recover it
     Demo,
+    /// Like `demo`, but destroy all nodes too, and recover from an archive: to the newest point, and to before a mistake
+    Disaster,
     /// Measure pgbench with Synod, and with three `pg_receivewal --synchronous` of which any two confirm
     Compare,
     /// Run a node for the demo
@@ -112,6 +114,7 @@ async fn run(command: Command) -> Result<ExitCode> {
         },
         Command::Truncate { target, backup } => recover::truncate(&Store::open(&target)?, &backup).await?,
         Command::Demo => demo::run()?,
+        Command::Disaster => demo::disaster::run().await?,
         Command::Compare => demo::compare()?,
         Command::Node { config } => demo::node(&config)?,
     }

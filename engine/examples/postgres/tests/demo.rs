@@ -5,18 +5,29 @@ use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_synod-postgres");
 
-#[test]
-fn postgres_loses_no_acknowledged_commit() {
+fn check_demo(name: &str, lines: &[&str]) {
     if !Path::new("/usr/lib/postgresql").exists() && Command::new("initdb").arg("--version").output().is_err() {
         return eprintln!("skipped: PostgreSQL is not installed");
     }
-    let output = Command::new(PROGRAM).arg("demo").output().unwrap();
+    let output = Command::new(PROGRAM).arg(name).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success() && !text.contains("panicked"), "{text}");
-    for line in ["not the log's primary", "another PostgreSQL system: ", "lacks the WAL", "that server 3 acknowledged"]
-    {
+    for line in lines {
         assert!(text.contains(line), "{line:?} is missing in {text}");
     }
+}
+
+#[test]
+fn postgres_loses_no_acknowledged_commit() {
+    check_demo(
+        "demo",
+        &["not the log's primary", "another PostgreSQL system: ", "lacks the WAL", "that server 3 acknowledged"],
+    );
+}
+
+#[test]
+fn postgres_comes_back_from_the_archive() {
+    check_demo("disaster", &["server 2 has 0 tellers", "server 3 has 10 tellers"]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use synod::Config;
+use synod_sim::archiver::TestArchive;
 use synod_sqlite::cluster::{self, Cluster};
 use synod_sqlite::protocol::{Fresh, Reply, Request};
 use synod_sqlite::{Content, Outcome, Statement, Transaction, Value};
@@ -232,5 +233,42 @@ fn the_demonstration_runs() {
     for said in ["2 rows changed", "random() may differ", "a | b\n    2 | null\n    1 | one", "All databases are equal"]
     {
         assert!(text.contains(said), "{said:?} is not in:\n{text}");
+    }
+}
+
+#[test]
+fn the_database_comes_back_from_its_archive() {
+    let (mut old, archive) = (Nodes::start(), TestArchive::default());
+    let config = |nodes: &Nodes| Config::read(&cluster::config_file(nodes.dir(), 1)).unwrap();
+    for sql in ["CREATE TABLE filler (a INTEGER PRIMARY KEY, b BLOB)", "CREATE TABLE t (n INTEGER PRIMARY KEY)"] {
+        assert!(!old.refuses(sql, []));
+    }
+    old.cluster.write_until_trimmed(2, filler).unwrap();
+    let archiver = archive.start(&config(&old), |_| ());
+    let insert = |nodes: &mut Nodes| (0..20).for_each(|_| assert!(!nodes.refuses("INSERT INTO t VALUES (NULL)", [])));
+    archiver.catch_up();
+    insert(&mut old);
+    let (content, before) = (old.equal(&NODES), archiver.catch_up());
+    assert!(!old.refuses("DELETE FROM filler", []));
+    archiver.catch_up();
+    // All nodes are killed and deleted while the archiver follows these rows.
+    insert(&mut old);
+    drop(old);
+    drop(archiver);
+
+    for time in [None, Some(before)] {
+        let mut new = Nodes::start();
+        archive.restore(&config(&new), |options| options.time = time).unwrap();
+        if time.is_some() {
+            assert_eq!(new.equal(&NODES), content);
+        } else {
+            assert_eq!(new.number(1, "SELECT count(*) FROM filler"), Value::Integer(0));
+            assert_eq!(
+                new.number(2, "SELECT count(*) = max(n) AND max(n) BETWEEN 20 AND 40 FROM t"),
+                Value::Integer(1)
+            );
+        }
+        insert(&mut new);
+        new.equal(&NODES);
     }
 }

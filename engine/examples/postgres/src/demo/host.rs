@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
-use synod::client::Client;
+use synod::client::Connector;
 use synod::{Config, Member, Node, new_cluster_id};
 use tempfile::TempDir;
 
@@ -39,7 +39,7 @@ impl Drop for Process {
 
 pub(super) struct Host {
     nodes: Vec<Option<Process>>,
-    client: Client,
+    segment_mib: u64,
     programs: PathBuf,
     dir: TempDir,
 }
@@ -57,7 +57,19 @@ impl Host {
         fs::copy(std::env::current_exe()?, dir.path().join("synod-postgres"))?;
         fs::write(dir.path().join("password"), PASSWORD)?;
         std::os::unix::fs::chown(dir.path(), geteuid().is_root().then_some(NOBODY), None)?;
+        let mut host = Self { nodes: Vec::new(), segment_mib, programs, dir };
+        host.start_cluster().map(|()| host)
+    }
 
+    /// Kills and deletes all nodes, and starts a new cluster.
+    pub(super) fn replace_cluster(&mut self) -> Result<()> {
+        self.nodes.clear();
+        fs::remove_dir_all(self.path("nodes"))?;
+        self.start_cluster()
+    }
+
+    fn start_cluster(&mut self) -> Result<()> {
+        fs::create_dir(self.path("nodes"))?;
         // On an address of their own, nothing else takes the ports.
         let id = new_cluster_id();
         let [.., a, b] = id.to_be_bytes();
@@ -66,22 +78,21 @@ impl Host {
         };
         let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?;
         let cluster = Config::new(id, 1, "", members.clone()).cluster();
-        fs::write(dir.path().join("cluster.toml"), toml::to_string(&cluster).map_err(invalid)?)?;
-        let mut host = Self { nodes: Vec::new(), client: Client::new(cluster), programs, dir };
+        fs::write(self.path("cluster.toml"), toml::to_string(&cluster).map_err(invalid)?)?;
         for node in 1..=3 {
-            let mut config = Config::new(id, node, host.path(&format!("node-{node}")), members.clone());
-            config.segment_mib = segment_mib;
+            let mut config = Config::new(id, node, self.path(&format!("nodes/{node}")), members.clone());
+            config.segment_mib = self.segment_mib;
             Node::init(&config).map_err(invalid)?;
-            let file = host.path(&format!("node-{node}.toml"));
+            let file = self.path(&format!("node-{node}.toml"));
             fs::write(&file, toml::to_string(&config).map_err(invalid)?)?;
             let child = Command::new(std::env::current_exe()?).arg("node").arg(file).stdin(Stdio::piped()).spawn()?;
-            host.nodes.push(Some(Process(child, Signal::KILL)));
+            self.nodes.push(Some(Process(child, Signal::KILL)));
         }
-        Ok(host)
+        Ok(())
     }
 
     pub(super) fn kill_leader(&mut self) -> Result<u64> {
-        let (leader, _) = self.client.leader(1)?;
+        let (leader, _) = Connector::read(&self.path("cluster.toml"))?.client().leader(1)?;
         self.nodes[leader as usize - 1] = None;
         Ok(leader)
     }

@@ -1,0 +1,71 @@
+//! Continuous backup of a Synod cluster to object storage, and restore to a point. The manual is `docs/backup.md`.
+//!
+//! ```no_run
+//! # async fn run(old: synod::client::Connector, new: synod::client::Connector) -> Result<(), synod_archive::Error> {
+//! use synod_archive::{Archive, RestoreOptions, RunOptions};
+//!
+//! let archive = Archive::open("s3://backups/orders")?;
+//! archive.run(&old, &RunOptions::default(), |_| {}).await?; // until the future is dropped
+//! archive.restore(&new, &RestoreOptions::default(), |_| {}).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! All futures need a tokio runtime, and may be dropped at any time.
+//!
+//! Invariants:
+//! - No object is ever changed. An archive advances only by creating its next manifest, which one writer wins.
+//! - Data is durable before a manifest names it, and a manifest before the cluster may delete its entries.
+
+#![forbid(unsafe_code)]
+
+mod archiver;
+mod bucket;
+mod checkpoint;
+mod chunks;
+mod error;
+mod format;
+mod history;
+mod packer;
+mod reader;
+mod restore;
+mod state;
+mod survey;
+mod upkeep;
+
+use std::sync::Arc;
+
+pub use archiver::{Round, RunOptions, release};
+pub use error::{Error, ErrorKind};
+pub use object_store;
+pub use reader::Reader;
+pub use restore::{RestoreOptions, RestoreProgress};
+pub use upkeep::{ArchivedGroup, Contents, Gap, Totals};
+
+/// The backups of one cluster. Clones share their connections.
+#[derive(Clone)]
+pub struct Archive {
+    bucket: bucket::Bucket,
+}
+
+impl Archive {
+    /// Opens a directory, `file:///directory` or `s3://bucket/prefix`. S3's endpoint, region and credentials come from
+    /// the usual `AWS_*` variables. Unless the process has a default provider for `rustls`, S3 installs `ring` as that.
+    ///
+    /// # Errors
+    /// If the URL or a variable is invalid.
+    pub fn open(url: &str) -> Result<Self, Error> {
+        bucket::Bucket::open(url).map(|bucket| Self { bucket })
+    }
+
+    /// Uses any store whose writes are durable, and which supports [`object_store::PutMode::Create`].
+    pub fn in_store(store: Arc<dyn object_store::ObjectStore>) -> Self {
+        Self { bucket: bucket::Bucket::new(store.to_string(), store) }
+    }
+}
+
+impl std::fmt::Debug for Archive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Archive({})", self.bucket)
+    }
+}

@@ -1,0 +1,183 @@
+//! `synod archive` and `synod tail --archive`, on a directory and on a real S3 server.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::Signal;
+use synod::{Keep, MetricsConfig};
+use synod_sim::small_disk::SmallDisk;
+use synod_sim::{free_addresses, http_get};
+
+use crate::cluster::{TestCluster, input};
+use crate::process::{Running, SYNOD, arg, check, temporary, wait_for};
+
+const SECRET: &str = "never-in-a-log";
+
+/// Where an archive is. The endpoint and the credentials are always explicit, so nothing asks a metadata service.
+struct Store {
+    url: String,
+    endpoint: SocketAddr,
+    secret: String,
+}
+
+impl Store {
+    fn new(url: &str, endpoint: SocketAddr) -> Self {
+        Self { url: url.into(), endpoint, secret: SECRET.into() }
+    }
+
+    fn in_directory(dir: &Path) -> Self {
+        Self::new(arg(&dir.join("an archive/größer #1")), free_addresses(1)[0])
+    }
+
+    fn start(&self, line: &str, cluster: Option<&TestCluster>) -> Running {
+        let words = Vec::from_iter(line.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
+        Running::start_with(&words, |command| {
+            command.args(cluster.into_iter().flat_map(|cluster| ["--cluster".into(), cluster.cluster_file()]));
+            command.env_clear().env("AWS_ENDPOINT_URL", format!("http://{}", self.endpoint));
+            command.env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", &self.secret);
+        })
+    }
+
+    fn text(&self, line: &str, cluster: Option<&TestCluster>) -> String {
+        String::from_utf8(self.start(line, cluster).finish().success()).unwrap()
+    }
+}
+
+fn survives_kills_and_the_loss_of_the_cluster(store: &Store) {
+    let mut old = TestCluster::start_with(3, 2, 1, |config| config.keep = Keep::UntilTrimmed);
+    store.start("archive list URL", None).finish().check_failure(&["there is no archive"]);
+    let mut expected = Vec::new();
+    for round in 0..3 {
+        let mut archivers = [0, 1].map(|_| store.start("archive run --to URL --interval 20ms", Some(&old)));
+        archivers[0].wait_stdout("caught up");
+        expected.extend(input(round, 2000));
+        old.append_all(1, &input(round, 2000)).success();
+        archivers.iter().for_each(|archiver| archiver.signal(Signal::KILL));
+        if round == 1 {
+            old.kill(old.leader(1).0);
+        }
+    }
+    old.append_all(2, b"a\nb\nc\n").success();
+    assert!(store.text("archive run --to URL --once", Some(&old)).starts_with("caught up: 2 groups"));
+    old.run("log truncate --group 2 --before 3").success();
+    old.append_all(2, b"d\n").success();
+    assert_eq!(store.text("tail --archive URL --group 2 --until-end", Some(&old)), "a\nb\nc\nd\n");
+    drop(old);
+
+    assert_eq!(store.text("tail --archive URL --group 2 --from 2", None), "b\nc\n");
+    assert!(store.text("archive prune URL --older-than 1day", None).starts_with("deleted 0 objects"));
+    assert!(!store.text("archive prune URL --older-than 0s", None).starts_with("deleted 0 objects"));
+    assert!(store.text("archive verify URL", None).contains("intact"));
+    assert!(store.text("archive list URL", None).contains("group 2: entries 1 to 3\n"));
+    let new = TestCluster::start(1, 1, 1);
+    let restore = |flags: &str| store.start(&format!("archive restore --from URL {flags}"), Some(&new));
+    restore("--index 2").finish().check_failure(&["one group"]);
+    restore("--time 2020-01-01T00:00:00Z").finish().check_failure(&["the archive begins at"]);
+    assert_eq!(restore("--time 2030-01-01T00:00:00").finish().status.code(), Some(2));
+    let interrupted = restore("--group 1");
+    wait_for("restored entries", || (new.leader(1).1 > 1).then_some(()));
+    drop(interrupted);
+    restore("--group 1").finish().success();
+    restore("--group 2 --index 2").finish().success();
+    restore("--group 2").finish().check_failure(&["already restored up to index 2", "drop the group"]);
+    new.check_tails(1, &expected);
+    new.check_tails(2, b"a\nb\n");
+}
+
+#[test]
+fn a_directory_survives_kills_and_the_loss_of_the_cluster() {
+    let dir = temporary();
+    survives_kills_and_the_loss_of_the_cluster(&Store::in_directory(dir.path()));
+}
+
+#[test]
+fn a_bucket_survives_kills_and_the_loss_of_the_cluster() {
+    let weed = Path::new(SYNOD).with_file_name("../seaweedfs/bin/weed");
+    if !weed.exists() {
+        return writeln!(std::io::stderr(), "skipped: `.ci/seaweedfs` installs the S3 server").unwrap();
+    }
+    let (dir, addresses, mut server) = (temporary(), free_addresses(8), Command::new(weed));
+    let ip = addresses[0].ip();
+    server.args([
+        "server",
+        "-s3",
+        "-dir=.",
+        "-master.volumeSizeLimitMB=64",
+        "-volume.max=64",
+        "-master.telemetry=false",
+    ]);
+    server.args(["-s3.port.iceberg=0", &format!("-ip={ip}"), &format!("-ip.bind={ip}")]);
+    for (part, ports) in ["s3", "master", "volume", "filer"].into_iter().zip(addresses.chunks(2)) {
+        server.args([format!("-{part}.port={}", ports[0].port()), format!("-{part}.port.grpc={}", ports[1].port())]);
+    }
+    server.current_dir(&dir).env_clear().env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", SECRET);
+    let _server = Running::spawn(server, |_| ());
+    let mut create = Command::new("curl");
+    create.args([
+        "-sf",
+        "-m5",
+        "--noproxy",
+        "*",
+        "-XPUT",
+        "--aws-sigv4",
+        "aws:amz:us-east-1:s3",
+        "-u",
+        &format!("test:{SECRET}"),
+    ]);
+    create.arg(format!("http://{}/backups", addresses[0])).stdout(Stdio::null());
+    wait_for("the bucket", || create.status().unwrap().success().then_some(()));
+
+    let store = Store::new("s3://backups/some prefix", addresses[0]);
+    survives_kills_and_the_loss_of_the_cluster(&store);
+    let refused = Store { secret: format!("{SECRET}-wrong"), ..store }.start("archive list URL", None).finish();
+    refused.check_failure(&["s3://backups/some prefix/summaries", "403", "credentials"]);
+}
+
+#[test]
+fn no_secret_reaches_a_message() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let store = Store::new("s3://backups", listener.local_addr().unwrap());
+    let listing = store.start("archive list URL", None);
+    // S3 repeats the signed headers, of which a session token is one.
+    let body =
+        format!("<Error><Code>SignatureDoesNotMatch</Code><CanonicalRequest>{SECRET}</CanonicalRequest></Error>");
+    let (mut client, _) = listener.accept().unwrap();
+    BufReader::new(&client).lines().find(|line| line.as_ref().unwrap().is_empty());
+    write!(client, "HTTP/1.1 403 Forbidden\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let in_url = store.start(&format!("archive list s3://test:{SECRET}@backups"), None);
+    for (refused, word) in [(listing.finish(), "SignatureDoesNotMatch"), (in_url.finish(), "AWS_SECRET_ACCESS_KEY")] {
+        refused.check_failure(&[word]);
+        assert!(!refused.stderr.contains(SECRET), "{refused:?}");
+    }
+    check(&["archive", "list", "gs://backups"], &["s3://BUCKET/PREFIX"]);
+}
+
+#[test]
+fn a_full_store_shows_as_lag_until_it_has_space() {
+    let (dir, address) = (temporary(), free_addresses(1)[0]);
+    let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 16) else { return };
+    let cluster = TestCluster::start_with(1, 1, 1, |config| config.metrics = Some(MetricsConfig::new(address)));
+    let lags =
+        || !http_get(address, "/metrics", "").unwrap().1.contains("synod_archive_lag_seconds{shard=\"0\"} 0.0\n");
+    let (store, ballast) = (Store::in_directory(disk.path()), disk.path().join("ballast"));
+    let mut archiver = store.start("archive run --to URL --interval 50ms", Some(&cluster));
+    archiver.wait_stdout("caught up");
+    std::fs::write(&ballast, vec![1; 32 << 20]).unwrap_err();
+    cluster.append_all(1, &input(1, 4000)).success();
+    archiver.wait_stderr("No space left");
+    wait_for("lag", || lags().then_some(()));
+    std::fs::remove_file(ballast).unwrap();
+    wait_for("no lag", || (!lags()).then_some(()));
+    assert!(store.start("tail --archive URL --group 1", None).finish().success() == input(1, 4000));
+}
+
+#[test]
+fn a_key_value_store_is_pointed_to_its_own_backup() {
+    let (mut cluster, dir) = (TestCluster::prepare(1, 2, 1, |_| ()), temporary());
+    cluster.serve_with(SYNOD.as_ref(), &["kv", "serve", &format!("--client=1={}", free_addresses(1)[0])], 1);
+    let refused = Store::in_directory(dir.path()).start("archive run --to URL", Some(&cluster)).finish();
+    refused.check_failure(&["half a transaction", "synod kv backup"]);
+    assert_eq!(cluster.run("archive release").success(), b"released 0 groups\n");
+}
