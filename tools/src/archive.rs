@@ -77,7 +77,7 @@ struct RunArgs {
     /// The archive, which is created if necessary
     #[arg(long, value_name = "URL")]
     to: String,
-    /// The time between two points
+    /// The longest time between two points; a busy cluster gets more
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
     interval: Duration,
     /// The time between two checkpoints of a state machine
@@ -187,7 +187,7 @@ async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
     (options.allows_gaps, options.once) = (args.when_stalled == WhenStalled::Gap, args.once);
     let (mut entries, mut bytes, mut reported, mut is_behind) = (0, 0, Instant::now(), true);
     let on_round = |round: &Round| {
-        tracing::debug!(?round);
+        tracing::debug!(round.entries, round.bytes, lag_ms = round.lag.as_millis() as u64, "a round has ended");
         (entries, bytes) = (entries + round.entries, bytes + round.bytes);
         if is_behind && round.is_caught_up || reported.elapsed() > REPORT_INTERVAL {
             let state =

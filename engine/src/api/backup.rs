@@ -21,7 +21,7 @@ pub struct GroupState {
     pub takes_checkpoints: bool,
     /// The names of the state machine's [formats](crate::StateMachine::formats); reported only since index 0.
     pub formats: Vec<String>,
-    /// Whether the leader stores an entry above 1 MiB, which a read returns whole.
+    /// Whether the leader stores an unarchived entry above 1 MiB, which a read returns whole.
     pub has_large_entries: bool,
     /// Whether the group has [begun](crate::log::Log::begin) from a backup, and is still hidden.
     pub is_restoring: bool,

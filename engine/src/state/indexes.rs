@@ -31,8 +31,10 @@ impl Indexes {
         self.large.get(&slot).copied().unwrap_or(1)
     }
 
-    pub(crate) fn has_large(&self) -> bool {
-        !self.large.is_empty()
+    /// Whether a large entry has this index or a later one.
+    pub(crate) fn has_large_from(&self, index: u64) -> bool {
+        let first = self.firsts.get(self.partition_point(|(_, first)| *first < index));
+        first.is_some_and(|(slot, _)| self.large.range(slot..).next().is_some())
     }
 
     /// Like `VecDeque::partition_point`, but tries the newest element first: most searches end there, and each step of

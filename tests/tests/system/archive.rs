@@ -394,7 +394,7 @@ fn objects(dir: &Path) -> Vec<String> {
             .unwrap()
             .map(move |file| format!("{folder}/{}", file.unwrap().file_name().display()))
     };
-    let mut objects = Vec::from_iter(["data", "manifests", "summaries"].into_iter().flat_map(names));
+    let mut objects = Vec::from_iter(["data", "floors", "manifests", "summaries"].into_iter().flat_map(names));
     objects.sort();
     objects
 }

@@ -18,6 +18,7 @@ const RATIO_MAX: usize = 256;
 pub(crate) const SUMMARIES: &str = "summaries";
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const DATA: &str = "data";
+pub(crate) const FLOORS: &str = "floors";
 
 /// An object's name. It consists of numbers, so no manifest can point out of its archive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,6 +26,8 @@ pub(crate) enum Name {
     Summary(u64),
     Manifest(u64),
     Data(DataId),
+    /// The ranges of the manifests up to a floor that have its entries.
+    Floor(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -40,6 +43,7 @@ impl Name {
         let name = match text.split_once('/')? {
             (SUMMARIES, digits) => Self::Summary(number(digits)?),
             (MANIFESTS, digits) => Self::Manifest(number(digits)?),
+            (FLOORS, digits) => Self::Floor(number(digits)?),
             (_, digits) => {
                 let (sequence, random) = digits.split_once('-')?;
                 Self::Data(DataId { sequence: number(sequence)?, random: number(random)? })
@@ -49,7 +53,10 @@ impl Name {
     }
 
     pub(crate) fn sequence(self) -> u64 {
-        let (Self::Summary(sequence) | Self::Manifest(sequence) | Self::Data(DataId { sequence, .. })) = self;
+        let (Self::Summary(sequence)
+        | Self::Floor(sequence)
+        | Self::Manifest(sequence)
+        | Self::Data(DataId { sequence, .. })) = self;
         sequence
     }
 }
@@ -59,6 +66,7 @@ impl fmt::Display for Name {
         match self {
             Self::Summary(sequence) => write!(f, "{SUMMARIES}/{sequence:016x}"),
             Self::Manifest(sequence) => write!(f, "{MANIFESTS}/{sequence:016x}"),
+            Self::Floor(sequence) => write!(f, "{FLOORS}/{sequence:016x}"),
             Self::Data(DataId { sequence, random }) => write!(f, "{DATA}/{sequence:016x}-{random:016x}"),
         }
     }

@@ -9,7 +9,7 @@ use synod::GroupId;
 
 use crate::bucket::Bucket;
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{self, Change, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
+use crate::format::{self, Change, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
 use crate::state::{Group, State};
 
 const READS_IN_FLIGHT: usize = 16;
@@ -31,14 +31,13 @@ impl History {
     }
 
     async fn find(bucket: &Bucket) -> Result<Option<Self>> {
-        let summaries = Vec::from_iter(bucket.list(SUMMARIES, None).await?.into_keys().map(Name::sequence));
-        if summaries.is_empty() && !bucket.list(MANIFESTS, None).await?.is_empty() {
-            return Err(Error::new(
-                ErrorKind::Damaged,
-                format_args!("{bucket}/{SUMMARIES} is missing: put a copy back"),
-            ));
+        let listed = bucket.list(SUMMARIES, None).await?;
+        if listed.is_empty() && bucket.list(MANIFESTS, None).await?.is_empty() {
+            return Ok(None);
         }
-        Ok((!summaries.is_empty()).then(|| Self { bucket: bucket.clone(), summaries }))
+        let floor = bucket.list(FLOORS, None).await?.into_keys().next_back().map_or(0, Name::sequence);
+        let later = listed.into_keys().map(Name::sequence).filter(|sequence| *sequence > floor);
+        Ok(Some(Self { bucket: bucket.clone(), summaries: [floor].into_iter().chain(later).collect() }))
     }
 
     /// Creates the archive if there is none. Returns its newest state.
@@ -66,13 +65,10 @@ impl History {
         })
     }
 
-    /// The error for an entry that the manifests before the floor should have.
+    /// The error for an entry that the manifests should have.
     pub(crate) fn lacks(&self, group: GroupId, index: u64) -> Error {
-        let text = format!(
-            "{}/{MANIFESTS} lacks index {index}: unless it was just pruned, put a copy of the folder back",
-            self.bucket
-        );
-        Error::new(ErrorKind::Damaged, text).in_group(group)
+        Error::new(ErrorKind::Damaged, format_args!("{} lacks index {index}: was it just pruned?", self.bucket))
+            .in_group(group)
     }
 
     pub(crate) async fn summary(&self, sequence: u64) -> Result<State> {
@@ -120,8 +116,11 @@ impl History {
     ) -> Result<BoxStream<'static, Result<Manifest>>> {
         let (floor, bucket, mut left) = (self.summaries[0], self.bucket.clone(), Vec::new());
         if *range.start() <= floor && floor > 0 {
-            let listed = bucket.list(MANIFESTS, None).await?.into_keys().map(Name::sequence);
-            left.extend(listed.filter(|sequence| *sequence <= floor && range.contains(sequence)));
+            // A listing could also show a manifest that a writer has created after sleeping through the pruning.
+            let kept: Vec<RangeInclusive<u64>> = bucket.get(Name::Floor(floor)).await?;
+            let within =
+                |of: RangeInclusive<u64>| *of.start().max(range.start())..=floor.min(*of.end().min(range.end()));
+            left.extend(kept.into_iter().map(within));
         }
         let read = move |sequence| {
             let (bucket, name) = (bucket.clone(), Name::Manifest(sequence));
@@ -131,7 +130,7 @@ impl History {
                 if is_in_place { Ok(manifest) } else { Err(bucket.damaged(name, "belongs elsewhere")) }
             }
         };
-        let sequences = left.into_iter().chain((floor + 1).max(*range.start())..=*range.end());
+        let sequences = left.into_iter().flatten().chain((floor + 1).max(*range.start())..=*range.end());
         Ok(stream::iter(sequences).map(read).buffered(READS_IN_FLIGHT).boxed())
     }
 

@@ -31,6 +31,8 @@ mod reader;
 mod restore;
 mod state;
 mod survey;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 use std::sync::Arc;

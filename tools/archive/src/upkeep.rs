@@ -13,7 +13,9 @@ use synod::GroupId;
 use crate::Archive;
 use crate::checkpoint::Layout;
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{self, Change, Checkpoint, DATA, MANIFESTS, Name, Piece, Position, Record, SUMMARIES, Time};
+use crate::format::{
+    self, Change, Checkpoint, DATA, FLOORS, MANIFESTS, Manifest, Name, Piece, Position, Record, SUMMARIES, Time,
+};
 use crate::history::History;
 use crate::state::State;
 
@@ -156,18 +158,18 @@ impl Archive {
         }
         // This may be the floor of an interrupted or a concurrent pruning.
         let (sequence, floor) = (newest.position.floor, history.summary(newest.position.floor).await?);
-        // Manifests before the new floor matter only if it needs them.
-        let history = History { summaries: vec![sequence], ..history };
         let (mut needs, mut kept) = (Needs::new(&history, floor, newest.position).await?, BTreeSet::new());
         while let Some(pieces) = needs.next().await? {
             kept.extend(pieces.iter().map(|piece| Name::Data(piece.object)));
         }
-        kept.append(&mut needs.old_manifests);
+        let runs = needs.old_manifests.chunk_by(|one, next| next - one <= 1).map(|run| run[0]..=run[run.len() - 1]);
+        bucket.put(Name::Floor(sequence), format::encode(&Vec::from_iter(runs)).into()).await?;
+        kept.extend(needs.old_manifests.into_iter().map(Name::Manifest));
         let mut totals = Totals::default();
-        // The oldest summary is the oldest point on offer, so summaries go first.
-        for folder in [SUMMARIES, MANIFESTS, DATA] {
+        // Summaries go first: by them a writer notices that manifests may be gone.
+        for (folder, end) in [(SUMMARIES, sequence), (MANIFESTS, sequence + 1), (DATA, sequence), (FLOORS, sequence)] {
             let mut objects = bucket.list(folder, None).await?;
-            objects.retain(|name, _| name.sequence() < sequence && !kept.contains(name));
+            objects.retain(|name, _| name.sequence() < end && !kept.contains(name));
             totals.objects += objects.len() as u64;
             totals.bytes += objects.values().sum::<u64>();
             bucket.delete(folder, objects.into_keys().collect()).await?;
@@ -179,7 +181,10 @@ impl Archive {
 /// Yields the pieces that the points from a floor on need, and checks that their manifests are complete.
 struct Needs<'a> {
     history: &'a History,
-    manifests: stream::BoxStream<'static, Result<format::Manifest>>,
+    /// The manifests up to the floor, and the first damage among them. It matters only if entries are then missing.
+    earlier: stream::Fuse<stream::BoxStream<'static, Result<Manifest>>>,
+    damage: Option<Error>,
+    manifests: stream::BoxStream<'static, Result<Manifest>>,
     /// The floor, and then the state after the last manifest.
     state: State,
     /// The floor's entries that are still to be found.
@@ -187,18 +192,20 @@ struct Needs<'a> {
     /// Checkpoints whose blocks are still to be listed, each with the oldest data that no earlier checkpoint has listed.
     checkpoints: Vec<(Checkpoint, u64)>,
     /// The manifests with the floor's entries.
-    old_manifests: BTreeSet<Name>,
+    old_manifests: Vec<u64>,
 }
 
 impl<'a> Needs<'a> {
     async fn new(history: &'a History, floor: State, last: Position) -> Result<Self> {
         Ok(Self {
             history,
-            manifests: history.manifests(last.archive, 0..=last.sequence).await?,
+            earlier: history.manifests(last.archive, 0..=floor.position.sequence).await?.fuse(),
+            damage: None,
+            manifests: history.manifests(last.archive, floor.position.sequence + 1..=last.sequence).await?,
             missing: floor.groups.iter().map(|(id, of)| ((*id, of.uid), of.kept_index()..of.entries.end)).collect(),
             checkpoints: floor.groups.values().filter_map(|group| Some((group.checkpoint?, 0))).collect(),
             state: floor,
-            old_manifests: BTreeSet::new(),
+            old_manifests: Vec::new(),
         })
     }
 
@@ -214,10 +221,15 @@ impl<'a> Needs<'a> {
                     Ok::<_, Error>(Vec::from_iter(new.chain([checkpoint.layout])))
                 };
                 pieces.extend(futures_util::future::try_join_all(some.into_iter().map(read)).await?.concat());
+            } else if let Some(manifest) = self.earlier.next().await {
+                match manifest {
+                    Err(error) if error.kind() == ErrorKind::Damaged => _ = self.damage.get_or_insert(error),
+                    manifest => self.add(manifest?, &mut pieces).await?,
+                }
             } else if let Some(manifest) = self.manifests.try_next().await? {
                 self.add(manifest, &mut pieces).await?;
             } else if let Some(((group, _), rest)) = self.missing.iter().find(|(_, rest)| !rest.is_empty()) {
-                return Err(self.history.lacks(*group, rest.start));
+                return Err(self.damage.take().unwrap_or_else(|| self.history.lacks(*group, rest.start)));
             } else {
                 break;
             }
@@ -225,7 +237,7 @@ impl<'a> Needs<'a> {
         Ok(Some(pieces).filter(|pieces| !pieces.is_empty()))
     }
 
-    async fn add(&mut self, mut manifest: format::Manifest, pieces: &mut Vec<Piece>) -> Result<()> {
+    async fn add(&mut self, mut manifest: Manifest, pieces: &mut Vec<Piece>) -> Result<()> {
         let sequence = manifest.position.sequence;
         let is_old = sequence <= self.state.position.sequence;
         for Record { group, uid, change } in &manifest.records {
@@ -234,7 +246,7 @@ impl<'a> Needs<'a> {
                     if is_old && indexes.contains(&rest.start) && rest.start < rest.end =>
                 {
                     rest.start = indexes.end;
-                    self.old_manifests.insert(Name::Manifest(sequence));
+                    self.old_manifests.extend((self.old_manifests.last() != Some(&sequence)).then_some(sequence));
                     pieces.push(*piece);
                 }
                 _ if is_old => {}

@@ -326,7 +326,7 @@ impl CatchUp {
                     self.cancel_queued_checkpoint(idx, groups);
                 }
                 storage.expire_pins(&mut groups[idx], cx);
-                groups[idx].sample_archive_lag(cx);
+                storage.attend_archive(&mut groups[idx], cx);
                 self.drop_old_checkpoints(&mut groups[idx], cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
             }

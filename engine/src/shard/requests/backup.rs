@@ -177,7 +177,9 @@ impl Group {
             has_machine: self.has_machine(),
             takes_checkpoints: self.checkpoints.supported,
             formats: Vec::new(),
-            has_large_entries: self.indexes.has_large(),
+            has_large_entries: self
+                .indexes
+                .has_large_from(self.apply.backup().claim().map_or(0, |claim| claim.next_index)),
             is_restoring: self.apply.backup().is_restoring(),
             claim: self.apply.backup().claim(),
             requests: requests.map(|requests| requests.since(since)).unwrap_or_default(),

@@ -20,12 +20,6 @@ impl Group {
         self.apply.backup().claim().is_some_and(|claim| claim.next_index < self.first_index())
     }
 
-    pub(crate) fn sample_archive_lag(&mut self, cx: &Context) {
-        let is_behind = |end: u64| self.apply.backup().claim().is_some_and(|claim| claim.next_index < end);
-        let samples = [self.retention.archive_lag.0, Some((self.apply.next_index, cx.now_ns))];
-        self.retention.archive_lag.0 = samples.into_iter().flatten().find(|(end, _)| is_behind(*end));
-    }
-
     /// A lower bound on the age of the oldest entry that is not archived.
     pub(crate) fn archive_lag_ns(&self, cx: &Context) -> u64 {
         self.retention.archive_lag.0.map_or(0, |(_, since_ns)| cx.now_ns.saturating_sub(since_ns))
@@ -33,6 +27,17 @@ impl Group {
 }
 
 impl Storage {
+    /// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
+    pub(crate) fn attend_archive(&mut self, group: &mut Group, cx: &Context) {
+        let claim = group.apply.backup().claim();
+        let samples = [group.retention.archive_lag.0, Some((group.apply.next_index, cx.now_ns))];
+        group.retention.archive_lag.0 =
+            samples.into_iter().flatten().find(|(end, _)| claim.is_some_and(|claim| claim.next_index < *end));
+        if claim.is_some() {
+            self.enable_full_cache(cx);
+        }
+    }
+
     /// The index from which the group's log is retained for its archive.
     pub(super) fn claimed_index(&self, group: &Group) -> Option<u64> {
         let claim = group.apply.backup().claim()?;

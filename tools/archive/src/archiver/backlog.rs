@@ -1,0 +1,163 @@
+//! Copies in the background the entries that the rounds have skipped.
+//!
+//! A busy node reads old entries more slowly than it commits new ones, so an archiver that read in order might never
+//! catch up. The rounds therefore stay with the cached entries, and their records wait here until the holes are filled.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use synod::client::AsyncClient;
+use tokio::task::JoinSet;
+
+use super::Key;
+use super::copy::Copier;
+use crate::bucket::Bucket;
+use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Change, Record};
+use crate::state::State;
+
+const COPIES_IN_FLIGHT: usize = 16;
+/// A task starts no read after this time, so that its records reach a manifest.
+const TASK_MAX: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// For a read that may return 64 MiB.
+const LARGE_READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// About 20 MiB of records.
+const WAITING_MAX: usize = 100_000;
+
+pub(super) struct Backlog {
+    /// With its own connections, so that the rounds do not queue behind slow reads.
+    client: AsyncClient,
+    /// Durable records that no manifest has taken, by their first indexes.
+    waiting: BTreeMap<(Key, u64), Record>,
+    task: JoinSet<Outcome>,
+    /// The last group of the last task. The next task begins after it.
+    turn: Key,
+    failure: Option<Error>,
+}
+
+struct Outcome {
+    records: Result<Vec<Record>>,
+    last: Key,
+    failure: Option<Error>,
+}
+
+struct Holes {
+    key: Key,
+    ranges: Vec<Range<u64>>,
+    has_large_entries: bool,
+}
+
+fn indexes(record: &Record) -> Range<u64> {
+    let (Change::Entries { indexes, .. } | Change::Gap(indexes)) = &record.change else {
+        unreachable!("a copier's record")
+    };
+    indexes.clone()
+}
+
+impl Backlog {
+    pub(super) fn new(client: &AsyncClient) -> Self {
+        let client = client.with_timeout(LARGE_READ_TIMEOUT);
+        Self { client, waiting: BTreeMap::new(), task: JoinSet::new(), turn: (0, 0), failure: None }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting.len() >= WAITING_MAX
+    }
+
+    pub(super) fn failure(&self) -> Option<Error> {
+        self.failure.clone()
+    }
+
+    pub(super) fn add(&mut self, records: Vec<Record>) {
+        self.waiting
+            .extend(records.into_iter().map(|record| (((record.group, record.uid), indexes(&record).start), record)));
+    }
+
+    /// Sleeps, but not beyond the task's end. Returns whether the task has brought records.
+    pub(super) async fn wait(&mut self, duration: Duration) -> Result<bool> {
+        if self.task.is_empty() {
+            tokio::time::sleep(duration).await;
+        }
+        let Ok(Some(outcome)) = tokio::time::timeout(duration, self.task.join_next()).await else { return Ok(false) };
+        let (Outcome { records, last, failure }, before) = (outcome?, self.waiting.len());
+        (self.turn, self.failure) = (last, records.map(|records| self.add(records)).err().or(failure));
+        Ok(self.waiting.len() > before)
+    }
+
+    /// The records that continue the archive; of a group that it lacks, all.
+    pub(super) fn ready(&self, state: &State) -> Vec<Record> {
+        let (mut ready, mut reached) = (Vec::new(), ((0, 0), 0, 0));
+        for ((key, start), record) in &self.waiting {
+            if reached.0 != *key {
+                reached = (*key, state.group(key.0, key.1).map_or(u64::MAX, |group| group.entries.end), 0);
+            }
+            let (_, end, age) = &mut reached;
+            if *start <= *end {
+                *end = indexes(record).end.max(*end);
+                if let Change::Entries { piece, .. } = record.change {
+                    *age = piece.object.sequence.max(*age);
+                }
+                ready.push((*age, record));
+            }
+        }
+        // A restore reads in this order, so the pieces of one object should stay together.
+        ready.sort_by_key(|(age, _)| *age);
+        ready.into_iter().map(|(_, record)| record.clone()).collect()
+    }
+
+    /// Call after [`Self::ready`]'s records were offered. Those that were not taken are copied again.
+    pub(super) fn start_due(&mut self, state: &State, bucket: &Bucket) {
+        self.waiting
+            .retain(|((id, uid), start), _| state.group(*id, *uid).is_some_and(|group| *start > group.entries.end));
+        if !self.task.is_empty() {
+            return;
+        }
+        let mut due =
+            Vec::from_iter(state.groups.iter().filter(|(_, group)| !group.is_caught_up()).map(|(id, group)| {
+                let (key, mut next, end) = ((*id, group.uid), group.entries.end, group.state.bounds.next_index);
+                let copied =
+                    self.waiting.range((key, 0)..(key, end)).map(|(_, record)| indexes(record)).chain(Some(end..end));
+                let before = copied.map(|copied| std::mem::replace(&mut next, copied.end)..copied.start);
+                Holes {
+                    key,
+                    ranges: before.filter(|hole| !hole.is_empty()).collect(),
+                    has_large_entries: group.state.has_large_entries,
+                }
+            }));
+        due.sort_by_key(|holes| holes.key <= self.turn);
+        if due.is_empty() {
+            self.failure = None;
+        } else {
+            self.task.spawn(fill(due, Copier::new(bucket, &self.client, state.position.sequence)));
+        }
+    }
+}
+
+async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
+    let (until, large_read, shared) = (Instant::now() + TASK_MAX, &tokio::sync::Mutex::new(()), &copier);
+    let one = |Holes { key, ranges, has_large_entries }| async move {
+        // Only one large entry is in memory.
+        let _turn = if has_large_entries { Some(large_read.lock().await) } else { None };
+        let deadline = Instant::now() + if has_large_entries { LARGE_READ_TIMEOUT } else { READ_TIMEOUT };
+        for range in ranges {
+            if shared.copy(key, range, until, deadline).await.map_err(|error| error.in_group(key.0))? {
+                return Err(Error::new(ErrorKind::Cluster, "no replica has sent the entries in time").in_group(key.0));
+            } else if Instant::now() > until {
+                break;
+            }
+        }
+        Ok(())
+    };
+    let mut last = (0, 0);
+    let started = due.into_iter().map_while(|holes| {
+        (Instant::now() < until).then(|| {
+            last = holes.key;
+            one(holes)
+        })
+    });
+    let results: Vec<_> = stream::iter(started).buffer_unordered(COPIES_IN_FLIGHT).collect().await;
+    Outcome { records: copier.finish().await, last, failure: results.into_iter().find_map(Result::err) }
+}

@@ -1,0 +1,277 @@
+//! A round surveys the cluster, copies what is new, appends one manifest, and advances the claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_util::future::select_ok;
+use futures_util::{FutureExt, StreamExt, stream};
+use synod::backup::{Claim, Source};
+use synod::client::log_requests::LogInfo;
+use synod::client::{AsyncClient, Connector};
+use synod::log::LogError;
+
+use super::backlog::Backlog;
+use super::checkpoints::Checkpoints;
+use super::copy::Copier;
+use super::groups::{check_claim, claimed_state};
+use super::lag::Lag;
+use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal};
+use crate::bucket::Bucket;
+use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Change, Record, Time};
+use crate::history::History;
+use crate::state::{Group, State};
+use crate::survey::{Logs, Survey, connect};
+
+/// Short, so that a group without a leader does not hold up the others.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Each may hold a few MiB.
+const COPIES_IN_FLIGHT: usize = 32;
+/// A round ends early after so many groups have failed.
+const FAILURES_MAX: usize = 64;
+/// The time for a group's new entries, besides a few round trips. Slower reads are probably not from the cache.
+const COPY_TIMEOUT: Duration = Duration::from_millis(250);
+/// After this time, a round leaves all entries to the backlog.
+const ROUND_MAX: Duration = Duration::from_secs(2);
+/// A round starts early once the logs have grown by this much, while the entries are still cached.
+const ROUND_BYTES: u64 = 4 << 20;
+/// The shortest time between two surveys for that growth.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Archiver {
+    history: History,
+    client: AsyncClient,
+    survey: Survey,
+    blocks_writes: bool,
+    state: State,
+    /// The groups that need nothing until the survey shows a change, each with its first index in that survey.
+    settled: BTreeMap<Key, u64>,
+    /// When groups last failed. They come last in a round.
+    failed: BTreeMap<Key, Instant>,
+    checkpoints: Checkpoints,
+    backlog: Backlog,
+    lag: Lag,
+    /// The last survey.
+    logs: Logs,
+}
+
+impl Archiver {
+    pub(super) async fn start(bucket: &Bucket, cluster: &Connector, options: &RunOptions) -> Result<Self> {
+        let (state, history) = History::open_for(bucket, &cluster.cluster).await?;
+        Ok(Self {
+            history,
+            client: connect(cluster)?.with_timeout(CALL_TIMEOUT),
+            survey: Survey::new(cluster),
+            blocks_writes: !options.allows_gaps,
+            state,
+            settled: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            checkpoints: Checkpoints::new(options.checkpoint_interval),
+            backlog: Backlog::new(&connect(cluster)?),
+            lag: Lag::default(),
+            logs: Logs::new(),
+        })
+    }
+
+    /// The archive counts as caught up if it has all commits before `goal`.
+    pub(super) async fn round(&mut self, begun: Instant, goal: Instant) -> Round {
+        let mut round = Round::default();
+        let failure = self.try_round(&mut round).await.err();
+        let failure =
+            failure.or(round.failure).or_else(|| self.backlog.failure()).or_else(|| self.checkpoints.failure());
+        Round {
+            groups: self.state.groups.len(),
+            lag: self.lag.reached().unwrap_or(begun).elapsed(),
+            is_caught_up: self.lag.reached() >= Some(goal) && self.checkpoints.is_idle() && failure.is_none(),
+            failure,
+            ..round
+        }
+    }
+
+    /// Waits until the next round is due.
+    pub(super) async fn pause(&mut self, started: Instant, interval: Duration) -> Result<()> {
+        // Thousands of groups make a survey expensive.
+        let spacing = POLL_INTERVAL.max(Duration::from_micros(100) * self.logs.len() as u32);
+        let (mut grown, mut due) = (0, spacing);
+        while !self.backlog.wait(due.min(interval).saturating_sub(started.elapsed())).await?
+            && started.elapsed() < interval
+        {
+            due = started.elapsed() + spacing;
+            let Ok(logs) = self.survey.logs().await else { continue };
+            let before = |key| self.logs.get(key).map_or(0, |log: &LogInfo| log.bytes);
+            grown += logs.iter().map(|(key, log)| log.bytes.saturating_sub(before(key))).sum::<u64>();
+            self.logs = logs;
+            if grown >= ROUND_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn try_round(&mut self, round: &mut Round) -> Result<()> {
+        let started = Instant::now();
+        self.logs = self.survey.logs().await?;
+        let mut due = self.due();
+        // A restored cluster may have its ancestor's id. Its groups must not be taken for new or dropped ones.
+        let is_ours = due.is_empty() || self.confirm_cluster(round).await?;
+        due.retain(|(id, uid)| is_ours || self.state.group(*id, *uid).is_some());
+        let copier = Copier::new(&self.history.bucket, &self.client, self.state.position.sequence);
+        let (mut records, time) = (self.visit_all(due, &copier, round).await?, Time::now());
+        self.backlog.add(copier.finish().await?);
+        records.retain(|record| is_ours || !matches!(record.change, Change::Dropped));
+        let ends = Vec::from_iter(records.iter().filter_map(|record| match &record.change {
+            Change::State { state, .. } => Some(((record.group, record.uid), state.bounds.next_index)),
+            _ => None,
+        }));
+        // A dropped group may have a successor, which the next round takes up.
+        let has_seen_all = round.failure.is_none() && ends.len() == records.len();
+        records.extend(self.backlog.ready(&self.state));
+        records.extend(self.checkpoints.finished(&self.state)?);
+        if !records.is_empty() {
+            let sequence = self.state.position.sequence;
+            self.history.append(&mut self.state, &records, time, 0).await?;
+            self.report(sequence, &records, round);
+        }
+        self.backlog.start_due(&self.state, &self.history.bucket);
+        self.checkpoints.start_due(&self.state, &self.client, &self.history.bucket);
+        self.advance_claims(&ends, round).await;
+        if has_seen_all {
+            self.lag.on_round(started, ends, &self.state);
+        }
+        Ok(())
+    }
+
+    fn due(&mut self) -> Vec<Key> {
+        let logs = &self.logs;
+        self.settled.retain(|key @ (id, uid), first_index| {
+            let seen = logs.get(key).zip(self.state.group(*id, *uid));
+            seen.is_some_and(|(log, group)| log.first_index <= *first_index && is_unchanged(log, group))
+        });
+        let known = self.state.groups.iter().map(|(id, group)| (*id, group.uid));
+        let new = logs.keys().copied().filter(|(id, _)| !self.state.groups.contains_key(id));
+        // Another uid suggests a drop, although a lagging node still reports the old group.
+        let replaced =
+            BTreeSet::from_iter(logs.keys().filter(|(id, uid)| self.state.group(*id, *uid).is_none()).map(|key| key.0));
+        let mut due =
+            Vec::from_iter(known.chain(new).filter(|key| !self.settled.contains_key(key) || replaced.contains(&key.0)));
+        due.sort_by_key(|key| self.failed.get(key).copied());
+        due
+    }
+
+    /// Whether one of the archive's lowest groups, which are static, shows the archive's claim.
+    async fn confirm_cluster(&self, round: &mut Round) -> Result<bool> {
+        let probe = |(id, uid)| async move {
+            match Source::new(&self.client, id, uid).state(u64::MAX).await {
+                Ok(state) => Ok(check_claim(&state, self.state.position.archive).map_err(|error| error.in_group(id))),
+                Err(error) => Err(Error::from(error).in_group(id)),
+            }
+        };
+        let probes =
+            Vec::from_iter(self.state.groups.iter().take(3).map(|(id, group)| probe((*id, group.uid)).boxed()));
+        if probes.is_empty() {
+            return Ok(true);
+        }
+        match select_ok(probes).await {
+            Ok((verdict, _)) => verdict.map(|()| true),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+            Err(error) if is_fatal(&error) => Err(error),
+            Err(error) => {
+                round.failure = Some(error);
+                Ok(false)
+            }
+        }
+    }
+
+    /// Returns the records of the groups' states and drops.
+    async fn visit_all(&mut self, due: Vec<Key>, copier: &Copier, round: &mut Round) -> Result<Vec<Record>> {
+        let (this, until, mut records, mut failed) = (&*self, Instant::now() + ROUND_MAX, Vec::new(), Vec::new());
+        let mut visits = stream::iter(due)
+            .map(|key| this.visit(key, copier, until).map(move |change| (key, change)))
+            .buffer_unordered(COPIES_IN_FLIGHT);
+        while failed.len() < FAILURES_MAX
+            && let Some((key @ (group, uid), result)) = visits.next().await
+        {
+            match result {
+                Ok(change) => records.extend(change.map(|change| Record { group, uid, change })),
+                Err(error) if error.kind() == ErrorKind::Cluster => {
+                    failed.push((key, Instant::now()));
+                    round.failure = Some(error.in_group(group));
+                }
+                Err(error) => return Err(error.in_group(group)),
+            }
+        }
+        drop(visits);
+        records.iter().for_each(|record| _ = self.failed.remove(&(record.group, record.uid)));
+        self.failed.extend(failed);
+        Ok(records)
+    }
+
+    /// Reads a group's state, and copies the entries since its last state.
+    async fn visit(&self, key @ (id, uid): Key, copier: &Copier, until: Instant) -> Result<Option<Change>> {
+        let (known, asked) = (self.state.group(id, uid), Instant::now());
+        let since = known.map_or(0, |known| known.state.bounds.next_index);
+        let state = match claimed_state(id, &Source::new(&self.client, id, uid), self.claim(0), since).await {
+            Ok(state) if state.is_restoring => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known.map(|_| Change::Dropped)),
+            state => state?,
+        };
+        let deadline = until.min(Instant::now() + COPY_TIMEOUT + 4 * asked.elapsed().min(COPY_TIMEOUT));
+        if Instant::now() < deadline && !state.has_large_entries && !self.backlog.is_full() {
+            let start = if known.is_some() { since } else { state.bounds.first_index };
+            match copier.copy(key, start..state.bounds.next_index, deadline, deadline).await {
+                Err(error) if error.kind() != ErrorKind::Cluster => return Err(error),
+                // The backlog copies the rest, and reports a failure that lasts.
+                _ => {}
+            }
+        }
+        Ok(Some(Change::State { since, state: state.into() }))
+    }
+
+    fn report(&self, since: u64, records: &[Record], round: &mut Round) {
+        for record in records {
+            if let Change::Entries { indexes, piece } = &record.change {
+                round.entries += indexes.end - indexes.start;
+                round.bytes += u64::from(piece.stored_bytes);
+            }
+        }
+        for loss in self.state.losses.iter().filter(|loss| loss.before.sequence >= since) {
+            if let Some(gap) = &loss.gap {
+                let (group, first, last) = (loss.group, gap.start, gap.end - 1);
+                tracing::error!(
+                    group,
+                    first,
+                    last,
+                    "the archive has a gap: entries were deleted before they were archived"
+                );
+            }
+        }
+    }
+
+    fn claim(&self, next_index: u64) -> Claim {
+        Claim { archive: self.state.position.archive, next_index, blocks_writes: self.blocks_writes }
+    }
+
+    async fn advance_claims(&mut self, visited: &[(Key, u64)], round: &mut Round) {
+        let advance = |(key @ (id, uid), _): (Key, u64)| {
+            let (source, claim) =
+                (Source::new(&self.client, id, uid), self.claim(self.state.group(id, uid)?.entries.end));
+            Some((key, source, claim))
+        };
+        let mut claims = stream::iter(Vec::from_iter(visited.iter().copied().filter_map(advance)))
+            .map(|(key, source, claim)| async move { (key, source.claim(claim).await) })
+            .buffer_unordered(COMMANDS_IN_FLIGHT);
+        while let Some((key, claimed)) = claims.next().await {
+            match claimed {
+                Ok(()) => self.settled.extend(self.logs.get(&key).map(|log| (key, log.first_index))),
+                Err(LogError::NotFound) => {}
+                Err(error) => round.failure = Some(Error::from(error).in_group(key.0)),
+            }
+        }
+    }
+}
+
+fn is_unchanged(log: &LogInfo, group: &Group) -> bool {
+    let (bounds, keep) = (group.state.bounds, Some(group.state.keep));
+    (log.next_index, log.writer_epoch, log.is_sealed, log.keep)
+        == (group.entries.end, bounds.writer_epoch, bounds.is_sealed, keep)
+}

@@ -1,0 +1,123 @@
+//! Races and long histories, which the tests with clusters cannot arrange.
+
+use std::sync::Arc;
+
+use object_store::memory::InMemory;
+use synod::backup::{CheckpointFile, GroupState};
+
+use crate::format::{self, Change, Checkpoint, MANIFESTS, Name, Record, Time};
+use crate::history::History;
+use crate::packer::Packer;
+use crate::state::State;
+use crate::{Archive, ErrorKind, chunks};
+
+/// An archiver of one bare log, which keeps its last ten entries. Each entry is its index.
+struct Writer(State, History);
+
+fn record(change: Change) -> Record {
+    Record { group: 1, uid: 7, change }
+}
+
+impl Writer {
+    async fn new(archive: &Archive) -> Self {
+        let (state, history) = History::open_for(&archive.bucket, "a").await.unwrap();
+        Self(state, history)
+    }
+
+    async fn upload(&self, plain: Vec<u8>) -> format::Piece {
+        let packer = Packer::new(&self.1.bucket, self.0.position.sequence);
+        let piece = packer.add(plain).await.unwrap();
+        packer.finish().await.map(|()| piece).unwrap()
+    }
+
+    async fn copy(&self, index: u64) -> [Record; 2] {
+        let mut state: Box<GroupState> = postcard::from_bytes(&[0; 32]).unwrap();
+        (state.bounds.first_index, state.bounds.next_index) = (index.max(10) - 9, index + 1);
+        let piece = self.upload(chunks::encode(&synod::Entries::one(&index.to_le_bytes()).unwrap(), 1)).await;
+        [Change::State { since: 0, state }, Change::Entries { indexes: index..index + 1, piece }].map(record)
+    }
+
+    async fn append(&mut self, records: &[Record]) -> Time {
+        self.1.append(&mut self.0, records, Time::default(), 0).await.unwrap();
+        self.0.position.time
+    }
+
+    /// Returns the times of the points.
+    async fn archive(&mut self, indexes: std::ops::RangeInclusive<u64>) -> Vec<Time> {
+        let mut times = Vec::new();
+        for index in indexes {
+            let records = self.copy(index).await;
+            times.push(self.append(&records).await);
+        }
+        times
+    }
+}
+
+fn in_memory() -> Archive {
+    Archive::in_store(Arc::new(InMemory::new()))
+}
+
+#[tokio::test]
+async fn points_are_found_across_summaries_and_a_pruning() {
+    let archive = in_memory();
+    let times = Writer::new(&archive).await.archive(1..=800).await;
+    archive.prune(times[99].into()).await.unwrap();
+    assert_eq!(archive.verify(|_| ()).await.unwrap().objects, 710);
+    let history = History::open(&archive.bucket).await.unwrap();
+    assert_eq!(history.summaries, [100, 256, 512, 768]);
+    let newest = history.newest().await.unwrap();
+    for index in [100, 101, 255, 256, 257, 600, 768, 800] {
+        let group = history.at(times[index as usize - 1]).await.unwrap().unwrap().groups.remove(&1).unwrap();
+        for group in [group, history.group_ending_at(&newest, 1, index + 1).await.unwrap().unwrap()] {
+            assert_eq!((group.restore_index(), group.entries.end), (Some(index - 9), index + 1));
+        }
+        let first = archive.read(1, index - 9, None).await.unwrap().next().await.unwrap().unwrap();
+        assert_eq!(first.entries.concatenated(), (index - 9).to_le_bytes());
+    }
+    for (sequence, words) in
+        [(95, "manifests/000000000000005f is missing"), (300, "manifests/000000000000012c is missing")]
+    {
+        archive.bucket.delete(MANIFESTS, vec![Name::Manifest(sequence)]).await.unwrap();
+        let error = archive.verify(|_| ()).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Damaged && error.to_string().contains(words), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_writer_that_sleeps_through_a_pruning_neither_forks_nor_names_deleted_data() {
+    let archive = in_memory();
+    let mut sleeper = Writer::new(&archive).await;
+    sleeper.archive(1..=1).await;
+    let mut records = Vec::new();
+    for index in 2..=31 {
+        records.extend(sleeper.copy(index).await);
+    }
+    let times = Writer::new(&archive).await.archive(2..=30).await;
+    archive.prune(times[28].into()).await.unwrap();
+    sleeper.append(&records).await;
+    assert_eq!(sleeper.0.groups[&1].entries.end, 31, "index 31 must be copied again");
+    sleeper.archive(31..=31).await;
+    assert_eq!(archive.verify(|_| ()).await.unwrap().objects, 11);
+    let mut reader = archive.read(1, 21, None).await.unwrap();
+    while reader.next().await.unwrap().is_some() {}
+}
+
+#[tokio::test]
+async fn a_checkpoint_cannot_name_a_file_outside() {
+    for path in ["../outside", "/outside", "a/../../outside"] {
+        let archive = in_memory();
+        let mut writer = Writer::new(&archive).await;
+        writer.archive(1..=1).await;
+        let layout = writer
+            .upload(format::encode(&(Some(vec![CheckpointFile { path: path.into(), bytes: Some(0) }]), 0_u8)))
+            .await;
+        writer
+            .append(&[record(Change::Checkpoint {
+                checkpoint: Checkpoint { index: 1, bytes: 0, layout },
+                follows: None,
+            })])
+            .await;
+        let error = archive.verify(|_| ()).await.unwrap_err().to_string();
+        assert!(error.contains(&Name::Data(layout.object).to_string()) && error.contains(path), "{error}");
+    }
+}
