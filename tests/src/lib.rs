@@ -13,7 +13,6 @@
 //! - [`Cluster`]: an in-process cluster on real disks and sockets. Waits have a generous timeout; no test asserts a
 //!   duration.
 
-pub mod archiver;
 pub mod chaos;
 pub mod check;
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::archiver::TestArchive;
 use synod::backup::{Beginning, CheckpointFile, Opening};
 use synod::client::Client;
 use synod::log::{Log, LogError};
@@ -14,7 +15,6 @@ use synod::{
     ReceivedFiles, RequestId, StateMachine, SubmitError,
 };
 use synod_archive::{Error, ErrorKind};
-use synod_sim::archiver::TestArchive;
 use synod_sim::disk::Dice;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 

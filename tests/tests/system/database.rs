@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use crate::archiver::TestArchive;
 use synod::{Config, MachineError};
 use synod_sim::Cluster;
-use synod_sim::archiver::TestArchive;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

@@ -2,6 +2,7 @@
 
 mod answers;
 mod archive;
+mod archiver;
 mod async_client;
 mod calls;
 mod chaos;

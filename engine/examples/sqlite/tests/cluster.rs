@@ -4,11 +4,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::archiver::TestArchive;
 use synod::Config;
-use synod_sim::archiver::TestArchive;
 use synod_sqlite::cluster::{self, Cluster};
 use synod_sqlite::protocol::{Fresh, Reply, Request};
 use synod_sqlite::{Content, Outcome, Statement, Transaction, Value};
+
+#[path = "../../../../tests/tests/system/archiver.rs"]
+#[expect(dead_code, reason = "the system tests use more of it")]
+mod archiver;
 
 const NODES: [u64; 3] = [1, 2, 3];
 

@@ -21,8 +21,10 @@ impl Lag {
         self.reached
     }
 
-    /// `ends` has all groups that the archive may lack entries of.
-    pub(super) fn on_round(&mut self, started: Instant, ends: Vec<(Key, u64)>, state: &State) {
+    /// `state` has each log's end as of `started`, or later.
+    pub(super) fn on_round(&mut self, started: Instant, state: &State) {
+        let behind = state.groups.iter().filter(|(_, group)| !group.is_caught_up());
+        let ends = behind.map(|(id, group)| ((*id, group.uid), group.state.bounds.next_index)).collect();
         self.goals.truncate(GOALS_MAX - 1);
         self.goals.push_back((started, ends));
         while let Some((started, ends)) = self.goals.front_mut() {

@@ -44,8 +44,10 @@ pub(super) struct Archiver {
     survey: Survey,
     blocks_writes: bool,
     state: State,
-    /// The groups that need nothing until the survey shows a change, each with its first index in that survey.
+    /// The groups that need no visit until the survey shows a change, each with its first index in that survey.
     settled: BTreeMap<Key, u64>,
+    /// The indexes of the claims that this run has advanced.
+    claimed: BTreeMap<Key, u64>,
     /// When groups last failed. They come last in a round.
     failed: BTreeMap<Key, Instant>,
     checkpoints: Checkpoints,
@@ -65,6 +67,7 @@ impl Archiver {
             blocks_writes: !options.allows_gaps,
             state,
             settled: BTreeMap::new(),
+            claimed: BTreeMap::new(),
             failed: BTreeMap::new(),
             checkpoints: Checkpoints::new(options.checkpoint_interval),
             backlog: Backlog::new(&connect(cluster)?),
@@ -119,12 +122,10 @@ impl Archiver {
         let (mut records, time) = (self.visit_all(due, &copier, round).await?, Time::now());
         self.backlog.add(copier.finish().await?);
         records.retain(|record| is_ours || !matches!(record.change, Change::Dropped));
-        let ends = Vec::from_iter(records.iter().filter_map(|record| match &record.change {
-            Change::State { state, .. } => Some(((record.group, record.uid), state.bounds.next_index)),
-            _ => None,
-        }));
+        let visited = records.iter().filter(|record| matches!(record.change, Change::State { .. }));
+        let visited = Vec::from_iter(visited.map(|record| (record.group, record.uid)));
         // A dropped group may have a successor, which the next round takes up.
-        let has_seen_all = round.failure.is_none() && ends.len() == records.len();
+        let has_seen_all = round.failure.is_none() && visited.len() == records.len();
         records.extend(self.backlog.ready(&self.state));
         records.extend(self.checkpoints.finished(&self.state)?);
         if !records.is_empty() {
@@ -134,9 +135,10 @@ impl Archiver {
         }
         self.backlog.start_due(&self.state, &self.history.bucket);
         self.checkpoints.start_due(&self.state, &self.client, &self.history.bucket);
-        self.advance_claims(&ends, round).await;
+        self.settled.extend(visited.into_iter().filter_map(|key| Some((key, self.logs.get(&key)?.first_index))));
+        self.advance_claims(round).await;
         if has_seen_all {
-            self.lag.on_round(started, ends, &self.state);
+            self.lag.on_round(started, &self.state);
         }
         Ok(())
     }
@@ -251,18 +253,19 @@ impl Archiver {
         Claim { archive: self.state.position.archive, next_index, blocks_writes: self.blocks_writes }
     }
 
-    async fn advance_claims(&mut self, visited: &[(Key, u64)], round: &mut Round) {
-        let advance = |(key @ (id, uid), _): (Key, u64)| {
-            let (source, claim) =
-                (Source::new(&self.client, id, uid), self.claim(self.state.group(id, uid)?.entries.end));
-            Some((key, source, claim))
+    async fn advance_claims(&mut self, round: &mut Round) {
+        self.claimed
+            .retain(|(id, uid), index| self.state.group(*id, *uid).is_some_and(|group| group.entries.end == *index));
+        let advance = |key @ (id, uid): Key| {
+            let group = self.state.group(id, uid).filter(|_| !self.claimed.contains_key(&key))?;
+            Some((key, Source::new(&self.client, id, uid), self.claim(group.entries.end)))
         };
-        let mut claims = stream::iter(Vec::from_iter(visited.iter().copied().filter_map(advance)))
-            .map(|(key, source, claim)| async move { (key, source.claim(claim).await) })
+        let mut claims = stream::iter(Vec::from_iter(self.settled.keys().copied().filter_map(advance)))
+            .map(|(key, source, claim)| async move { (key, source.claim(claim).await.map(|()| claim.next_index)) })
             .buffer_unordered(COMMANDS_IN_FLIGHT);
         while let Some((key, claimed)) = claims.next().await {
             match claimed {
-                Ok(()) => self.settled.extend(self.logs.get(&key).map(|log| (key, log.first_index))),
+                Ok(index) => _ = self.claimed.insert(key, index),
                 Err(LogError::NotFound) => {}
                 Err(error) => round.failure = Some(Error::from(error).in_group(key.0)),
             }
@@ -273,5 +276,5 @@ impl Archiver {
 fn is_unchanged(log: &LogInfo, group: &Group) -> bool {
     let (bounds, keep) = (group.state.bounds, Some(group.state.keep));
     (log.next_index, log.writer_epoch, log.is_sealed, log.keep)
-        == (group.entries.end, bounds.writer_epoch, bounds.is_sealed, keep)
+        == (bounds.next_index, bounds.writer_epoch, bounds.is_sealed, keep)
 }

@@ -8,19 +8,19 @@ use synod::Config;
 use synod_archive::{Archive, Error, RestoreOptions, Round, RunOptions};
 use tokio::runtime::Runtime;
 
-use crate::PATIENCE;
+use synod_sim::PATIENCE;
 
 /// An archive in a temporary directory.
-pub struct TestArchive {
+pub(crate) struct TestArchive {
     /// For async calls.
-    pub runtime: Runtime,
+    pub(crate) runtime: Runtime,
     /// The archive.
-    pub archive: Archive,
+    pub(crate) archive: Archive,
     dir: tempfile::TempDir,
 }
 
 /// A running archiver, which ends at once when it is dropped.
-pub struct Archiver {
+pub(crate) struct Archiver {
     rounds: Receiver<Result<Round, Error>>,
     _runtime: Runtime,
 }
@@ -34,12 +34,12 @@ impl Default for TestArchive {
 
 impl TestArchive {
     /// The archive's directory.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.dir.path()
     }
 
     /// Starts to archive the cluster of a node, with short rounds.
-    pub fn start(&self, node: &Config, change: impl FnOnce(&mut RunOptions)) -> Archiver {
+    pub(crate) fn start(&self, node: &Config, change: impl FnOnce(&mut RunOptions)) -> Archiver {
         let (archive, cluster, mut options) = (self.archive.clone(), node.cluster().into(), RunOptions::default());
         options.interval = Duration::from_millis(50);
         change(&mut options);
@@ -56,7 +56,7 @@ impl TestArchive {
     ///
     /// # Errors
     /// Those of the restore.
-    pub fn restore(&self, node: &Config, change: impl FnOnce(&mut RestoreOptions)) -> Result<(), Error> {
+    pub(crate) fn restore(&self, node: &Config, change: impl FnOnce(&mut RestoreOptions)) -> Result<(), Error> {
         let (archive, cluster, mut options) = (self.archive.clone(), node.cluster().into(), RestoreOptions::default());
         change(&mut options);
         let task = self.runtime.spawn(async move { archive.restore(&cluster, &options, |_| {}).await });
@@ -71,7 +71,7 @@ impl Archiver {
     ///
     /// # Errors
     /// If the archiver ends.
-    pub fn wait(&self, is_it: impl Fn(&Round) -> bool) -> Result<Round, Error> {
+    pub(crate) fn wait(&self, is_it: impl Fn(&Round) -> bool) -> Result<Round, Error> {
         self.rounds.try_iter().try_for_each(|round| round.map(drop))?;
         let (started, next) = (Instant::now(), || self.rounds.recv_timeout(PATIENCE).expect("a round ends"));
         next()?;
@@ -85,7 +85,7 @@ impl Archiver {
     }
 
     /// Waits until all commits so far are archived. Returns a time whose point has them.
-    pub fn catch_up(&self) -> SystemTime {
+    pub(crate) fn catch_up(&self) -> SystemTime {
         self.wait(|round| round.is_caught_up).unwrap();
         // Points are rounded up to milliseconds.
         std::thread::sleep(Duration::from_millis(3));
