@@ -31,7 +31,7 @@ pub use script::{Report, run};
 use synod_core::planted::Bug;
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [Bug; 13] = [
+pub const BUGS: [Bug; 14] = [
     Bug::MachinesOutliveTheirGroups,
     Bug::DroppedMachinesKeepTheirData,
     Bug::SubmissionsFollowTheId,
@@ -45,4 +45,5 @@ pub const BUGS: [Bug; 13] = [
     Bug::OneCheckpointSuffices,
     Bug::RestoresForgetRequests,
     Bug::ClaimsAreIgnored,
+    Bug::DropsIgnoreClaims,
 ];

@@ -341,6 +341,8 @@ RepairsStayOnTheirShard,
     RestoresForgetRequests,
     /// Entries are trimmed before they are archived.
     ClaimsAreIgnored,
+    /// A group is dropped before its entries are archived.
+    DropsIgnoreClaims,
 }
 
 #[cfg(feature = "planted")]

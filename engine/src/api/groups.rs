@@ -131,8 +131,11 @@ pub enum GroupError {
     /// Another command for this group is in progress.
     #[error("another change of this group is under way: try again when it is done")]
     Busy,
-    /// The group is still being dropped, which requires a quorum of its voters.
-    #[error("the group is being dropped, which requires a quorum of its voters: bring them back")]
+    /// The group is still being dropped, which requires a quorum of its voters, and waits for its archive.
+    #[error(
+        "the group is being dropped, which requires a quorum of its voters: bring them back. If the cluster has an \
+         archive, the drop also waits for `synod archive run`"
+    )]
     Ending,
     /// The command had no effect, because the leader changed first. Retry it.
     #[error("another leader took over first, so nothing has changed: try again")]

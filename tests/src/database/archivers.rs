@@ -1,6 +1,6 @@
 //! Slow archivers. The promises:
 //!
-//! - Some replica has each entry until it is archived, in spite of truncations, checkpoints and moves.
+//! - Some replica has each entry until it is archived, in spite of truncations, checkpoints, moves and drops.
 //! - A downloaded checkpoint has the rows up to its index.
 
 use std::collections::BTreeMap;
@@ -78,7 +78,14 @@ impl Archiver {
             self.read(uid, next_index, cluster);
         }
         self.outcome = link.send_anywhere(cluster, self.id, call);
-        outcome.result() != Some(Err(&LogError::NotFound))
+        let exists = outcome.result() != Some(Err(&LogError::NotFound));
+        let rows = cluster.shared.lock().history(uid).len() as u64;
+        assert!(
+            exists || !(1..=rows).contains(&next_index),
+            "group {} is gone before row {next_index} is archived",
+            self.id
+        );
+        exists
     }
 
     fn read(&self, uid: u128, from: u64, cluster: &mut Cluster) {

@@ -14,7 +14,7 @@ use synod::{
     Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, GroupId, Keep, MachineError, Options, ReadError,
     ReceivedFiles, RequestId, StateMachine, SubmitError,
 };
-use synod_archive::{Error, ErrorKind};
+use synod_archive::{Error, ErrorKind, Round};
 use synod_sim::disk::Dice;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
@@ -294,6 +294,59 @@ fn a_recreated_group_is_restored_as_of_the_time() {
     archive.start(&old.configs[0], |_| ()).catch_up();
     assert_eq!(archive.runtime.block_on(archive.archive.list()).unwrap().dropped.len(), 2);
     check_error(archive.restore(&old.configs[0], |options| options.groups = vec![5]), ErrorKind::Refused, "no group 5");
+}
+
+#[test]
+fn a_drop_waits_until_the_group_is_archived() {
+    let (old, archive) = (Cluster::start(3, |_| ()), TestArchive::default());
+    admin(&old).create_group(4, 0).unwrap();
+    // Two of these have no replica on the catalog's leader.
+    (1..=3).for_each(|node| create_on(&old, 4 + node, vec![node]));
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    let mut impatient = admin(&old);
+    impatient.set_timeout(Duration::from_millis(500));
+    for group in 4..=7 {
+        submit(&old, group, b"last");
+        wait_until("the drop has begun", || {
+            impatient.drop_group(group).unwrap_err();
+            old.node(1).made_groups().unwrap().iter().any(|of| of.group == group && of.ending)
+        });
+    }
+    let archiver = archive.start(&old.configs[0], |_| ());
+    archiver.wait(|round| round.groups as u64 == old.configs[0].groups).unwrap();
+    let (new, dropped) = (Cluster::start(1, |_| ()), archive.runtime.block_on(archive.archive.list()).unwrap().dropped);
+    assert_eq!(dropped.len(), 4);
+    for (group, time) in dropped {
+        archive.restore(&new.configs[0], |options| (options.groups, options.time) = (vec![group], Some(time))).unwrap();
+        assert_eq!(new.log(1, group, 1), [b"last"]);
+    }
+}
+
+fn create_on(cluster: &Cluster, group: GroupId, nodes: Vec<u64>) {
+    admin(cluster).place(&Order::Create { group, replicas: Replicas::Nodes(nodes), phase_2: 0 }).unwrap();
+}
+
+#[test]
+fn groups_behind_a_silent_node_do_not_count_as_archived() {
+    let (mut old, archive) = (Cluster::start(3, |_| ()), TestArchive::default());
+    let fails_in = |group: &'static str| {
+        move |round: &Round| round.failure.as_ref().is_some_and(|error| error.to_string().contains(group))
+    };
+    create_on(&old, 5, vec![3]);
+    submit(&old, 5, b"only on node 3");
+    old.stop_node(3);
+    let archiver = archive.start(&old.configs[0], |_| ());
+    assert!(!archiver.wait(fails_in("group 5")).unwrap().is_caught_up);
+    old.start_node(3);
+    create_on(&old, 6, vec![1, 2]);
+    archiver.catch_up();
+    // Node 1 still reports its replica, unchanged.
+    old.stop_node(2);
+    assert!(!archiver.wait(fails_in("group 6")).unwrap().is_caught_up);
+    old.start_node(2);
+    admin(&old).drop_group(6).unwrap();
+    old.stop_node(2);
+    archiver.catch_up();
 }
 
 #[test]

@@ -118,12 +118,15 @@ pub async fn release(cluster: &Connector) -> Result<usize> {
         let Some(claim) = source.state(u64::MAX).await?.claim else { return Ok(0) };
         source.release(claim.archive).await.map(|()| 1).map_err(Error::from)
     };
-    let all = stream::iter(Survey::new(cluster).logs().await?.into_keys()).map(|key| async move {
+    let (logs, doubts) = Survey::new(cluster).checked_logs().await?;
+    let all = stream::iter(logs.into_keys()).map(|key| async move {
         release(key)
             .await
             .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(0) } else { Err(error.in_group(key.0)) })
     });
-    all.buffer_unordered(COMMANDS_IN_FLIGHT).try_fold(0, |sum, one| async move { Ok(sum + one) }).await
+    let released =
+        all.buffer_unordered(COMMANDS_IN_FLIGHT).try_fold(0, |sum, one| async move { Ok(sum + one) }).await?;
+    doubts.failure.map_or(Ok(released), Err)
 }
 
 fn is_fatal(error: &Error) -> bool {

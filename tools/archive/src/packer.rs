@@ -43,8 +43,7 @@ impl Packer {
     /// The piece is durable after [`Self::finish`].
     pub(crate) async fn add(&self, plain: Vec<u8>) -> Result<Piece> {
         let mut uploads = self.uploads.lock().await;
-        let (plain_bytes, compressed) = (plain.len(), lz4_flex::block::compress(&plain));
-        let stored = std::cmp::min_by_key(plain, compressed, Vec::len).into_boxed_slice();
+        let (plain_bytes, stored) = (plain.len(), compress(plain).into_boxed_slice());
         let open = &mut uploads.open[usize::from(plain_bytes >= BULK_BYTES)];
         let id = || DataId { sequence: self.sequence, random: format::random() };
         let object = open.get_or_insert_with(|| Object { id: id(), parts: Vec::new(), bytes: 0 });
@@ -78,4 +77,16 @@ impl Uploads {
         }
         self.failure.clone().map_or(Ok(()), Err)
     }
+}
+
+/// Returns the smaller of both forms. A large piece stays plain if samples of it do not shrink.
+fn compress(plain: Vec<u8>) -> Vec<u8> {
+    const SAMPLE_BYTES: usize = 16 << 10;
+    const STRIDE: usize = 16;
+    let shrinks = |sample: &[u8]| lz4_flex::block::compress(sample).len() < sample.len() - sample.len() / 16;
+    if plain.len() >= STRIDE * SAMPLE_BYTES && !plain.chunks(SAMPLE_BYTES).step_by(STRIDE).any(shrinks) {
+        return plain;
+    }
+    let compressed = lz4_flex::block::compress(&plain);
+    std::cmp::min_by_key(plain, compressed, Vec::len)
 }

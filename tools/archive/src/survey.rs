@@ -1,6 +1,6 @@
 //! Lists the groups of a cluster, with a few requests per node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use synod::client::log_requests::LogInfo;
@@ -21,26 +21,71 @@ pub(crate) fn connect(cluster: &Connector) -> Result<AsyncClient> {
     AsyncClient::on_tokio(cluster.clone()).map_err(Error::refused)
 }
 
+/// What a survey may have missed because nodes were silent.
+#[derive(Default)]
+pub(crate) struct Doubts {
+    /// The groups whose leaders have not responded. Their other replicas may be stale.
+    pub(crate) stale: BTreeSet<GroupId>,
+    /// Why whole groups may be missing.
+    pub(crate) failure: Option<Error>,
+}
+
 pub(crate) struct Survey {
     cluster: Connector,
     clients: BTreeMap<NodeId, Client>,
     timed_out: BTreeMap<NodeId, Instant>,
+    /// The nodes that the last survey has not heard from.
+    silent: BTreeSet<NodeId>,
 }
 
 impl Survey {
     pub(crate) fn new(cluster: &Connector) -> Self {
-        Self { cluster: cluster.clone(), clients: BTreeMap::new(), timed_out: BTreeMap::new() }
+        Self { cluster: cluster.clone(), clients: BTreeMap::new(), timed_out: BTreeMap::new(), silent: BTreeSet::new() }
+    }
+
+    /// Like [`Self::logs`], for a caller that must know whether it has seen all commits before this call.
+    pub(crate) async fn checked_logs(&mut self) -> Result<(Logs, Doubts)> {
+        let logs = self.logs().await?;
+        if self.silent.is_empty() {
+            return Ok((logs, Doubts::default()));
+        }
+        let (mut clients, silent) = (std::mem::take(&mut self.clients), self.silent.clone());
+        let inquire = move || {
+            let mut responsive = Vec::from_iter(clients.iter_mut().filter(|(node, _)| !silent.contains(node)));
+            let infos = responsive.iter_mut().filter_map(|(node, client)| client.info(**node, TIMEOUT).ok());
+            let led = infos.flat_map(|info| info.groups).filter(|group| group.epoch > 0);
+            let leaders = BTreeMap::from_iter(led.map(|group| (group.group, group.leader)));
+            let client = &mut responsive[0].1;
+            client.set_timeout(TIMEOUT);
+            (leaders, client.current_layout(), clients)
+        };
+        let (leaders, layout);
+        (leaders, layout, self.clients) = tokio::task::spawn_blocking(inquire).await?;
+        // A replica may have caught up only since the first survey, on becoming the leader.
+        let logs = self.logs().await?;
+        let mut groups = BTreeSet::from_iter(logs.keys().map(|(id, _)| *id));
+        let failure = layout.map_or_else(
+            |error| Some(error.into()),
+            |layout| {
+                let missing = layout.groups.iter().find(|of| !of.is_dropped() && !groups.contains(&of.group))?;
+                Some(Error::new(ErrorKind::Cluster, "no replica responds").in_group(missing.group))
+            },
+        );
+        groups.retain(|id| leaders.get(id).is_none_or(|leader| self.silent.contains(leader)));
+        Ok((logs, Doubts { stale: groups, failure }))
     }
 
     /// Asks the cluster file's nodes and their peers. Fails only if no node responds.
     pub(crate) async fn logs(&mut self) -> Result<Logs> {
-        let (mut due, mut asked) = (Vec::from_iter(self.cluster.members.iter().map(|member| member.node)), Vec::new());
+        let (mut due, mut known) =
+            (Vec::from_iter(self.cluster.members.iter().map(|member| member.node)), BTreeSet::new());
         let (mut tasks, mut logs, mut outcome) = (JoinSet::new(), Logs::new(), None);
         let started = Instant::now();
+        self.silent.clear();
         loop {
-            while let Some(node) = due.pop() {
-                if !asked.contains(&node) && self.timed_out.get(&node).is_none_or(|at| at.elapsed() > SILENCE) {
-                    asked.push(node);
+            for node in due.drain(..).filter(|node| known.insert(*node)) {
+                self.silent.insert(node);
+                if self.timed_out.get(&node).is_none_or(|at| at.elapsed() > SILENCE) {
                     let mut client = self.clients.remove(&node).unwrap_or_else(|| self.cluster.client());
                     tasks.spawn_blocking(move || (node, ask(&mut client, node), client));
                 }
@@ -52,6 +97,7 @@ impl Survey {
             }
             let response = response.map(|(peers, replicas)| {
                 due = peers;
+                self.silent.remove(&node);
                 for replica in replicas {
                     let best = logs.entry((replica.group, replica.uid)).or_insert(replica);
                     // The size must not depend on which replica is ahead: its growth starts a round.

@@ -293,7 +293,8 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
         Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::MissingInFirstRelease),
         Err(error) => return Err(error),
     };
-    if let Some(of) = layout.group(group).filter(|of| !of.is_dropped()) {
+    // The archiver reads a group until its drop is complete.
+    if let Some(of) = layout.group(group).filter(|of| !of.is_dropped() || of.moving) {
         return Ok(View::Elsewhere([&of.nodes[..], &of.leaving].concat()));
     }
     let directory = directory_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));

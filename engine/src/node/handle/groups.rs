@@ -23,8 +23,8 @@ impl Handle {
     }
 
     /// Drops a dynamic group, or one [placed on specific nodes](crate::placement). The group stops accepting proposals,
-    /// its last slot is chosen, and then every node deletes its replica. The id can be reused once this resolves to
-    /// `Ok`. Call it on the leader of the group's catalog.
+    /// its [archive](crate::backup::Claim) catches up, and then every node deletes its replica. The id can be reused once
+    /// this resolves to `Ok`. Call it on the leader of the group's catalog.
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Drop(group, None), timeout)
     }

@@ -245,7 +245,7 @@ impl Shard {
             }
             if replica.configuration().is_end() {
                 self.report_final_slot(key, idx);
-            } else if replica.epoch().is_some() {
+            } else if replica.epoch().is_some() && self.groups[idx].is_ready_to_end() {
                 self.reconfigure(idx, replica.configuration().end());
             }
         }

@@ -7,7 +7,7 @@ use crate::api::backup::GroupState;
 use crate::api::batch::Entries;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::log::{Bounds, LogError};
-use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError};
+use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::client::submissions::SubmitResponse;
 use crate::client::texts::RESTORING;
@@ -105,9 +105,7 @@ impl Shard {
                 (Served::Read(Err(error)) | Served::ReadIndex(Err(error)) | Served::State(_, Err(error)), _) => {
                     LogOutcome::retry(error)
                 }
-                (Served::ReadIndex(Ok(_)) | Served::State(..), Some(group)) if group.dropping => {
-                    LogOutcome::Rejected(LogError::NotFound)
-                }
+                (Served::ReadIndex(Ok(_)), Some(group)) if group.dropping => LogOutcome::Rejected(LogError::NotFound),
                 (Served::ReadIndex(Ok(_)), Some(group)) => LogOutcome::Bounds(group.bounds()),
                 (Served::Proposal(operation, count, outcome), Some(group)) => {
                     decided(&group.apply, operation, count).unwrap_or_else(|| outcome_of(group, operation, outcome))
@@ -241,6 +239,9 @@ fn outcome_of(group: &Group, operation: Operation, outcome: Outcome) -> LogOutco
         (_, Ok(committed)) => LogOutcome::Done(committed.slot ^ group.kind.session_id_prefix()),
         (Operation::Append(Stamp::Conditional { index, .. }), Err(ProposeError::OutOfSession)) => {
             LogOutcome::Failed(LogError::UnexpectedIndex { expected: index })
+        }
+        (Operation::Backup(_), Err(error @ ProposeError::Rejected(Rejection::GroupDropped))) => {
+            LogOutcome::retry(error)
         }
         (_, Err(ProposeError::Duplicate)) => LogOutcome::Done(0),
         (_, Err(error @ (ProposeError::OutOfSession | ProposeError::Superseded))) => LogOutcome::retry(error),

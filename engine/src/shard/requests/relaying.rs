@@ -11,6 +11,7 @@ use crate::shard::Shard;
 use crate::shard::request::ReadRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Relayed, RemoteRead, Waiter};
 use crate::shard::writes::forwarding::send_forwarding;
+use crate::state::placements::Stage;
 
 /// How long a read waits for the leader's response, even if it does not wait for new entries.
 const READ_TIMEOUT_NS: u64 = 10_000_000_000;
@@ -21,7 +22,11 @@ impl Shard {
     pub(super) fn relay_call(&mut self, id: GroupId, request: CallRequest) {
         let (deadline_ns, CallRequest { call, entries, caller, .. }) = (request.deadline_ns(), request);
         let Self { cx, groups, peers, catalog, .. } = &*self;
+        // A drop waits for the group's archiver, which must still reach the leader.
+        let is_backup = matches!(call.operation, Operation::Backup(_)) && call.uid.is_some();
+        let is_moving = || groups.assignment_of(id).is_some_and(|assignment| assignment.stage != Stage::Settled);
         let exists = groups.is_listed(id)
+            || is_backup && (groups.find(id).is_some() || id > cx.shard_map.groups || is_moving())
             || match groups.find(id) {
                 Some(idx) => !groups[idx].dropping,
                 None => catalog.absent_rejection(id, cx, groups, peers) != Rejection::UnknownGroup,

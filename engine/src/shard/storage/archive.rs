@@ -1,5 +1,7 @@
 //! Retains the entries that an [archive](crate::backup::Claim) has yet to store, and measures how long they wait.
 
+use synod_core::planted::{Bug, is};
+
 use super::Storage;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -18,6 +20,16 @@ impl Group {
     /// Whether the archive needs entries from before the start of this replica's log.
     pub(crate) fn lacks_unarchived(&self) -> bool {
         self.apply.backup().claim().is_some_and(|claim| claim.next_index < self.first_index())
+    }
+
+    /// Whether the leader of a group that is being dropped may end its log: the archive, if any, has all entries. A slot
+    /// that is not applied could hold more entries, or a first claim.
+    pub(crate) fn is_ready_to_end(&self) -> bool {
+        let (backup, log) = (self.apply.backup(), self.replica.log());
+        let is_archived = backup.claim().is_none_or(|claim| claim.next_index.max(1) >= self.apply.next_index);
+        log.last() == log.chosen()
+            && !self.delivery.has_chosen_slots()
+            && (is_archived || backup.is_restoring() || is(Bug::DropsIgnoreClaims))
     }
 
     /// A lower bound on the age of the oldest entry that is not archived.

@@ -98,6 +98,12 @@ impl Writes {
         match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
             Err(Rejection::Overloaded { what: Overload::Disk, .. }) if uses_reserve => Ok(()),
+            // The drop waits for the archive's progress.
+            Err(Rejection::GroupDropped)
+                if releases_entries && group.apply.backup().claim().is_some() && group.replica.epoch().is_some() =>
+            {
+                Ok(())
+            }
             admitted => admitted,
         }
     }

@@ -113,7 +113,9 @@ impl Archiver {
 
     async fn try_round(&mut self, round: &mut Round) -> Result<()> {
         let started = Instant::now();
-        self.logs = self.survey.logs().await?;
+        let (logs, doubts) = self.survey.checked_logs().await?;
+        (self.logs, round.failure) = (logs, doubts.failure);
+        self.settled.retain(|(id, _), _| !doubts.stale.contains(id));
         let mut due = self.due();
         // A restored cluster may have its ancestor's id. Its groups must not be taken for new or dropped ones.
         let is_ours = due.is_empty() || self.confirm_cluster(round).await?;

@@ -480,7 +480,9 @@ impl Shard {
             return;
         }
         if is_dropping {
-            self.reconfigure(idx, configuration.end());
+            if group.is_ready_to_end() {
+                self.reconfigure(idx, configuration.end());
+            }
         } else if followed < version {
             self.propose_command(idx, &Command::Follow { version }, drop).ok();
             self.groups[idx].placed().due_ns = self.cx.now_ns + RETRY_NS;
