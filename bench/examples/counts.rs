@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use mimalloc::MiMalloc;
-use synod::{Config, Handle, IoDriver, Member, Node, Options, Pending};
+use synod::config::{IoDriver, Member};
+use synod::{Config, Handle, Node, Options, Pending};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -79,7 +80,8 @@ unsafe impl GlobalAlloc for Counting {
 fn start_nodes(case: &Case, dir: &Path, io: IoDriver) -> Result<Vec<Node>> {
     let listeners = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
     let member = |(node, listener): (u64, TcpListener)| Ok(Member { node, address: listener.local_addr()? });
-    let (members, cluster) = ((1..).zip(listeners).map(member).collect::<Result<Vec<_>>>()?, synod::new_cluster_id());
+    let (members, cluster) =
+        ((1..).zip(listeners).map(member).collect::<Result<Vec<_>>>()?, synod::config::new_cluster_id());
     let start = |node: u64| {
         let mut config = Config::new(cluster, node, dir.join(node.to_string()), members.clone());
         (config.groups, config.shards, config.io, config.preferred_leader) = (case.groups, 1, io, Some(1));

@@ -26,7 +26,8 @@ use clap::Parser;
 use memmap2::MmapMut;
 use rustix::process::{Pid, Signal, kill_process};
 use synod::client::{Client, Connector};
-use synod::{Entries, GroupId, Keep, NodeId};
+use synod::config::Retention;
+use synod::{Entries, GroupId, NodeId};
 use synod_wal::{FileSource, SegmentSource};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -172,7 +173,7 @@ impl Cluster {
     /// Makes the nodes recycle segments.
     fn recycle_segments(&self) -> Result<()> {
         for group in [LOG_GROUP, COMMITS_GROUP] {
-            self.client()?.keep_log(group, Keep::Window)?;
+            self.client()?.set_retention(group, Retention::Window)?;
         }
         Ok(())
     }

@@ -203,8 +203,8 @@ fn catch_up(dir: &Path, mib: u64, by_checkpoint: bool) -> Result {
     nodes.fill(1, if by_checkpoint { 512 } else { mib }, 64 << 10)?;
     if by_checkpoint {
         let leader = nodes.handle(1);
-        leader.checkpoint(1).wait()?;
-        leader.trim(1, leader.info(1).ok_or("node 1 has stopped")?.next_index, 60 * SECOND).wait()?;
+        leader.take_checkpoint(1).wait()?;
+        leader.trim_log(1, leader.info(1).ok_or("node 1 has stopped")?.next_index, 60 * SECOND).wait()?;
     }
     nodes.serve(&[3])?;
     let took = nodes.catch_up(3, 1..=1, POLL)?;
@@ -229,7 +229,8 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
     let warm_up = |nodes: &Nodes| nodes.load(1..=LOADED, load, PAYLOAD).inspect(|_| sleep(SECOND));
     // With fresh checkpoints, node 3 does not replay its own WAL when it restarts.
     let stop_follower = |nodes: &mut Nodes| {
-        let checkpoints = (1..=LAGGING_GROUP).try_for_each(|group| nodes.handle(3).checkpoint(group).wait().map(drop));
+        let checkpoints =
+            (1..=LAGGING_GROUP).try_for_each(|group| nodes.handle(3).take_checkpoint(group).wait().map(drop));
         checkpoints.map(|()| nodes.stop(3))
     };
     let mut results = Vec::new();
@@ -240,7 +241,7 @@ fn cost(dir: &Path, time: Duration, runs: u32, load: Load, learn_mib: Option<u64
             let (nodes, (_stop, stopped)) = (&nodes, channel::<()>());
             scope.spawn(move || {
                 loop {
-                    (1..=3).for_each(|node| drop(nodes.handle(node).checkpoint(1)));
+                    (1..=3).for_each(|node| drop(nodes.handle(node).take_checkpoint(1)));
                     if stopped.recv_timeout(SECOND) != Err(RecvTimeoutError::Timeout) {
                         return;
                     }

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::client::{Client, Connector};
+use synod::config::Retention;
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{
-    Checkpoint, ClusterConfig, CommittedBatch, Config, Entries, Keep, MachineError, MachineFactory, Member, Node,
-    Options, StateMachine, TlsConfig,
+    Checkpoint, ClusterConfig, CommittedBatch, Config, Entries, MachineError, MachineFactory, Member, Node, Options,
+    StateMachine, TlsConfig,
 };
 use synod_bench::report::{EventKind, Report};
 
@@ -80,7 +81,7 @@ impl Cluster {
         let members: Vec<_> = (1..=3).zip(free).map(|(node, address)| Member { node, address }).collect();
         let config = |node| {
             let mut config = Config::new(id, node, root.path().join(format!("node-{node}")), members.clone());
-            (config.segment_mib, config.retain_mib, config.keep) = (8, 512, Keep::UntilTrimmed);
+            (config.segment_mib, config.retain_mib, config.keep) = (8, 512, Retention::UntilTrimmed);
             config.tls = tls.then(|| certificate(&root.path().join("certs"), &config, Principal::Node(node)));
             configure(&mut config);
             Node::init(&config).unwrap();
@@ -136,7 +137,7 @@ impl Cluster {
     fn expect_groups(&self, expected: &[u64]) {
         let (mut client, start) = (self.client(), Instant::now());
         loop {
-            let groups: Vec<_> = client.made_groups(1, TIMEOUT).unwrap().iter().map(|made| made.group).collect();
+            let groups: Vec<_> = client.dynamic_groups(1, TIMEOUT).unwrap().iter().map(|made| made.group).collect();
             if groups == expected {
                 return;
             }
@@ -198,9 +199,9 @@ fn an_interrupted_run_drops_its_groups_and_says_that_its_report_is_partial() {
     let cluster = Cluster::start(false, |_| ());
     let (child, _) = cluster.spawn_endless("--groups 1");
     let mut client = cluster.client();
-    let group = client.made_groups(1, TIMEOUT).unwrap()[0].group;
+    let group = client.dynamic_groups(1, TIMEOUT).unwrap()[0].group;
     let (leader, _) = client.leader(group).unwrap();
-    client.transfer(group, leader % 3 + 1, TIMEOUT).unwrap();
+    client.transfer_leadership(group, leader % 3 + 1, TIMEOUT).unwrap();
     client.leader(group).unwrap();
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert!(ends_with(1, child).contains("interrupted after"));

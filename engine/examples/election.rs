@@ -13,7 +13,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use cluster::{Cluster, GROUP, RETRY_DELAY, TIMEOUT};
-use synod::{Consistency, Entries, Epoch, Event, Handle, NodeId, Options, ProposeError, Proposer};
+use synod::error::ProposeError;
+use synod::propose::{Epoch, Proposer};
+use synod::{Consistency, Entries, Event, Handle, NodeId, Options};
 
 /// A leader change: the node that reported it, the new leader, and the leader's epoch.
 type LeaderChange = (NodeId, NodeId, Epoch);
@@ -107,7 +109,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let deadline = Instant::now() + TIMEOUT;
     while first.is_current() && Instant::now() < deadline {
         // The leadership transfer may fail, for example while the two nodes are not connected.
-        if first.node.transfer(GROUP, next, Duration::from_secs(5)).wait().is_err() {
+        if first.node.transfer_leadership(GROUP, next, Duration::from_secs(5)).wait().is_err() {
             std::thread::sleep(RETRY_DELAY);
         }
     }

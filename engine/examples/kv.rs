@@ -131,7 +131,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     println!("node {} read {stale:?} (stale), then {newest:?} (linearizable)", follower.node());
 
     // The restarted node restores its checkpoint, and replays only the log after it.
-    let covered = leader.checkpoint(GROUP).wait()?;
+    let covered = leader.take_checkpoint(GROUP).wait()?;
     client.cluster.stop_node(leader.node());
     for number in 1..=10 {
         client.change(&format!("key {number}"), Some("written meanwhile"), None)?;

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use synod::config::{DiskBackend, Member, new_cluster_id};
 use synod::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, SegmentSource};
-use synod::{Config, DiskBackend, Member, Node, Options, new_cluster_id};
+use synod::{Config, Node, Options};
 
 /// The built-in file store, plus a count of the bytes written.
 #[derive(Default)]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use synod::{CommittedBatch, Config, Member, Node, Options, StateMachine, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{CommittedBatch, Config, Node, Options, StateMachine};
 
 /// Sums the numbers in the entries. The state is in memory only, so the whole log is replayed after a restart.
 struct Counter(Arc<AtomicU64>);
@@ -36,7 +37,8 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     Node::init(&config)?;
     let total = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&total);
-    let machines: synod::MachineFactory = Arc::new(move |_group| Ok(Some(Box::new(Counter(Arc::clone(&counter))))));
+    let machines: synod::machine::MachineFactory =
+        Arc::new(move |_group| Ok(Some(Box::new(Counter(Arc::clone(&counter))))));
     let node = Node::start(config, Options { machines: Some(machines), ..Options::default() })?;
     let log = node.handle();
     log.wait_leader(1, Duration::from_secs(10)).ok_or("no leader")?;

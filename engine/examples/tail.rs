@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use synod::{Config, Member, Node, Options, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{Config, Node, Options};
 
 /// Runs a single-node cluster. A larger cluster differs only in `members`.
 pub fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -6,6 +6,7 @@ pub mod batch;
 pub(crate) mod binding;
 pub(crate) mod calls;
 pub(crate) mod checkpoint_files;
+pub(crate) mod error;
 pub(crate) mod formats;
 pub(crate) mod groups;
 pub(crate) mod keep;

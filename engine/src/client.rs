@@ -20,6 +20,7 @@ mod logs;
 pub(crate) mod message;
 mod node_client;
 mod nodes;
+mod old_names;
 pub(crate) mod placement;
 mod polled_client;
 pub mod protocol;
@@ -37,13 +38,14 @@ use std::time::{Duration, Instant};
 
 use synod_transport::hello::{Hello, Role};
 
+pub use crate::api::error::ErrorKind;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, Member};
 pub use appender::{Appended, Appender};
 pub use async_client::{AsyncClient, CallError};
 pub use connector::Connector;
 use connector::refusal_in;
-pub use error::{ClientError, ErrorKind};
+pub use error::ClientError;
 use error::{lost, unexpected};
 use incarnation::ReadEnd;
 use log_requests::{LogReply, LogRequest};
@@ -358,8 +360,8 @@ mod tests {
         for _ in 0..2 {
             for refused in [
                 client.logs(1, limit).map(drop),
-                client.readers(1, Some(1), limit).map(drop),
-                client.place_reader(1, 1, "reader", 5, limit),
+                client.cursors(1, Some(1), limit).map(drop),
+                client.set_cursor(1, 1, "reader", 5, limit),
             ] {
                 let text = refused.unwrap_err().to_string();
                 assert!(text.contains("node 1 runs an older release"), "{text}");

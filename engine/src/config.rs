@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::keep::Keep;
+pub use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
 
@@ -24,8 +24,9 @@ pub(crate) mod typed_file;
 pub(crate) mod uids;
 mod validation;
 
+pub use crate::startup::*;
 pub use cluster_file::{Cluster, ClusterConfig, Member};
-pub use io::{DiskBackend, IoDriver, LoneWrite, Sync};
+pub use io::{DiskBackend, Durability, IoDriver, LoneWrite};
 pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
 pub use validation::ConfigError;
@@ -79,7 +80,7 @@ pub struct Config {
     pub witnesses: Vec<NodeId>,
     /// When a vote counts as durable.
     #[serde(default)]
-    pub sync: Sync,
+    pub sync: Durability,
     /// Compress the batches that this node proposes as a leader with LZ4, once all its peers can read them. They stay
     /// compressed in all WALs and between nodes. A node that has stored one cannot be rolled back to release 0.1.0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -99,11 +100,11 @@ pub struct Config {
     /// The node that should lead all groups; without it, leaders are spread evenly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<NodeId>,
-    /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Keep`]. It
+    /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Retention`]. It
     /// may differ between nodes, and change at a restart.
     #[doc(alias = "retention")]
     #[serde(default)]
-    pub keep: Keep,
+    pub keep: Retention,
     /// WAL retained per shard for readers and lagging replicas, in MiB. Each group retains its newest entries, up to an
     /// equal share. Checkpoints are taken early enough to keep the WAL near this size.
     #[serde(default = "defaults::retain_mib")]
@@ -211,7 +212,7 @@ pub struct Config {
     #[serde(default)]
     pub udp_lane: bool,
     /// All nodes of the cluster, including this one. The initial members vote in its groups. A node that is added here
-    /// later, or registered at run time ([`Handle::introduce`](crate::Handle::introduce)), has no vote until a
+    /// later, or registered at run time ([`Handle::register_node`](crate::Handle::register_node)), has no vote until a
     /// membership change gives it one. This list takes precedence over registrations.
     pub members: Vec<Member>,
     /// Mutual TLS with peers and clients.
@@ -242,13 +243,13 @@ impl Config {
             capacity: defaults::capacity(),
             balance_seconds: 0,
             groups_everywhere: false,
-            sync: Sync::default(),
+            sync: Durability::default(),
             io: IoDriver::default(),
             disk: DiskBackend::default(),
             lone_write: LoneWrite::default(),
             spin_us: 0,
             preferred_leader: None,
-            keep: Keep::default(),
+            keep: Retention::default(),
             retain_mib: defaults::retain_mib(),
             wal_mib_max: defaults::wal_mib_max(),
             segment_mib: defaults::segment_mib(),

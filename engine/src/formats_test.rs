@@ -9,9 +9,9 @@ use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
 use crate::api::backup::{Beginning, Claim, Opening};
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::log::{Bounds, LogError};
-use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, Order, Policy, Replicas};
+use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, PlacementCommand, Policy, Replicas};
 use crate::checkpoint::{format, packs};
 use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::codec::wire;
@@ -123,11 +123,11 @@ fn placement_has_the_bytes_of_its_first_version() {
             PlacementMessage::Needs(false),
         ]),
         lines(&[
-            Order::Create { group: 7, replicas: Replicas::Copies(3), phase_2: 2 },
-            Order::Place { group: 7, replicas: Replicas::Zones(vec!["a".into()]), force: true },
-            Order::Place { group: 7, replicas: Replicas::Nodes(vec![4]), force: false },
-            Order::Move(step),
-            Order::Drain { directory: 2, node: 3, drained: true },
+            PlacementCommand::Create { group: 7, replicas: Replicas::Copies(3), phase_2: 2 },
+            PlacementCommand::Place { group: 7, replicas: Replicas::Zones(vec!["a".into()]), force: true },
+            PlacementCommand::Place { group: 7, replicas: Replicas::Nodes(vec![4]), force: false },
+            PlacementCommand::Move(step),
+            PlacementCommand::Drain { directory: 2, node: 3, drained: true },
         ]),
         lines(&[Layout { directories: 2, nodes: vec![node], groups: vec![group] }]),
     ];
@@ -138,7 +138,7 @@ fn placement_has_the_bytes_of_its_first_version() {
 fn the_steps_of_admin_commands_keep_their_bytes() {
     let requests = lines(&[
         AdminRequest::Create { group: 7, phase_2: 2, replicas: Some(Replicas::Copies(3)), token: 300, wait_ms: 5 },
-        AdminRequest::Keep { uid: 9, keep: Keep::Window },
+        AdminRequest::Keep { uid: 9, keep: Retention::Window },
         AdminRequest::Fence { node: 4, token: 300, hold_ms: 5 },
         AdminRequest::Forget { node: 4, token: 300 },
         AdminRequest::Forgotten,
@@ -153,7 +153,10 @@ fn the_steps_of_admin_commands_keep_their_bytes() {
         AdminReply::Nodes(vec![4]),
     ]);
     assert_eq!(replies, "00\n010161\n02\n030906\n0401\n050104\n");
-    assert_eq!(lines(&[Order::DrainBeside { directory: 2, node: 3, drained: vec![3, 4] }]), "040203020304\n");
+    assert_eq!(
+        lines(&[PlacementCommand::DrainBeside { directory: 2, node: 3, drained: vec![3, 4] }]),
+        "040203020304\n"
+    );
 }
 
 /// The words of the apply state after these batches.

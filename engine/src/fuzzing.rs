@@ -28,7 +28,7 @@ use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
 };
 use crate::codec::wire::{decode_record, registrations};
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
 use crate::data_dir::pins::{self, StoredPin};
@@ -350,7 +350,7 @@ pub fn ack_specimens() -> Vec<Vec<u8>> {
 
 /// Valid lists of node registrations.
 pub fn introduction_specimens() -> Vec<Vec<u8>> {
-    let of = |node, address: SocketAddr, witness| Introduction { node, address, witness, version: 1 };
+    let of = |node, address: SocketAddr, witness| NodeRegistration { node, address, witness, version: 1 };
     let local = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
     let far = SocketAddr::from(([0xfe80, 0, 0, 0, 0, 0, 0, 2], 7005));
     [vec![of(4, local(7004), false)], vec![of(4, local(7004), false), of(5, far, true), of(9, local(7009), false)]]

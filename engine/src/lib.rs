@@ -1,57 +1,87 @@
-//! Synod: a thread-per-core replication engine.
+//! Synod is the replicated log inside a database: a thread-per-core Multi-Paxos engine that you embed.
 //!
-//! A database embeds Synod as its replicated log. A *cluster* of nodes runs many independent logs, called *groups*, with
-//! Multi-Paxos. Each core of a node is a *shard*: it owns some of the groups, and has its own write-ahead log on its own
-//! io_uring and its own TCP connections. Shards share nothing and talk over lock-free channels.
+//! A cluster of [`Node`]s runs many independent logs, called *groups*. An *entry* is a byte string. It is *committed*
+//! once it is durable on a quorum, and then has the same *index* on every replica. You use a node through its
+//! [`Handle`], in one of two ways.
 //!
-//! # Getting started
-//! Create a [`Config`], initialize the data directory once with [`Node::init`], call [`Node::start`], and get a
-//! [`Handle`]:
+//! # A replicated state machine
+//! Every replica applies the same entries in the same order. Writes and linearizable reads work at any of them.
 //!
 //! ```no_run
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use std::time::Duration;
-//! use synod::{Config, Node, Options};
-//! let config = Config::read("node-1.toml".as_ref())?;
-//! let node = Node::start(config, Options::default())?;
-//! let committed = node.handle().submit(1, b"hello", Duration::from_secs(10)).wait()?.committed; // or .await
-//! println!("slot {}, index {}", committed.slot, committed.first_index);
-//! # Ok(())
-//! # }
+//! use std::{sync::Arc, time::Duration};
+//! use synod::{CommittedBatch, Config, Consistency, MachineError, Node, Options, StateMachine};
+//!
+//! struct Counter(usize);
+//!
+//! impl StateMachine for Counter {
+//!     fn durable_index(&self) -> u64 {
+//!         0 // The state is in memory, so a restart replays the log.
+//!     }
+//!
+//!     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+//!         self.0 += batch.entries.len();
+//!         Ok(())
+//!     }
+//! }
+//!
+//! fn main() -> Result<(), synod::Error> {
+//!     let config = Config::read("node-1.toml".as_ref())?; // `Node::init(&config)?` once, for a new node
+//!     let mut options = Options::default();
+//!     options.machines = Some(Arc::new(|_group| Ok(Some(Box::new(Counter(0))))));
+//!     let node = Node::start(config, options)?;
+//!
+//!     let (handle, timeout) = (node.handle(), Duration::from_secs(10));
+//!     handle.submit(1, b"tick", timeout).wait()?; // or .await, on any executor
+//!     let ticks = handle.query(1, Consistency::Linearizable, timeout, |of: &Counter| of.0).wait()?;
+//!     println!("{ticks} ticks");
+//!     Ok(())
+//! }
 //! ```
 //!
-//! [`Handle::submit`] works on any node: it waits for a leader and forwards the entry. On the leader,
-//! [`Handle::propose`] is faster, and a [`Producer`] on the shard's thread is fastest. Remote callers use [`client`].
-//! A primary that streams its own write-ahead log uses a fenced [`log::Writer`].
+//! # A database's write-ahead log
+//! A primary appends its own records, in order. A successor fences that primary, and replays the records.
 //!
-//! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
-//! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
+//! ```no_run
+//! # fn redo(_: &[u8]) {}
+//! async fn take_over(handle: &synod::Handle) -> Result<(), synod::Error> {
+//!     let mut writer = handle.open_log(1).exclusive_writer().await?; // Earlier writers can append no more.
+//!     let mut index = writer.opened_at().first_index;
+//!     while index < writer.opened_at().next_index {
+//!         let read = handle.read(1, index, std::time::Duration::from_secs(10)).await?;
+//!         read.entries.iter().for_each(redo);
+//!         index += read.entries.len() as u64;
+//!     }
+//!     writer.append(b"begin").await?; // Appends are pipelined.
+//!     let commit = writer.append(b"commit").await?;
+//!     println!("durable up to index {}", commit.await?);
+//!     Ok(())
+//! }
+//! ```
 //!
-//! The Cargo features `uring`, `tls` and `metrics` are on by default. Without io_uring, nodes use a [portable driver](IoDriver).
-//! With the feature `testing`, the module `testing` has a cluster and a simulator for your own tests.
+//! # When a call fails
+//! Every error has a [`kind`](Error::kind), says whether the write [may have taken effect](Error::may_have_taken_effect),
+//! and converts into [`Error`].
 //!
-//! # Proposal outcomes
-//! `Ok` means that the entry is durable on a quorum and applied locally; every replica will have it at this index.
-//! After [`ProposeError::Rejected`] or [`ProposeError::Superseded`] the entry never takes effect; after
-//! [`ProposeError::Unknown`] it may. A [`Session`] deduplicates retries, so such an entry takes effect exactly once.
-//! `submit` retries for you.
+//! # Where to find the rest
 //!
-//! # Terms
-//! - A *slot* is one Paxos instance and holds a batch of entries. An *index* numbers a single entry.
-//! - *Static* groups come from [`Config::groups`]. *Dynamic* groups ([`MadeGroup`]) are created at run time.
-//! - A *catalog* is a replicated list of groups; names in the API say "directory" ([`directory_group`]).
-//! - A *checkpoint* is a snapshot of a state machine. To *trim* a log is to delete a prefix of it.
-//! - An *answer* is the result that a state machine returns for an entry ([`CommittedBatch::answer`]).
+//! | for | modules |
+//! |---|---|
+//! | applications | [`config`], [`machine`], [`log`], [`client`], [`error`], [`limits`]; `testing`, with that feature |
+//! | operations | [`admin`], [`placement`], [`monitoring`], [`backup`], [`tls`] |
+//! | more throughput | [`batch`], [`propose`], [`shard_local`] |
+//! | extensions | [`rpc`], [`log_store`], [`transport`] |
 //!
-//! `ARCHITECTURE.md` describes the modules and their layering.
+//! The Cargo features `uring`, `tls` and `metrics` are on by default. Without io_uring, nodes use a
+//! [portable driver](config::IoDriver).
 
 mod api;
 mod checkpoint;
 pub mod client;
 mod clock;
 mod codec;
-mod config;
+pub mod config;
 mod data_dir;
+pub mod error;
 #[cfg(test)]
 mod formats_test;
 #[cfg(feature = "simulation")]
@@ -74,8 +104,6 @@ mod state;
 pub mod testing;
 
 pub use api::{batch, limits, placement};
-pub use config::hosts;
-pub use start::{inspect, repair};
 
 /// The interface for custom connections between nodes; see [`Options::transport`](crate::Options::transport).
 pub use synod_transport::net::transport;
@@ -104,37 +132,83 @@ pub mod tls {
     pub use synod_transport::tls::{Access, Principal, TlsError};
 }
 
-pub use crate::api::reads::{CommittedEntries, ReadError};
-pub use api::batch::{Batch, Entries};
-pub use api::calls::{Call, CallError};
-pub use api::checkpoint_files::{CheckpointFiles, ReceivedFiles};
-pub use api::formats::{Format, Formats};
-pub use api::groups::{GroupError, GroupOutcome, MadeGroup, directory_group};
-pub use api::keep::Keep;
-pub use api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFactory, StateMachine};
-pub use api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
-pub use api::outcome::{
-    Committed, Epoch, Executed, ExecutedBatch, GroupId, NodeId, Outcome, Overload, ProposeError, Rejection,
-    TransferError,
-};
-pub use api::reads::{Consistency, ReadPoint};
-pub use api::router::Router;
+/// Groups, members and readers' cursors, as [`Handle`] and [`Client`](client::Client) manage them; and offline tools.
+pub mod admin {
+    pub use crate::api::groups::{DynamicGroup, GroupOutcome, catalog_group};
+    pub use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
+    #[doc(inline)]
+    pub use crate::client::log_requests::Cursor;
+    pub use crate::config::introductions::{NodeRegistration, RegisterOutcome};
+    pub use crate::start::{inspect, repair};
+}
+
+/// More for a [`StateMachine`]: checkpoints that are files, several state machines in a group, and format versions.
+pub mod machine {
+    pub use crate::api::checkpoint_files::{CheckpointFiles, ReceivedFiles};
+    pub use crate::api::formats::{Format, Formats};
+    pub use crate::api::machine::MachineFactory;
+    pub use crate::api::router::Router;
+}
+
+/// Writing at the leader, for callers that handle leader changes themselves. Begin at [`Handle::propose`].
+pub mod propose {
+    pub use crate::api::outcome::{Epoch, Outcome};
+    pub use crate::node::handle::{Proposer, Session};
+}
+
+/// Your own code on a shard's thread. Begin at [`Handle::on_shard`] or [`Handle::serve_on_shard`].
+pub mod shard_local {
+    pub use crate::node::shard_stream::{ShardReader, ShardStream, ShardWriter};
+    pub use crate::shard::requests::producers::{LocalShard, Producer};
+}
+
+/// Requests between the programs that embed a cluster's nodes. Begin at [`Handle::call`].
+pub mod rpc {
+    pub use crate::api::calls::{Call, RpcError};
+}
+
+/// The items of higher layers that users find in [`config`].
+mod startup {
+    pub use crate::data_dir::bootstrap::Origin;
+    pub use crate::node::bootstrap::Bootstrap;
+    pub use crate::node::{OnFatal, new_cluster_id};
+    pub use crate::shard::context::events::OnEvent;
+}
+
+pub use api::batch::Entries;
+pub use api::error::{Error, ErrorKind};
+pub use api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
+pub use api::outcome::{Committed, Executed, ExecutedBatch, GroupId, NodeId};
+pub use api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 pub use api::submit::{RequestId, SubmitError};
-pub use clock::{now_ns, time_text, uptime};
-pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
+#[doc(inline)]
+pub use config::Config;
+pub use node::handle::{Handle, Pending, Subscription};
+pub use node::{Node, Options, StartError};
+pub use shard::context::events::Event;
+
+// The paths that released programs use.
 #[doc(hidden)]
-pub use config::typed_file::read as read_toml;
-pub use config::{
-    Cluster, ClusterConfig, Config, ConfigError, DiskBackend, IoDriver, LoneWrite, Member, MetricsConfig, Sync,
-    TlsConfig,
+pub use {
+    admin::{
+        DynamicGroup as MadeGroup, GroupOutcome, Membership, MembershipChange, MembershipOutcome,
+        NodeRegistration as Introduction, RegisterOutcome as IntroduceOutcome, catalog_group as directory_group,
+        inspect, repair,
+    },
+    batch::Batch,
+    clock::{now_ns, time_text, uptime},
+    config::typed_file::read as read_toml,
+    config::{
+        Bootstrap, Cluster, ClusterConfig, ConfigError, DiskBackend, Durability as Sync, IoDriver, LoneWrite, Member,
+        MetricsConfig, OnEvent, OnFatal, Origin, Retention as Keep, TlsConfig, hosts, new_cluster_id,
+    },
+    error::{
+        DataDirError as DirectoryError, GroupError, MembershipError, Overload, ProposeError,
+        RegisterError as IntroduceError, Rejection, ReshardError as RehomeError, TransferError,
+    },
+    machine::{CheckpointFiles, Format, Formats, MachineFactory, ReceivedFiles, Router},
+    metrics::{Datagrams, Phases},
+    propose::{Epoch, Outcome, Proposer, Session},
+    rpc::{Call, RpcError as CallError},
+    shard_local::{LocalShard, Producer, ShardReader, ShardStream, ShardWriter},
 };
-pub use data_dir::bootstrap::Origin;
-pub use data_dir::error::DirectoryError;
-pub use metrics::{Datagrams, Phases};
-pub use node::bootstrap::Bootstrap;
-pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};
-pub use node::shard_stream::{ShardReader, ShardStream, ShardWriter};
-pub use node::{Node, OnFatal, Options, StartError, new_cluster_id};
-pub use shard::context::events::{Event, OnEvent};
-pub use shard::requests::producers::{LocalShard, Producer};
-pub use start::reshard::RehomeError;

@@ -68,7 +68,7 @@ pub use synod_wal::recover::SegmentSource;
 
 pub(crate) use checked::CheckedStore;
 
-use crate::config::{DiskBackend, IoDriver, LoneWrite, Sync};
+use crate::config::{DiskBackend, Durability, IoDriver, LoneWrite};
 use crate::platform::uring;
 
 /// A WAL's identity, location and storage settings.
@@ -99,11 +99,11 @@ impl LogPlace {
     }
 }
 
-impl From<Sync> for SyncMode {
-    fn from(sync: Sync) -> Self {
+impl From<Durability> for SyncMode {
+    fn from(sync: Durability) -> Self {
         match sync {
-            Sync::Durable => Self::Durable,
-            Sync::Os => Self::Os,
+            Durability::Durable => Self::Durable,
+            Durability::Os => Self::Os,
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, IoDriver, Member};
 use crate::data_dir::bootstrap::{Origin, attach_registrations};
-use crate::data_dir::error::DirectoryError;
+use crate::data_dir::error::DataDirError;
 use crate::data_dir::introductions::IntroductionsFile;
 use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
@@ -42,7 +42,7 @@ use crate::shard::leadership::transfer::shutdown::LEAVE_TIME_MAX;
 use crate::shard::peers::peer::PeerHello;
 use crate::start::open_log::Opening;
 use crate::start::repair;
-use crate::start::reshard::{self, RehomeError};
+use crate::start::reshard::{self, ReshardError};
 use crate::state::large::LargeBudget;
 
 mod apply_threads;
@@ -99,10 +99,10 @@ pub enum StartError {
     Config(#[from] ConfigError),
     /// The data directory is unusable.
     #[error(transparent)]
-    Directory(#[from] DirectoryError),
+    Directory(#[from] DataDirError),
     /// The config changes the shard count, and resharding the data directory failed.
     #[error(transparent)]
-    Reshard(#[from] RehomeError),
+    Reshard(#[from] ReshardError),
     /// The listen address cannot be bound.
     #[error("{error}")]
     Listen {
@@ -124,7 +124,7 @@ pub enum StartError {
 impl StartError {
     /// Constructs a [`StartError::Reshard`] under its name in release bb8ef8d. Patterns must use the new name.
     #[expect(non_snake_case, reason = "it stands in for the variant")]
-    pub const fn Rehome(error: RehomeError) -> Self {
+    pub const fn Rehome(error: ReshardError) -> Self {
         Self::Reshard(error)
     }
 }
@@ -226,7 +226,7 @@ impl Node {
 
     /// Creates the data directory of a node that joins an existing cluster, with a node id that the cluster has never
     /// used. It does not vote until it is added to the groups: see [`Handle::change_membership`]. The running nodes
-    /// accept it once it is registered with one of them ([`Handle::introduce`]). Nodes that list it in the `members` of
+    /// accept it once it is registered with one of them ([`Handle::register_node`]). Nodes that list it in the `members` of
     /// their config need no registration, but read the config only at startup.
     ///
     /// The new node's config lists the seed nodes through which it finds the cluster and learns of other registered

@@ -85,7 +85,7 @@ use requests::sleepers::Sleepers;
 use storage::Storage;
 use storage::cache::MemoryLimits;
 use storage::frames::{InFlightFrame, LastRecord};
-use storage::retention::Retention;
+use storage::retention::RetentionState;
 use writes::Writes;
 use writes::admission::Admission;
 use writes::sessions::Expiry;
@@ -160,7 +160,7 @@ impl Shard {
     pub(crate) fn new(parts: ShardParts<'_>) -> Self {
         let cx = Context::new(parts.config, parts.shard, parts.placement, parts.seed);
         let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
-        let retention = Retention::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
+        let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         Self {
             groups: Groups::new(parts.groups, cx.shard_map, cx.shard),
             clients: Clients::default(),

@@ -32,11 +32,11 @@ use synod_wal::record::{RecordHeader, Records, body_crc};
 
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
-use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
+use crate::api::groups::{DynamicGroup, GroupChange, GroupOutcome};
 use crate::api::machine::StateMachine;
 use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
-use crate::api::placement::{GroupLayout, Layout, Order, PlacementOutcome};
+use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
@@ -381,7 +381,7 @@ impl SimShard {
     }
 
     /// Sets a group's retention policy.
-    pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
+    pub fn keep_log(&mut self, group: GroupId, keep: crate::config::Retention) {
         let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
         self.shard
             .on_request(group, ShardRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply });
@@ -478,7 +478,7 @@ impl SimShard {
     /// # Errors
     /// If the index is already trimmed, or the log has too many pins.
     pub fn pin(&mut self, group: GroupId, name: &str, index: Option<(u64, u64)>) -> Result<(), String> {
-        self.shard.pin(group, name.to_owned(), index)
+        self.shard.pin(group, name.to_owned(), index).map_err(|error| error.to_string())
     }
 
     /// The size of the WAL's live segments.
@@ -587,7 +587,12 @@ impl SimShard {
     }
 
     /// Executes a placement command.
-    pub fn order(&mut self, order: &Order, timeout_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
+    pub fn order(
+        &mut self,
+        order: &PlacementCommand,
+        timeout_ns: u64,
+        reply: impl FnOnce(PlacementOutcome) + Send + 'static,
+    ) {
         self.shard.execute_placement(order, self.shard.probe().cx.now_ns + timeout_ns, Box::new(reply));
     }
 
@@ -632,7 +637,7 @@ impl SimShard {
     }
 
     /// The dynamic groups.
-    pub fn made_groups(&self) -> Vec<MadeGroup> {
+    pub fn made_groups(&self) -> Vec<DynamicGroup> {
         self.shard.dynamic_groups()
     }
 

@@ -26,6 +26,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "shard",
             "start",
             "node",
+            "error",
             "simulation",
             "fuzzing",
             "testing",

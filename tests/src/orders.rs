@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use synod::{GroupError, GroupId, GroupOutcome, Handle, MadeGroup, Pending};
+use synod::admin::DynamicGroup;
+use synod::{GroupError, GroupId, GroupOutcome, Handle, Pending};
 
 use crate::PATIENCE;
 
@@ -35,7 +36,7 @@ pub fn create(nodes: &[Handle], group: GroupId) -> GroupOutcome {
         match order(nodes, |handle| handle.create_group(group, PATIENCE)) {
             Err(GroupError::Unknown) => lost = true,
             Err(GroupError::Exists(_)) if lost => {
-                let known = nodes.iter().flat_map(|node| node.made_groups().expect("it runs"));
+                let known = nodes.iter().flat_map(|node| node.dynamic_groups().expect("it runs"));
                 let made = known.filter(|made| made.group == group);
                 return Ok(made.max_by_key(|made| made.uid).expect("a node has said so"));
             }
@@ -63,9 +64,9 @@ pub fn drop_group(nodes: &[Handle], group: GroupId) -> Result<(), GroupError> {
 ///
 /// # Errors
 /// If the catalog rejects the command.
-pub fn place(nodes: &[Handle], group: GroupId, shard: usize) -> Result<MadeGroup, GroupError> {
+pub fn place(nodes: &[Handle], group: GroupId, shard: usize) -> Result<DynamicGroup, GroupError> {
     loop {
-        match order(nodes, |handle| handle.place_group(group, shard, PATIENCE)) {
+        match order(nodes, |handle| handle.migrate_group(group, shard, PATIENCE)) {
             Err(GroupError::Unknown | GroupError::Busy) => {}
             outcome => return outcome,
         }

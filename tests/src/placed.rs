@@ -14,7 +14,7 @@ mod sources;
 
 use std::sync::Arc;
 
-use synod::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome, Replicas};
+use synod::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome, Replicas};
 use synod::simulation::{DIRECTORIES, SimShard, directory_uid};
 use synod::{Config, GroupId, NodeId};
 use synod_core::ReplicaId;
@@ -184,7 +184,7 @@ impl World {
     }
 
     /// Sends admin commands to the catalog's leader, retrying until each has a final outcome.
-    fn order_all(&mut self, orders: &[Order]) -> Vec<PlacementOutcome> {
+    fn order_all(&mut self, orders: &[PlacementCommand]) -> Vec<PlacementOutcome> {
         let (mut outcomes, mut open) = (vec![None; orders.len()], Vec::new());
         let mut left: Vec<usize> = (0..orders.len()).rev().collect();
         while !left.is_empty() {
@@ -207,12 +207,13 @@ impl World {
         outcomes.into_iter().flatten().collect()
     }
 
-    fn order(&mut self, order: Order) -> PlacementOutcome {
+    fn order(&mut self, order: PlacementCommand) -> PlacementOutcome {
         self.order_all(&[order]).remove(0)
     }
 
     fn place(&mut self, group: GroupId, nodes: &[NodeId]) {
-        self.order(Order::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true }).expect("it can be");
+        self.order(PlacementCommand::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true })
+            .expect("it can be");
     }
 
     /// Proposes an entry and starts a read at every node that considers itself the leader.

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::machine::{Kind, Machine, MachineState};
+use synod::admin::NodeRegistration;
 use synod::client::protocol::GroupInfoV1;
 use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPeer, SimPlace, SimShard};
 use synod::{
-    Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
+    Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
 };
 use synod_transport::frame::{Decoder, Frame};
@@ -435,7 +436,7 @@ impl Shards {
     }
 
     /// Merges the registrations that a node has received from its peers.
-    fn hear(&mut self, at: usize, heard: &[Introduction]) {
+    fn hear(&mut self, at: usize, heard: &[NodeRegistration]) {
         let node = &mut self.nodes[at];
         let before = node.known.clone();
         node.known.merge(heard);

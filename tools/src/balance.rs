@@ -5,9 +5,10 @@ mod drain_flags;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use synod::admin::catalog_group;
 use synod::client::Client;
-use synod::placement::{Layout, Load, Move, NodeLayout, Order, plan};
-use synod::{GroupId, MembershipChange, NodeId, directory_group};
+use synod::placement::{Layout, Load, Move, NodeLayout, PlacementCommand, plan};
+use synod::{GroupId, MembershipChange, NodeId};
 
 use crate::error::ToolError;
 use crate::placement::{PAUSE, list, moved, still_moving};
@@ -75,7 +76,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
-    let mut waiting = Waiting::new(&cluster, WaitFor::Leader(directory_group(0)), "to report the placement");
+    let mut waiting = Waiting::new(&cluster, WaitFor::Leader(catalog_group(0)), "to report the placement");
     let layout = with_flags(&client.current_layout()?, args)?;
     let layout = with_voters(&mut client, layout)?;
     waiting.update(true, false);
@@ -267,9 +268,9 @@ fn execute(
 
 /// Starts a replica move and returns the group's new placement version, or `None` if the plan is stale.
 fn start_move(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
-    let order = Order::Move(step.clone());
+    let order = PlacementCommand::Move(step.clone());
     // The version check makes retries safe, for example after a leader change.
-    let mut place = || retry_unknown(limit, None, || client.place(&order));
+    let mut place = || retry_unknown(limit, None, || client.place_replicas(&order));
     let placed = place().or_else(|_| {
         std::thread::sleep(SAMPLING_PERIOD);
         place()
@@ -291,7 +292,7 @@ fn drain_catalog(
     number: u64,
     loses_vote: impl Fn(&NodeLayout) -> bool,
 ) -> Result<(), ToolError> {
-    let directory = directory_group(number);
+    let directory = catalog_group(number);
     let _waiting = Waiting::new(client.connector(), WaitFor::Leader(directory), "to change the voters");
     let (mut failures, mut version) = (0, None);
     loop {

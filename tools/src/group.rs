@@ -3,7 +3,7 @@
 use synod::GroupId;
 use synod::client::protocol::MadeGroupV1;
 use synod::client::{Client, ErrorKind};
-use synod::placement::{GroupLayout, Order, Policy, Replicas};
+use synod::placement::{GroupLayout, PlacementCommand, Policy, Replicas};
 
 use crate::error::ToolError;
 use crate::placement::{self, Where};
@@ -85,7 +85,7 @@ enum Keep {
     Window,
 }
 
-impl From<Keep> for synod::Keep {
+impl From<Keep> for synod::config::Retention {
     fn from(keep: Keep) -> Self {
         match keep {
             Keep::UntilTrimmed => Self::UntilTrimmed,
@@ -154,9 +154,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
-            let order = Order::Place { group: target.group, replicas: replicas.clone(), force: *force };
+            let order = PlacementCommand::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
-                match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place(&order))? {
+                match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place_replicas(&order))?
+                {
                     Some(version) => break version,
                     // The move in progress may be another client's, so wait for it and retry.
                     None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
@@ -181,7 +182,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
             let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
-            retry_unknown(target.timeout(), None, || client.place_group(target.group, *to_shard))?;
+            retry_unknown(target.timeout(), None, || client.migrate_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
         Action::List(list) => show(&dynamic_groups(&list.cluster.read()?)?),
@@ -197,9 +198,9 @@ fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError
         Some(replicas) => client.create_group_on(group, *phase_2, replicas)?,
         None => client.create_group(group, *phase_2)?,
     };
-    let keep = keep.map(synod::Keep::from);
+    let keep = keep.map(synod::config::Retention::from);
     if let Some(keep) = keep {
-        client.keep_log_of(created, keep).map_err(|error| {
+        client.set_retention_of(created, keep).map_err(|error| {
             ToolError::Failed(format!(
                 "group {group} was created, but setting its retention failed ({error}): if `synod group list` \
                  still shows uid {:032x}, run `synod group keep --cluster FILE --group {group} {keep}`",
@@ -230,14 +231,14 @@ fn show_placed(GroupLayout { group, nodes, .. }: &GroupLayout) {
     say(format_args!("group {group} is on nodes {}\n", placement::list(nodes)));
 }
 
-fn show_keep(group: GroupId, keep: synod::Keep) {
+fn show_keep(group: GroupId, keep: synod::config::Retention) {
     say(format_args!("the log of group {group} keeps entries: {keep}\n"));
 }
 
 fn set_keep(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
     let keep = keep.into();
     let _waiting = Waiting::new(client.connector(), WaitFor::Leader(group), "to set the retention");
-    client.keep_log(group, keep)?;
+    client.set_retention(group, keep)?;
     show_keep(group, keep);
     Ok(())
 }

@@ -17,7 +17,7 @@ use synod::{Entries, GroupId, time_text};
 use crate::backup::format::{FormatError, Origin, Reader, Totals, cluster_id};
 use crate::backup::log::Log;
 use crate::backup::progress_file::ProgressFile;
-use crate::backup::retention::Retention;
+use crate::backup::retention::Preservation;
 use crate::error::{ToolError, at};
 use crate::read_ahead::read_ahead;
 use crate::target::{ClusterFile, check_group};
@@ -148,10 +148,10 @@ struct Import {
     found: u64,
     /// The group's last known entry count.
     last_index: u64,
-    retention: Retention,
+    retention: Preservation,
     /// The approximate remaining size of the export, if known.
     bytes_left: Option<u64>,
-    /// Whether [`Retention::prepare`] has run. It is deferred until the first append, so that a rejected import changes
+    /// Whether [`Preservation::prepare`] has run. It is deferred until the first append, so that a rejected import changes
     /// nothing.
     is_prepared: bool,
 }
@@ -162,11 +162,11 @@ impl Import {
         let group = args.group;
         let mut log = Log::open(cluster, group, None)?;
         let retention = match (log.has_machine(), args.window) {
-            (true, _) => Retention::Machine,
-            (false, true) => Retention::Unchanged,
-            (false, false) => Retention::All,
+            (true, _) => Preservation::Machine,
+            (false, true) => Preservation::Unchanged,
+            (false, false) => Preservation::All,
         };
-        if retention == Retention::Machine && origin.first_index > 1 && !args.partial {
+        if retention == Preservation::Machine && origin.first_index > 1 && !args.partial {
             return Err(ToolError::Failed(format!(
                 "the export begins at index {}, so it is not a backup: the state machine of group {group} would lack \
                  the effects \

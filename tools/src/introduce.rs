@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use synod::admin::NodeRegistration;
 use synod::client::{ClientError, Connector};
-use synod::{Introduction, Member, NodeId, hosts};
+use synod::{Member, NodeId, hosts};
 
 use crate::error::ToolError;
 use crate::target::{ClusterFile, check_node};
@@ -44,7 +45,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     // Skip the new node itself.
     let is_peer = |peer: &NodeId| *peer != args.node && !forgotten.contains(peer);
     for peer in cluster.members.iter().map(|member| member.node).filter(is_peer) {
-        match client.introduce(peer, member, args.witness, TIMEOUT) {
+        match client.register_node(peer, member, args.witness, TIMEOUT) {
             Ok(entry) => {
                 known = true;
                 say(format_args!("node {peer} knows node {} at {}{}\n", entry.node, entry.address, origin(&entry)));
@@ -72,7 +73,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 }
 
 /// Describes whether an address comes from the config or from a registration.
-fn origin(entry: &Introduction) -> String {
+fn origin(entry: &NodeRegistration) -> String {
     match entry.version {
         0 => ", by its configuration".into(),
         version => format!(", introduction {version}"),
@@ -85,7 +86,7 @@ fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the registered nodes");
     let mut knowing = BTreeMap::<_, Vec<NodeId>>::new();
     for member in &cluster.members {
-        for entry in client.introductions(member.node, TIMEOUT).unwrap_or_default() {
+        for entry in client.registered_nodes(member.node, TIMEOUT).unwrap_or_default() {
             knowing.entry((entry.node, entry.version, entry.address)).or_default().push(member.node);
         }
     }

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use synod::client::log_requests::{ReaderPlace, check_reader_name};
+use synod::client::log_requests::{Cursor, check_reader_name};
 use synod::client::{Client, ClientError, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
@@ -108,7 +108,7 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     let nodes = Survey::take(&mut client, cluster).nodes;
     let asked = nodes.len();
     for (node, response) in nodes {
-        match response.and_then(|_| client.readers(node, group, TIMEOUT)) {
+        match response.and_then(|_| client.cursors(node, group, TIMEOUT)) {
             Ok(readers) => cursors.extend(readers.into_iter().map(|reader| (node, reader))),
             Err(error) => failures.push(error),
         }
@@ -122,7 +122,7 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
 }
 
 /// Formats the readers as a table. The name comes last, since it may contain spaces.
-fn table(mut cursors: Vec<(NodeId, ReaderPlace)>) -> String {
+fn table(mut cursors: Vec<(NodeId, Cursor)>) -> String {
     let end = |group| {
         cursors
             .iter()
@@ -137,7 +137,7 @@ fn table(mut cursors: Vec<(NodeId, ReaderPlace)>) -> String {
         (reader_a.group, &reader_a.name, a).cmp(&(reader_b.group, &reader_b.name, b))
     });
     let mut out = format!("{:>7} {:>5} {:>10} {:>10}  reader\n", "group", "node", "place", "behind");
-    for ((node, ReaderPlace { group, name, index, .. }), end) in lines {
+    for ((node, Cursor { group, name, index, .. }), end) in lines {
         let behind = end.saturating_sub(index);
         out += &format!("{group:>7} {node:>5} {index:>10} {behind:>10}  {name}\n");
     }
@@ -150,10 +150,10 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     let mut client = cluster.client();
     let (mut dropped, mut failures) = (Vec::new(), Vec::new());
     for node in nodes {
-        let known = client.readers(node, Some(group), TIMEOUT);
+        let known = client.cursors(node, Some(group), TIMEOUT);
         match known.map(|readers| readers.iter().any(|reader| reader.name == name)) {
             Ok(false) => {}
-            Ok(true) => match client.drop_reader(node, group, name, TIMEOUT) {
+            Ok(true) => match client.drop_cursor(node, group, name, TIMEOUT) {
                 Ok(()) => dropped.push(node.to_string()),
                 Err(error) => failures.push((node, error)),
             },
@@ -196,20 +196,20 @@ pub(crate) fn find_cursor(
     let mut first = log.first_index;
     let nodes = holders(client.connector(), group);
     // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
-    let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), TIMEOUT).ok()).flatten();
+    let known = nodes.into_iter().filter_map(|node| client.cursors(node, Some(group), TIMEOUT).ok()).flatten();
     // Compare the groups' unique ids: a node that was down may still have a dropped group with the same number.
     let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
-        client.place_reader_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
+        client.set_cursor_by_uid(node, (group, log.uid), name, cursor, TIMEOUT)?;
         return Ok((log.uid, cursor));
     }
     loop {
         let begin = from.unwrap_or(first);
         if begin < first {
-            client.drop_reader(node, group, name, TIMEOUT)?;
+            client.drop_cursor(node, group, name, TIMEOUT)?;
             return Err(ClientError::Trimmed { group, first_index: first });
         }
-        client.place_reader_by_uid(node, (group, log.uid), name, begin, TIMEOUT)?;
+        client.set_cursor_by_uid(node, (group, log.uid), name, begin, TIMEOUT)?;
         // The log may have been trimmed before the pin took effect.
         first = client.log(node, group, TIMEOUT)?.map_or(first, |log| log.first_index);
         if first <= begin {
@@ -292,7 +292,7 @@ impl NodeUpdater {
             rest = UPDATE_INTERVAL;
             let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
             if stored != Some(cursor) {
-                match client.place_reader_by_uid(self.node, (self.group, self.uid), &self.name, cursor, timeout) {
+                match client.set_cursor_by_uid(self.node, (self.group, self.uid), &self.name, cursor, timeout) {
                     Ok(()) => (stored, reachable) = (Some(cursor), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => reachable = false,

@@ -11,9 +11,11 @@ use std::fmt::Write;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use synod::admin::catalog_group;
 use synod::client::log_requests::PeerInfo;
+use synod::config::Retention;
 use synod::monitoring::ReplicaHealth;
-use synod::{Cluster, GroupId, Keep, NodeId, Overload, directory_group, time_text};
+use synod::{Cluster, GroupId, NodeId, Overload, time_text};
 
 use crate::error::ToolError;
 use crate::survey::Survey;
@@ -166,7 +168,7 @@ type Logs = BTreeMap<(NodeId, GroupId), LogStatus>;
 #[derive(Clone, Copy, Debug, Default)]
 struct LogStatus {
     first_index: u64,
-    keep: Option<Keep>,
+    keep: Option<Retention>,
     bytes: u64,
     /// Why the replica rejects proposals, and for how many seconds it has done so.
     refuses: Option<(Overload, u64)>,
@@ -189,7 +191,7 @@ impl LogStatus {
 fn out_of_space_messages(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
-        let logs = || logs.range((node, 0)..(node, directory_group(0))).map(|((_, group), log)| (*group, log));
+        let logs = || logs.range((node, 0)..(node, catalog_group(0))).map(|((_, group), log)| (*group, log));
         let (refused, (why, seconds)) = logs().find_map(|(group, log)| Some((group, log.refuses?)))?;
         let (largest, LogStatus { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
         let (what, remedy) = match why {
@@ -334,7 +336,7 @@ mod tests {
         let two = up(2, vec![info(1, 2, 5)]);
         let survey = Survey { layout: Default::default(), nodes: vec![one, two, down] };
         // Node 1 runs an older release.
-        let held = LogStatus { first_index: 501, keep: Some(Keep::UntilTrimmed), ..LogStatus::default() };
+        let held = LogStatus { first_index: 501, keep: Some(Retention::UntilTrimmed), ..LogStatus::default() };
         let logs = Logs::from([((2, 1), held)]);
         let table = table(&cluster(), &survey, &logs);
         let words: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();

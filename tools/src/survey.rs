@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use synod::admin::catalog_group;
 use synod::client::protocol::GroupInfoV1;
 use synod::client::{Client, ClientError, NodeInfo};
 use synod::placement::Layout;
-use synod::{Cluster, GroupId, NodeId, directory_group};
+use synod::{Cluster, GroupId, NodeId};
 
 /// A running node responds immediately, so this only limits the wait for a hung one.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ impl Survey {
         up.sort_by_cached_key(|node| {
             Reverse(
                 client
-                    .group_info(*node, directory_group(0), TIMEOUT)
+                    .group_info(*node, catalog_group(0), TIMEOUT)
                     .ok()
                     .flatten()
                     .map(|info| (info.applied_slot, info.epoch)),

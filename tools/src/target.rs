@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use synod::admin::catalog_group;
 use synod::client::protocol::MadeGroupV1;
 use synod::client::{Client, ClientError, Connector};
-use synod::{ClusterConfig, GroupId, NodeId, TlsConfig, directory_group};
+use synod::{ClusterConfig, GroupId, NodeId, TlsConfig};
 
 use crate::error::ToolError;
 use crate::terminal::complain;
@@ -113,7 +114,7 @@ impl VotersOf {
 
     /// The id of the group or catalog.
     pub(crate) fn group(&self) -> GroupId {
-        let directory = self.subject.directory.map(directory_group);
+        let directory = self.subject.directory.map(catalog_group);
         self.subject.group.or(directory).expect("one of them must be given")
     }
 
@@ -219,7 +220,7 @@ pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), Too
 fn query_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
     let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the dynamic groups");
-    cluster.members.iter().map(|member| client.made_groups(member.node, LIST_TIMEOUT)).collect()
+    cluster.members.iter().map(|member| client.dynamic_groups(member.node, LIST_TIMEOUT)).collect()
 }
 
 /// The list of dynamic groups that most nodes report, or the longest in a tie. Lists differ while a node lags.

@@ -42,7 +42,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     check_node(&cluster, args.to)?;
     let _waiting =
         Waiting::new(&cluster, WaitFor::Leader(args.group), format!("to transfer leadership to node {}", args.to));
-    cluster.client().transfer(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
+    cluster.client().transfer_leadership(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
     say(format_args!("node {} leads group {}\n", args.to, args.group));
     Ok(())
 }

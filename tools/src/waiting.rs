@@ -4,9 +4,10 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
+use synod::admin::catalog_group;
 use synod::client::Connector;
 use synod::hosts::show;
-use synod::{GroupId, Member, NodeId, directory_group};
+use synod::{GroupId, Member, NodeId};
 
 /// Shorter waits are not reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -80,7 +81,7 @@ fn watch(cluster: &Connector, party: WaitFor, what: &str, updates: &Receiver<boo
 
 /// Describes the wait, and the nodes that may be causing it.
 fn describe(cluster: &Connector, party: WaitFor, what: &str) -> String {
-    let group = if let WaitFor::Leader(group) = party { group } else { directory_group(0) };
+    let group = if let WaitFor::Leader(group) = party { group } else { catalog_group(0) };
     let is_asked = |member: &&Member| !matches!(party, WaitFor::Node(node) if node != member.node);
     let asked = || cluster.members.iter().filter(is_asked).copied();
     // Probe in parallel, because any node may hang.
@@ -104,7 +105,7 @@ fn text(party: WaitFor, what: &str, answers: &[(Member, Option<bool>)]) -> Strin
         answers.iter().filter(|(_, leads)| leads.is_none()).map(|(member, _)| name(member)).collect();
     let who = match party {
         WaitFor::Node(node) => format!("node {node}"),
-        WaitFor::Leader(group) => match group.checked_sub(directory_group(0)) {
+        WaitFor::Leader(group) => match group.checked_sub(catalog_group(0)) {
             Some(number) => format!("the leader of directory {number}"),
             None => format!("the leader of group {group}"),
         },
@@ -137,7 +138,7 @@ mod tests {
             "for the leader of group 1 to append: no node leads it, and node 2 at 127.0.0.1:7002 and node 3 at \
              127.0.0.1:7003 do not answer"
         );
-        assert_eq!(leader(directory_group(1), [Some(true); 3]), "for the leader of directory 1 to append");
+        assert_eq!(leader(catalog_group(1), [Some(true); 3]), "for the leader of directory 1 to append");
         let named = Member { node: 4, address: synod::hosts::parse("db-4.internal:7004").unwrap() };
         assert!(
             text(WaitFor::All, "to append", &[(named, None)]).ends_with("node 4 at db-4.internal:7004 does not answer")

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use synod::client::Connector;
+use synod::config::Durability;
 use synod::placement::{self, Replicas};
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, TlsConfig};
+use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, TlsConfig};
 
 use super::delay::DelayProxy;
 use super::process::{Process, ProcessError};
@@ -179,7 +180,11 @@ impl Cluster {
         let start = Instant::now();
         for group in 1..=groups.into() {
             client
-                .place(&placement::Order::Place { group, replicas: Replicas::Copies(copies), force: false })
+                .place_replicas(&placement::PlacementCommand::Place {
+                    group,
+                    replicas: Replicas::Copies(copies),
+                    force: false,
+                })
                 .map_err(|error| failed(&error))?;
             alive(start.elapsed());
         }
@@ -471,8 +476,8 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
             (0..conditions.volumes.unwrap_or(0)).map(|volume| config.dir.join(format!("volume-{volume}"))).collect();
         config.shards = conditions.shards.into();
         config.sync = match conditions.sync {
-            SyncMode::Durable | SyncMode::Unknown => Sync::Durable,
-            SyncMode::Os => Sync::Os,
+            SyncMode::Durable | SyncMode::Unknown => Durability::Durable,
+            SyncMode::Os => Durability::Os,
         };
         config.io = conditions.io.into();
         config.disk = match conditions.disk {

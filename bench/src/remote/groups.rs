@@ -10,10 +10,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use synod::GroupId;
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{Client, ClientError, Connector, ErrorKind};
+use synod::config::Retention;
 use synod::placement::Replicas;
-use synod::{GroupId, Keep};
 
 use super::nodes::Nodes;
 use super::{QUERY_TIMEOUT, RemoteError, cleanup_command, client};
@@ -43,7 +44,7 @@ fn run_of(group: GroupId) -> Option<u64> {
 fn runs(cluster: &Connector) -> Result<BTreeMap<u64, BTreeSet<GroupId>>, RemoteError> {
     let (mut client, mut runs) = (cluster.client(), BTreeMap::<_, BTreeSet<_>>::new());
     for member in &cluster.members {
-        let listed = client.made_groups(member.node, QUERY_TIMEOUT);
+        let listed = client.dynamic_groups(member.node, QUERY_TIMEOUT);
         for made in listed.map_err(|source| RemoteError::Request { doing: "list the groups".to_owned(), source })? {
             run_of(made.group).map(|run| runs.entry(run).or_default().insert(made.group));
         }
@@ -96,7 +97,7 @@ impl OwnGroups {
                 self.ids.lock().expect("no holder panics").insert(group);
             }
             // With the nodes' default of `until_trimmed`, the load would fill the WAL and block other groups' writes.
-            client.keep_log_of(made?, Keep::Window)
+            client.set_retention_of(made?, Retention::Window)
         };
         let start = Instant::now();
         let created = self.for_each(&ids, create, |elapsed| run.idle(Stage::Start, elapsed));

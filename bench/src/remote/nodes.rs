@@ -8,7 +8,8 @@ use std::path::Path;
 use synod::client::log_requests::ShardStatistics;
 use synod::client::protocol::{ReplyV1, Request, SHARDS};
 use synod::client::{Client, ClientError, Connector};
-use synod::{ClusterConfig, IoDriver, Keep, Member, NodeId};
+use synod::config::Retention;
+use synod::{ClusterConfig, IoDriver, Member, NodeId};
 
 use super::{QUERY_TIMEOUT, RemoteError};
 use crate::conditions::{Disk, Durability, Io, SyncMode};
@@ -96,7 +97,8 @@ impl Nodes {
         }
         let logs =
             self.shards.keys().next().and_then(|node| client.logs(*node, QUERY_TIMEOUT).ok()).unwrap_or_default();
-        let windows = logs.iter().filter(|log| log.keep == Some(Keep::Window) && 1 < log.next_index).count() as u64;
+        let windows =
+            logs.iter().filter(|log| log.keep == Some(Retention::Window) && 1 < log.next_index).count() as u64;
         if 0 < windows {
             let groups = plural(windows, "other group");
             run.live

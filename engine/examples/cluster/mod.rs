@@ -6,7 +6,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use synod::{Config, GroupId, Handle, Member, Node, NodeId, Options, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{Config, GroupId, Handle, Node, NodeId, Options};
 
 /// The only group in the default config.
 pub(crate) const GROUP: GroupId = 1;

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::keep::Keep;
+use super::keep::Retention;
 use super::log::Bounds;
 
 /// A group's replicated state at one moment, without that of its state machine.
@@ -14,7 +14,7 @@ pub struct GroupState {
     /// The log's bounds.
     pub bounds: Bounds,
     /// The retention policy.
-    pub keep: Keep,
+    pub keep: Retention,
     /// Whether the leader has a state machine.
     pub has_machine: bool,
     /// Whether that state machine takes checkpoints.

@@ -7,7 +7,7 @@ use crate::api::outcome::NodeId;
 /// Why a [call](crate::Handle::call) got no response.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum CallError {
+pub enum RpcError {
     /// The request was not sent: there is no connection. Contains the reason.
     #[error("the node cannot be reached: {0}")]
     Unreachable(String),
@@ -25,7 +25,7 @@ pub enum CallError {
     NoResponse,
 }
 
-/// A request from another node. Dropping it gives the caller [`CallError::NoResponse`].
+/// A request from another node. Dropping it gives the caller [`RpcError::NoResponse`].
 pub struct Call {
     from: NodeId,
     request: Vec<u8>,

@@ -7,7 +7,7 @@ use crate::api::outcome::{GroupId, Rejection};
 pub(crate) const CATALOG_IDS_START: GroupId = 1 << 62;
 const CATALOG_IDS_END: GroupId = CATALOG_IDS_START + (1 << 16);
 
-/// The group id of a *catalog* ("directory" in names and flags): the internal group whose log records dynamic groups
+/// The group id of a *catalog* ("directory" in flags): the internal group whose log records dynamic groups
 /// and group placement. There is one catalog for each shard that the cluster began with, numbered from 0. Group G
 /// belongs to catalog G modulo that count.
 ///
@@ -21,8 +21,7 @@ const CATALOG_IDS_END: GroupId = CATALOG_IDS_START + (1 << 16);
 ///
 /// # Panics
 /// If `number` is 65536 or more.
-#[doc(alias("catalog_group", "catalog", "meta_group"))]
-pub const fn directory_group(number: u64) -> GroupId {
+pub const fn catalog_group(number: u64) -> GroupId {
     assert!(number < CATALOG_IDS_END - CATALOG_IDS_START, "a node has fewer shards");
     CATALOG_IDS_START + number
 }
@@ -41,9 +40,8 @@ pub(crate) fn name_of(group: GroupId) -> String {
 }
 
 /// A dynamic group: one that was created at run time.
-#[doc(alias = "DynamicGroup")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MadeGroup {
+pub struct DynamicGroup {
     /// The group id, which can be reused once the group is dropped.
     pub group: GroupId,
     /// The group's unique id (uid): unlike the group id, it is never reused.
@@ -53,7 +51,7 @@ pub struct MadeGroup {
 }
 
 /// One page of a group listing: the first groups with ids above `behind`, in order.
-pub(crate) fn page_after(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<MadeGroup> {
+pub(crate) fn page_after(mut groups: Vec<DynamicGroup>, behind: GroupId) -> Vec<DynamicGroup> {
     groups.retain(|made| made.group > behind);
     groups.sort_unstable_by_key(|made| made.group);
     groups.truncate(GROUPS_TOLD_MAX);
@@ -146,4 +144,4 @@ pub enum GroupError {
 }
 
 /// The outcome of a group command: the affected group.
-pub type GroupOutcome = Result<MadeGroup, GroupError>;
+pub type GroupOutcome = Result<DynamicGroup, GroupError>;

@@ -6,11 +6,10 @@ use serde::{Deserialize, Serialize};
 ///
 /// The policy matters when the log is the only copy of the data: the group has no state machine, or one that takes no
 /// checkpoints. Entries covered by a durable checkpoint may always be trimmed.
-#[doc(alias = "RetentionPolicy")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Keep {
+pub enum Retention {
     /// Entries are removed only by an explicit trim or truncation. When the WAL is full, proposals are rejected.
     UntilTrimmed,
     /// The group retains its newest entries, up to an equal share of `retain_mib` among its shard's groups, however
@@ -19,7 +18,7 @@ pub enum Keep {
     Window,
 }
 
-impl Keep {
+impl Retention {
     /// The encoding in the WAL and on the wire; 0 means unset.
     pub(crate) fn number(self) -> u64 {
         match self {
@@ -28,13 +27,13 @@ impl Keep {
         }
     }
 
-    /// The inverse of [`Keep::number`]; `None` for unknown values.
+    /// The inverse of [`Retention::number`]; `None` for unknown values.
     pub(crate) fn of_number(number: u64) -> Option<Self> {
         [Self::UntilTrimmed, Self::Window].into_iter().find(|keep| keep.number() == number)
     }
 }
 
-impl std::fmt::Display for Keep {
+impl std::fmt::Display for Retention {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::UntilTrimmed => "until_trimmed",

@@ -94,7 +94,7 @@ pub(crate) const SESSION_BYTES: u64 = 12;
 pub(crate) const SUMMARY_SPACING: u64 = 8;
 /// A shard's group summary records may take `wal_mib_max` divided by this: the WAL must hold several generations.
 pub(crate) const SUMMARIES_DIVISOR: u64 = 5;
-/// Maximum dynamic groups with a replica on every node, per [catalog](crate::directory_group). There is one catalog for
+/// Maximum dynamic groups with a replica on every node, per [catalog](crate::admin::catalog_group). There is one catalog for
 /// each shard that the cluster began with.
 #[doc(alias = "DYNAMIC_GROUPS_MAX")]
 pub const GROUPS_MADE_MAX: usize = 1024;

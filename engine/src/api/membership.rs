@@ -27,7 +27,7 @@ pub enum MembershipChange {
     /// Promotes the node's replica from learner to voter, once it has caught up.
     Add(NodeId),
     /// Like [`MembershipChange::Add`], for a witness. The variant must match the node's kind. The node's own config
-    /// sets its kind, and the leader's config or the node's [registration](crate::Introduction) must agree.
+    /// sets its kind, and the leader's config or the node's [registration](crate::admin::NodeRegistration) must agree.
     AddWitness(NodeId),
     /// Demotes the node's replica from voter to learner.
     Remove(NodeId),

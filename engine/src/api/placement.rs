@@ -1,16 +1,16 @@
 //! Replica placement: which nodes host a group.
 //!
 //! A group has a replica on every node until it is *placed*. From then on only the assigned nodes have a replica, and
-//! all of them vote. Send a command ([`Order`]) with [`Handle::place`](crate::Handle::place) or
-//! [`Client::place`](crate::client::Client::place). Once it is accepted, the cluster completes it on its own, even if
+//! all of them vote. Send a command ([`PlacementCommand`]) with [`Handle::place_replicas`](crate::Handle::place_replicas) or
+//! [`Client::place_replicas`](crate::client::Client::place_replicas). Once it is accepted, the cluster completes it on its own, even if
 //! nodes crash. A [`Layout`] shows the progress, and [`plan`] computes the replica moves that balance a layout.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use synod::placement::{Order, Replicas};
+//! use synod::placement::{PlacementCommand, Replicas};
 //! let mut client = synod::client::Connector::read("cluster.toml".as_ref())?.client();
-//! client.place(&Order::Create { group: 100, replicas: Replicas::Copies(3), phase_2: 0 })?;
-//! client.place(&Order::Place { group: 100, replicas: Replicas::Nodes(vec![4, 5, 6]), force: false })?;
+//! client.place_replicas(&PlacementCommand::Create { group: 100, replicas: Replicas::Copies(3), phase_2: 0 })?;
+//! client.place_replicas(&PlacementCommand::Place { group: 100, replicas: Replicas::Nodes(vec![4, 5, 6]), force: false })?;
 //! # Ok(())
 //! # }
 //! ```
@@ -67,11 +67,13 @@ pub enum Policy {
     Pinned,
 }
 
+#[doc(hidden)]
+pub use PlacementCommand as Order;
+
 /// A placement command.
-#[doc(alias = "PlacementCommand")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Order {
+pub enum PlacementCommand {
     /// Creates a group on some of the nodes.
     Create {
         /// The group id, which must be above those of the static groups.
@@ -102,7 +104,7 @@ pub enum Order {
         drained: bool,
     },
     /// Drains a node only if all drained nodes are listed in `drained`. Of two concurrent drains, the second is thus
-    /// rejected until its plan accounts for the first. Send this to catalog 0, then [`Order::Drain`] to the others.
+    /// rejected until its plan accounts for the first. Send this to catalog 0, then [`PlacementCommand::Drain`] to the others.
     DrainBeside {
         /// The catalog's number.
         directory: u64,
@@ -113,7 +115,7 @@ pub enum Order {
     },
 }
 
-impl Order {
+impl PlacementCommand {
     /// The key that selects the responsible catalog: a group id or a catalog number.
     pub(crate) fn key(&self) -> GroupId {
         match self {
@@ -156,7 +158,7 @@ pub type PlacementOutcome = Result<u64, PlacementError>;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Layout {
-    /// The number of [catalogs](crate::directory_group).
+    /// The number of [catalogs](crate::admin::catalog_group).
     #[doc(alias = "catalogs")]
     pub directories: u64,
     /// All nodes, sorted by id.

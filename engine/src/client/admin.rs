@@ -63,8 +63,8 @@ impl Client {
     ///
     /// # Errors
     /// If there is no leader, or the target does not take over in time.
-    #[doc(alias = "transfer_leadership")]
-    pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
+    #[doc(alias = "transfer")]
+    pub fn transfer_leadership(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
         let deadline = self.begin_call(timeout);
         deadline.retry(|_| {
             let (leader, _) = self.leader(group)?;
@@ -103,8 +103,8 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the command is rejected: the text says why.
-    #[doc(alias("migrate_group", "move_to_shard"))]
-    pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
+    #[doc(alias = "place_group")]
+    pub fn migrate_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         let _call = self.begin_call(self.timeout);
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
@@ -322,7 +322,7 @@ mod tests {
         let replies = vec![not_leader(), not_leader(), Some(done.clone().into())];
         assert_eq!(with(replies, |client| client.change_membership(1, 0, ADD)), Ok(done));
         let replies = vec![not_leader(), Some(ReplyV1::Done)];
-        assert_eq!(with(replies, |client| client.transfer(1, 2, Duration::from_secs(60))), Ok(()));
+        assert_eq!(with(replies, |client| client.transfer_leadership(1, 2, Duration::from_secs(60))), Ok(()));
         let made = MadeGroupV1 { group: 9, uid: 5, ending: false };
         let replies =
             vec![failed(MALFORMED), failed(GroupError::Superseded), Some(ReplyV1::Groups { groups: vec![made] })];

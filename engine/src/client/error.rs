@@ -1,66 +1,15 @@
-//! The blocking client's error type, and the error kinds of all clients.
+//! The blocking client's error type.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::texts;
+use crate::api::error::ErrorKind;
 use crate::api::groups::name_of;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::time_text;
 use crate::config::{Member, hosts};
-
-/// The category of a failed call. Match on this, not on the error's text, which may change.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum ErrorKind {
-    /// Nothing accepts connections at a node's address.
-    Unreachable,
-    /// The handshake was rejected, the connection broke, or the node does not respond.
-    Disconnected,
-    /// No leader, or no replica able to serve the call, responded in time.
-    Unavailable,
-    /// A node applied backpressure: retry later.
-    Overloaded,
-    /// The request may or may not take effect.
-    OutcomeUnknown,
-    /// The entries are committed, but the state machine's result is not available.
-    AnswerLost,
-    /// The request id was already used for different entries.
-    IdReused,
-    /// There is no such group or node, in the cluster or on the contacted node.
-    NotFound,
-    /// The requested index has been trimmed.
-    Trimmed,
-    /// The session has ended.
-    SessionExpired,
-    /// An entry or a batch exceeds its limit.
-    TooLarge,
-    /// The group's state machine rejected the entry.
-    Refused,
-    /// The client's certificate lacks the required role, or the nodes reject the client.
-    Denied,
-    /// A node runs an older release that does not support the request.
-    NeedsUpgrade,
-    /// The node is a witness, which keeps no entries.
-    Witness,
-    /// A group with this id already exists.
-    Exists,
-    /// Another change of the group or its voters is in progress.
-    Busy,
-    /// The group's replicas are already being moved.
-    AlreadyMoving,
-    /// The leader changed first, and the request had no effect.
-    Superseded,
-    /// The entry is damaged on the contacted node, and no other replica has a good copy.
-    Damaged,
-    /// Any other failure. Later releases may give it a kind of its own.
-    Other,
-    /// The log has an [exclusive writer](crate::log::Log::exclusive_writer).
-    Fenced,
-    /// The log is [sealed](crate::log::Log::seal).
-    Sealed,
-}
 
 impl ErrorKind {
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.

@@ -15,9 +15,9 @@ mod statistics;
 use std::time::Duration;
 
 use super::protocol::SHARDS;
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
-use crate::api::placement::{Layout, Order};
+use crate::api::placement::{Layout, PlacementCommand};
 use crate::config::IoDriver;
 use crate::monitoring::ReplicaHealth;
 use crate::state::compact;
@@ -83,7 +83,7 @@ pub enum LogRequest {
         /// The group.
         group: GroupId,
         /// The retention policy.
-        keep: Keep,
+        keep: Retention,
     },
     /// Get the log status of a group, or of all groups of a shard. The response is [`LogReply::Logs`].
     Logs {
@@ -126,7 +126,7 @@ pub enum LogRequest {
     /// without entries; its slot is the new version.
     Place {
         /// The placement command.
-        order: Order,
+        order: PlacementCommand,
         /// The node-side timeout.
         wait_ms: u32,
     },
@@ -238,7 +238,7 @@ impl LogRequest {
         let (operation, mut rest) = body.split_first_chunk::<8>()?;
         let group = take(&mut rest)?;
         let request = match operation[0] {
-            KEEP => Self::Keep { group, keep: Keep::of_number(take(&mut rest)?)? },
+            KEEP => Self::Keep { group, keep: Retention::of_number(take(&mut rest)?)? },
             LOGS => Self::Logs { group, after: take(&mut rest)? },
             READERS => Self::Readers { group, after: take(&mut rest)? },
             PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
@@ -255,7 +255,7 @@ impl LogRequest {
             HEALTH => Self::Health,
             STATISTICS => Self::Statistics { group },
             PLACE => {
-                let (order, wait_ms): (Order, u32) = compact::decode(std::mem::take(&mut rest))?;
+                let (order, wait_ms): (PlacementCommand, u32) = compact::decode(std::mem::take(&mut rest))?;
                 (order.key() == group).then_some(Self::Place { order, wait_ms })?
             }
             ADMIN => Self::Admin { group, request: compact::decode(std::mem::take(&mut rest))? },
@@ -281,7 +281,7 @@ pub struct LogInfo {
     /// The group's unique id (uid): unlike the group id, it is never reused.
     pub uid: u128,
     /// The retention policy; `None` if only a later release knows it.
-    pub keep: Option<Keep>,
+    pub keep: Option<Retention>,
     /// The first index that can be read.
     pub first_index: u64,
     /// The index that the next committed entry gets.
@@ -292,7 +292,7 @@ pub struct LogInfo {
     pub refuses: Option<(Overload, u64)>,
     /// Whether the group has a state machine on this node. Earlier releases send neither this nor the fields that follow.
     pub has_machine: Option<bool>,
-    /// Remaining WAL capacity for groups with [`Keep::UntilTrimmed`]. Also `None` if this group's state machine takes
+    /// Remaining WAL capacity for groups with [`Retention::UntilTrimmed`]. Also `None` if this group's state machine takes
     /// checkpoints, which allow trimming.
     pub room_bytes: Option<u64>,
     /// The replica's health.
@@ -306,7 +306,7 @@ pub struct LogInfo {
 impl LogInfo {
     fn numbers(&self) -> [u64; 16] {
         let [low, high] = split_u128(self.uid);
-        let keep = self.keep.map_or(0, Keep::number);
+        let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
         let (machine, reservation) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
@@ -338,7 +338,7 @@ impl LogInfo {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
         let [machine, reservation, flags, voters, available, writer_epoch, sealed] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
-        let (keep, refuses) = (Keep::of_number(keep), why.map(|why| (why, seconds)));
+        let (keep, refuses) = (Retention::of_number(keep), why.map(|why| (why, seconds)));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
             catching_up: flags & 1 != 0,
             stopping: flags & 2 != 0,
@@ -363,11 +363,13 @@ impl LogInfo {
     }
 }
 
+#[doc(hidden)]
+pub use Cursor as ReaderPlace;
+
 /// A reader's cursor in a group's log, as stored on one node.
-#[doc(alias = "ReaderCursor")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct ReaderPlace {
+pub struct Cursor {
     /// The group.
     pub group: GroupId,
     /// The group's unique id (uid): unlike the group id, it is never reused.
@@ -380,7 +382,7 @@ pub struct ReaderPlace {
     pub next_index: u64,
 }
 
-impl ReaderPlace {
+impl Cursor {
     pub(crate) fn new(log: &LogInfo, name: &str, index: u64) -> Self {
         Self { group: log.group, uid: log.uid, name: name.to_owned(), index, next_index: log.next_index }
     }
@@ -457,7 +459,7 @@ pub enum LogReply {
     /// Reader cursors.
     Readers {
         /// Sorted by group id.
-        readers: Vec<ReaderPlace>,
+        readers: Vec<Cursor>,
     },
     /// The node's peers.
     Peers {
@@ -510,7 +512,7 @@ impl LogReply {
             }
             Self::Readers { readers } => {
                 put(&mut out, &[readers.len() as u64]);
-                for ReaderPlace { group, uid, name, index, next_index } in readers {
+                for Cursor { group, uid, name, index, next_index } in readers {
                     let [low, high] = split_u128(*uid);
                     put_list(&mut out, &[*group, *index, *next_index, low, high]);
                     put_text(&mut out, name);
@@ -558,7 +560,7 @@ impl LogReply {
             REPLY_READERS => Self::Readers {
                 readers: take_all(&mut rest, |rest| {
                     let [group, index, next_index, low, high] = take_list(rest)?;
-                    Some(ReaderPlace { group, uid: join_u128(low, high), name: take_counted(rest)?, index, next_index })
+                    Some(Cursor { group, uid: join_u128(low, high), name: take_counted(rest)?, index, next_index })
                 })?,
             },
             REPLY_HEALTH => {
@@ -673,8 +675,8 @@ mod tests {
     fn requests() -> Vec<LogRequest> {
         let name = || "a reader".to_owned();
         vec![
-            LogRequest::Keep { group: 1, keep: Keep::UntilTrimmed },
-            LogRequest::Keep { group: 1, keep: Keep::Window },
+            LogRequest::Keep { group: 1, keep: Retention::UntilTrimmed },
+            LogRequest::Keep { group: 1, keep: Retention::Window },
             LogRequest::Logs { group: 2, after: 0 },
             LogRequest::Readers { group: u64::MAX, after: 7 },
             LogRequest::PlaceReader { group: 3, index: 9, name: name() },
@@ -688,7 +690,7 @@ mod tests {
     }
 
     fn log() -> LogInfo {
-        let (keep, refuses) = (Some(Keep::Window), Some((Overload::Disk, 31)));
+        let (keep, refuses) = (Some(Retention::Window), Some((Overload::Disk, 31)));
         let health = Some(ReplicaHealth { catching_up: true, stopping: false, voters: 3, voters_available: 2 });
         let (has_machine, room_bytes) = (Some(false), Some(0));
         LogInfo {
@@ -709,7 +711,7 @@ mod tests {
 
     fn replies() -> Vec<LogReply> {
         let unknown = LogInfo { keep: None, ..log() };
-        let readers = ["one", "größer"].map(|name| ReaderPlace::new(&log(), name, 5)).to_vec();
+        let readers = ["one", "größer"].map(|name| Cursor::new(&log(), name, 5)).to_vec();
         let away = [None, Some((7, "refused".to_owned()))].into_iter().zip(2..);
         let address = "db-2.internal:7000";
         let peer = |(away, node)| PeerInfo { node, address: address.into(), waited_for: node == 3, away };

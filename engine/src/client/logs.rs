@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::error::unexpected;
 use super::incarnation::check_uid;
-use super::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
+use super::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
 use super::read_ahead::ReadStart;
@@ -12,7 +12,7 @@ use super::retry::GRACE;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, Consistency};
 
@@ -91,8 +91,8 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the leader runs an older release.
-    #[doc(alias = "set_retention")]
-    pub fn keep_log(&mut self, group: GroupId, keep: Keep) -> Result<(), ClientError> {
+    #[doc(alias = "keep_log")]
+    pub fn set_retention(&mut self, group: GroupId, keep: Retention) -> Result<(), ClientError> {
         if catalog_number(group).is_some() {
             let name = name_of(group);
             return Err(ClientError::Failed(format!("{name} has no entries: only a group has a retention policy")));
@@ -161,15 +161,16 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond, or runs an older release.
-    pub fn readers(
+    #[doc(alias = "readers")]
+    pub fn cursors(
         &mut self,
         node: NodeId,
         group: Option<GroupId>,
         timeout: Duration,
-    ) -> Result<Vec<ReaderPlace>, ClientError> {
+    ) -> Result<Vec<Cursor>, ClientError> {
         let make_request = |group, after| LogRequest::Readers { group, after };
         let take = |reply| match reply {
-            LogReply::Readers { readers } => Some((readers.last().map(|reader: &ReaderPlace| reader.group), readers)),
+            LogReply::Readers { readers } => Some((readers.last().map(|reader: &Cursor| reader.group), readers)),
             _ => None,
         };
         let mut all = match group {
@@ -184,12 +185,12 @@ impl Client {
     }
 
     /// Stores a reader's cursor (its first unread index) on a node, which retains the log from there on: see
-    /// [`Handle::place_reader`](crate::Handle::place_reader). The cursor is durable when this returns `Ok`.
+    /// [`Handle::set_cursor`](crate::Handle::set_cursor). The cursor is durable when this returns `Ok`.
     ///
     /// # Errors
     /// If the node does not respond, runs an older release, or rejects the request: the text says why.
-    #[doc(alias("set_cursor", "commit_offset"))]
-    pub fn place_reader(
+    #[doc(alias = "place_reader")]
+    pub fn set_cursor(
         &mut self,
         node: NodeId,
         group: GroupId,
@@ -200,13 +201,13 @@ impl Client {
         self.call_log(node, &LogRequest::PlaceReader { group, index, name: name.to_owned() }, timeout).map(drop)
     }
 
-    /// Like [`Client::place_reader`], but only in the group with this [uid](LogInfo::uid). In a later group with the
+    /// Like [`Client::set_cursor`], but only in the group with this [uid](LogInfo::uid). In a later group with the
     /// same id, the cursor would make the reader skip entries. A node of release 0.1.0 cannot check the uid, so there
     /// the client checks it just before.
     ///
     /// # Errors
-    /// As for [`Client::place_reader`], and [`NotFound`](super::ErrorKind::NotFound) if the group was dropped.
-    pub fn place_reader_by_uid(
+    /// As for [`Client::set_cursor`], and [`NotFound`](super::ErrorKind::NotFound) if the group was dropped.
+    pub fn set_cursor_by_uid(
         &mut self,
         node: NodeId,
         (group, uid): (GroupId, u128),
@@ -224,14 +225,15 @@ impl Client {
                 stored => return stored.map(drop),
             }
         }
-        self.place_reader(node, group, name, index, timeout)
+        self.set_cursor(node, group, name, index, timeout)
     }
 
     /// Deletes a reader's cursor on a node, if it exists.
     ///
     /// # Errors
-    /// As for [`Client::place_reader`].
-    pub fn drop_reader(
+    /// As for [`Client::set_cursor`].
+    #[doc(alias = "drop_reader")]
+    pub fn drop_cursor(
         &mut self,
         node: NodeId,
         group: GroupId,

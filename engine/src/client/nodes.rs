@@ -8,7 +8,7 @@ use super::protocol::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request
 use super::{CONNECT_TIMEOUT, Client, ClientError, next_page};
 use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::config::{Member, hosts};
 
 /// A node's status report.
@@ -83,8 +83,8 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
-    #[doc(alias = "dynamic_groups")]
-    pub fn made_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
+    #[doc(alias = "made_groups")]
+    pub fn dynamic_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
         let mut made = Vec::new();
         for shard in 0..self.shards(node, timeout)? {
             let mut next = Some(0);
@@ -150,14 +150,14 @@ impl Client {
     ///
     /// # Errors
     /// If `node` does not respond, or rejects the registration: the text says why.
-    #[doc(alias("register_node", "add_node"))]
-    pub fn introduce(
+    #[doc(alias = "introduce")]
+    pub fn register_node(
         &mut self,
         node: NodeId,
         member: Member,
         witness: bool,
         timeout: Duration,
-    ) -> Result<Introduction, ClientError> {
+    ) -> Result<NodeRegistration, ClientError> {
         let member = hosts::resolve_member(member, timeout.min(CONNECT_TIMEOUT))
             .map_err(|error| ClientError::Failed(error.to_string()))?;
         let introduced = self.introduced(node, &Request::Introduce { group: 0, member, witness }, timeout)?;
@@ -168,8 +168,8 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
-    #[doc(alias = "registered_nodes")]
-    pub fn introductions(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<Introduction>, ClientError> {
+    #[doc(alias = "introductions")]
+    pub fn registered_nodes(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeRegistration>, ClientError> {
         self.introduced(node, &Request::Introductions { group: 0 }, timeout)
     }
 
@@ -178,7 +178,7 @@ impl Client {
         node: NodeId,
         request: &Request,
         timeout: Duration,
-    ) -> Result<Vec<Introduction>, ClientError> {
+    ) -> Result<Vec<NodeRegistration>, ClientError> {
         match self.call(node, request, timeout)? {
             ReplyV1::Introduced { nodes } => {
                 let list = nodes.iter().map(IntroductionV1::decode).collect::<Option<_>>();

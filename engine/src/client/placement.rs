@@ -10,10 +10,10 @@ use super::protocol::{ReplyV1, Request, rejected};
 use super::retry::Failure;
 use super::texts::NO_LEADER;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
-use crate::api::groups::{directory_group, name_of};
+use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
-use crate::api::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome};
+use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::config::SHARDS_MAX;
 
 /// Converts a placement outcome to its response.
@@ -32,8 +32,9 @@ impl Client {
     ///
     /// # Errors
     /// If no catalog leader responds in time, or the command is rejected: the text says why.
-    pub fn place(&mut self, order: &Order) -> Result<u64, ClientError> {
-        if let Order::Create { group, replicas, phase_2 } = order {
+    #[doc(alias = "place")]
+    pub fn place_replicas(&mut self, order: &PlacementCommand) -> Result<u64, ClientError> {
+        if let PlacementCommand::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
         }
         let (deadline, key) = (self.begin_call(self.timeout), order.key());
@@ -66,11 +67,13 @@ impl Client {
     }
 
     /// Checks the phase 2 quorum, which the catalog's leader cannot do if it does not host the group.
-    fn check_quorum(&mut self, order: &Order) -> Result<(), String> {
+    fn check_quorum(&mut self, order: &PlacementCommand) -> Result<(), String> {
         let (group, copies) = match order {
-            Order::Place { group, replicas, .. } => (*group, replicas.copies()),
-            Order::Move(step) => (step.group, step.nodes.len()),
-            Order::Create { .. } | Order::Drain { .. } | Order::DrainBeside { .. } => return Ok(()),
+            PlacementCommand::Place { group, replicas, .. } => (*group, replicas.copies()),
+            PlacementCommand::Move(step) => (step.group, step.nodes.len()),
+            PlacementCommand::Create { .. } | PlacementCommand::Drain { .. } | PlacementCommand::DrainBeside { .. } => {
+                return Ok(());
+            }
         };
         let shrinks = self.locate(group).ok().flatten().filter(|now| copies < now.nodes.len());
         for node in shrinks.into_iter().flat_map(|now| now.nodes) {
@@ -102,7 +105,7 @@ impl Client {
         let deadline = self.begin_call(self.timeout);
         Layout::gather(|group, from| {
             deadline.retry(|_| {
-                let (leader, _) = self.leader(directory_group(group))?;
+                let (leader, _) = self.leader(catalog_group(group))?;
                 match self.fetch_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, RESPONSE_TIMEOUT)
                 {
                     Err(error @ ClientError::Connection { .. }) => Err(Failure::Transient(error, Duration::ZERO)),
@@ -136,7 +139,7 @@ impl Client {
 
     /// The group id of a group's catalog, and the catalog's leader.
     pub(super) fn catalog_leader(&mut self, group: GroupId) -> Result<(GroupId, NodeId), ClientError> {
-        let directory = directory_group(group % self.catalog_count()?);
+        let directory = catalog_group(group % self.catalog_count()?);
         match self.leader(directory) {
             Ok((leader, _)) => Ok((directory, leader)),
             Err(ClientError::NoLeader { waited, last, .. }) => {

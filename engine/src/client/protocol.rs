@@ -13,7 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::batch::{Batch, Entries};
-use crate::api::groups::{GroupError, GroupOutcome, MadeGroup};
+use crate::api::groups::{DynamicGroup, GroupError, GroupOutcome};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{Committed, GroupId, NodeId, Outcome, ProposeError, Rejection};
@@ -21,7 +21,7 @@ use crate::api::reads::Consistency;
 pub use crate::api::shard_map::SHARDS;
 use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
 use crate::config::Member;
-use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
+use crate::config::introductions::{NodeRegistration, RegisterError, RegisterOutcome};
 use crate::state::kind::is_session;
 
 const APPEND: u8 = 1;
@@ -690,7 +690,7 @@ pub enum ReplyV1 {
     },
 }
 
-/// A node's registration ([`Introduction`]) on the wire.
+/// A node's registration ([`NodeRegistration`]) on the wire.
 #[doc(alias = "NodeRegistrationV1")]
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct IntroductionV1 {
@@ -706,39 +706,39 @@ pub struct IntroductionV1 {
 
 impl IntroductionV1 {
     /// Converts from the wire form; `None` if the address is invalid.
-    pub(crate) fn decode(&self) -> Option<Introduction> {
+    pub(crate) fn decode(&self) -> Option<NodeRegistration> {
         let Self { node, address, witness, version } = self;
-        Some(Introduction { node: *node, address: address.parse().ok()?, witness: *witness, version: *version })
+        Some(NodeRegistration { node: *node, address: address.parse().ok()?, witness: *witness, version: *version })
     }
 }
 
-impl From<&[Introduction]> for ReplyV1 {
-    fn from(list: &[Introduction]) -> Self {
-        let node = |of: &Introduction| {
-            let Introduction { node, address, witness, version } = *of;
+impl From<&[NodeRegistration]> for ReplyV1 {
+    fn from(list: &[NodeRegistration]) -> Self {
+        let node = |of: &NodeRegistration| {
+            let NodeRegistration { node, address, witness, version } = *of;
             IntroductionV1 { node, address: address.to_string(), witness, version }
         };
         Self::Introduced { nodes: list.iter().map(node).collect() }
     }
 }
 
-impl From<Vec<Introduction>> for ReplyV1 {
-    fn from(list: Vec<Introduction>) -> Self {
+impl From<Vec<NodeRegistration>> for ReplyV1 {
+    fn from(list: Vec<NodeRegistration>) -> Self {
         list.as_slice().into()
     }
 }
 
-impl From<IntroduceOutcome> for ReplyV1 {
-    fn from(outcome: IntroduceOutcome) -> Self {
+impl From<RegisterOutcome> for ReplyV1 {
+    fn from(outcome: RegisterOutcome) -> Self {
         match outcome {
             Ok(introduction) => (&[introduction][..]).into(),
-            Err(IntroduceError::Rejected(rejection)) => rejected(rejection),
+            Err(RegisterError::Rejected(rejection)) => rejected(rejection),
             Err(error) => Self::Failed { text: error.to_string() },
         }
     }
 }
 
-/// A dynamic group ([`MadeGroup`]) on the wire.
+/// A dynamic group ([`DynamicGroup`]) on the wire.
 #[doc(alias = "DynamicGroupV1")]
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MadeGroupV1 {
@@ -750,9 +750,9 @@ pub struct MadeGroupV1 {
     pub ending: bool,
 }
 
-impl From<Vec<MadeGroup>> for ReplyV1 {
-    fn from(groups: Vec<MadeGroup>) -> Self {
-        let made = |MadeGroup { group, uid, ending }| MadeGroupV1 { group, uid, ending };
+impl From<Vec<DynamicGroup>> for ReplyV1 {
+    fn from(groups: Vec<DynamicGroup>) -> Self {
+        let made = |DynamicGroup { group, uid, ending }| MadeGroupV1 { group, uid, ending };
         Self::Groups { groups: groups.into_iter().map(made).collect() }
     }
 }

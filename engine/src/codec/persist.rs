@@ -3,7 +3,7 @@
 use synod_core::{Ballot, Record, Slot};
 use synod_wal::record::{RecordHeader, body_crc};
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::codec::wire::{RECORD_VERSION, ValueFields, kind, plain_header, value_header};
 use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
@@ -51,7 +51,7 @@ impl Summary {
                 body.extend_from_slice(&number.to_le_bytes());
             }
         }
-        let keep = self.apply.keep.map_or(0, Keep::number);
+        let keep = self.apply.keep.map_or(0, Retention::number);
         let numbers = [self.apply.slot.0, self.promised.pack(), self.arrival, keep, self.chosen.0, self.stay, 0];
         let header = RecordHeader {
             body_len: body.len() as u32,

@@ -7,7 +7,7 @@
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RecordHeader, body_crc};
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::codec::checkpoints::{self, CheckpointMessage};
 use crate::state::apply::ApplyState;
 use crate::state::compression;
@@ -345,7 +345,7 @@ pub(crate) fn append_replica_id(out: &mut Vec<u8>, uid: u128, replica: u128) {
 pub(crate) fn append_state(out: &mut Vec<u8>, uid: u128, state: &ApplyState) {
     let mut body = Vec::new();
     state.encode(&mut body);
-    let keep = state.keep.map_or(0, Keep::number);
+    let keep = state.keep.map_or(0, Retention::number);
     let plain = plain_header(kind::STATE, uid, [state.slot.0, 0, 0, keep, 0, 0, 0]);
     let header = RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..plain };
     append_record(out, &header, &[&body]);

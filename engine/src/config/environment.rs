@@ -1,4 +1,4 @@
-//! A config from `SYNOD_*` variables, alone or together with a file.
+//! A config from `SYNOD_*` variables or other textual settings, alone or together with a file.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -26,6 +26,17 @@ impl Config {
     pub fn from_env(file: Option<&Path>) -> Result<Self, ConfigError> {
         node_config(file, std::env::vars_os(), &rustix::system::uname().nodename().to_string_lossy())
     }
+
+    /// Builds and validates a config from keys and values, which override an optional file. Use it to pass on settings
+    /// of your own program. Keys are those of the file, such as `shards` and `tls.ca`; values are written as for
+    /// [`Config::from_env`].
+    ///
+    /// # Errors
+    /// As for [`Config::read`], or if a key is unknown.
+    pub fn from_settings(file: Option<&Path>, settings: &[(&str, &str)]) -> Result<Self, ConfigError> {
+        let config = Settings::of(file, settings)?.into_config(&["cluster", "node", "members", "dir"], quoted)?;
+        config.validate().map(|()| config)
+    }
 }
 
 impl ClusterConfig {
@@ -36,7 +47,16 @@ impl ClusterConfig {
     pub fn from_env() -> Result<Self, ConfigError> {
         let mut settings = Settings::default();
         settings.add_variables(std::env::vars_os())?;
-        let config = settings.into_config(&["cluster", "members"])?;
+        let config = settings.into_config(&["cluster", "members"], variable)?;
+        Self::new(config.cluster(), config.tls).validated()
+    }
+
+    /// Like [`Config::from_settings`], for a client. It needs `cluster` and `members`.
+    ///
+    /// # Errors
+    /// If the file is unreadable, or a setting is missing, unknown or invalid.
+    pub fn from_settings(file: Option<&Path>, settings: &[(&str, &str)]) -> Result<Self, ConfigError> {
+        let config = Settings::of(file, settings)?.into_config(&["cluster", "members"], quoted)?;
         Self::new(config.cluster(), config.tls).validated()
     }
 }
@@ -50,7 +70,7 @@ fn node_config(
     file.map_or(Ok(()), |file| settings.add_file(file))?;
     settings.add_variables(variables)?;
     let has_node = settings.0.contains_key("node");
-    let mut config = settings.into_config(&["cluster", "members", "dir"])?;
+    let mut config = settings.into_config(&["cluster", "members", "dir"], variable)?;
     if !has_node {
         config.node = node_of(host, &config.members).map_err(ConfigError::Invalid)?;
     }
@@ -84,6 +104,20 @@ fn node_of(host: &str, members: &[Member]) -> Result<NodeId, String> {
 struct Settings(BTreeMap<String, Value>);
 
 impl Settings {
+    fn of(file: Option<&Path>, pairs: &[(&str, &str)]) -> Result<Self, ConfigError> {
+        let (mut settings, keys) = (Self::default(), all_keys());
+        file.map_or(Ok(()), |file| settings.add_file(file))?;
+        for &(key, text) in pairs {
+            let value = match text.trim() {
+                _ if !keys.iter().any(|known| known == key) => Err(format!("unknown key: {}", suggestion(key, quoted))),
+                "" => Err("the value is empty".into()),
+                text => parse(leaf(key), text).and_then(|value| alone(key, &value).map(|_| value)),
+            };
+            settings.0.insert(key.into(), value.map_err(|why| ConfigError::Invalid(format!("`{key}`: {why}")))?);
+        }
+        Ok(settings)
+    }
+
     fn add_file(&mut self, file: &Path) -> Result<(), ConfigError> {
         let invalid = |why| ConfigError::Invalid(format!("{}: {why}", file.display()));
         let flatten = |(name, value): (String, Value)| match value {
@@ -100,10 +134,7 @@ impl Settings {
         let keys = all_keys();
         for (key, mut value) in typed_file::read::<Table>(file)?.into_iter().flat_map(flatten) {
             if !keys.contains(&key) {
-                return Err(invalid(format!(
-                    "unknown key `{key}`: {}",
-                    suggestion(&key, |meant| format!("`{meant}`"))
-                )));
+                return Err(invalid(format!("unknown key `{key}`: {}", suggestion(&key, quoted))));
             }
             if PATH_KEYS.contains(&leaf(&key)) {
                 resolve_paths(&mut value, file);
@@ -140,16 +171,20 @@ impl Settings {
         Ok(())
     }
 
-    fn into_config(self, required: &[&str]) -> Result<Config, ConfigError> {
+    fn into_config(self, required: &[&str], spell: fn(&str) -> String) -> Result<Config, ConfigError> {
         let has_tls = self.0.keys().any(|key| key.starts_with("tls."));
         let of_tls = ["tls.certificate", "tls.key", "tls.ca"].iter().filter(|_| has_tls);
         let missing: Vec<_> =
-            required.iter().chain(of_tls).filter(|key| !self.0.contains_key(**key)).map(|key| variable(key)).collect();
+            required.iter().chain(of_tls).filter(|key| !self.0.contains_key(**key)).map(|key| spell(key)).collect();
         if !missing.is_empty() {
             return Err(ConfigError::Invalid(format!("set {}: see `synod help start`", missing.join(", "))));
         }
         assemble(self.0).map_err(ConfigError::Invalid)
     }
+}
+
+fn quoted(key: &str) -> String {
+    format!("`{key}`")
 }
 
 /// Makes a path, or a list of paths, relative to the directory of `file`.

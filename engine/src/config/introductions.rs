@@ -26,9 +26,8 @@ const DISCARD_ADDRESS: SocketAddr =
     SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
 /// A node's registration in a running cluster.
-#[doc(alias = "NodeRegistration")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Introduction {
+pub struct NodeRegistration {
     /// The node id.
     pub node: NodeId,
     /// The node's address.
@@ -40,10 +39,9 @@ pub struct Introduction {
     pub version: u64,
 }
 
-/// Why registering a node failed. Only after [`IntroduceError::Unknown`] may it have taken effect.
-#[doc(alias = "RegisterNodeError")]
+/// Why registering a node failed. Only after [`RegisterError::Unknown`] may it have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum IntroduceError {
+pub enum RegisterError {
     /// The responding node rejected the request: see [`Rejection`].
     #[error("{0}")]
     Rejected(#[from] Rejection),
@@ -96,9 +94,9 @@ pub enum IntroduceError {
 }
 
 /// The registration now in effect, which the responding node has persisted.
-pub type IntroduceOutcome = Result<Introduction, IntroduceError>;
+pub type RegisterOutcome = Result<NodeRegistration, RegisterError>;
 
-impl Introduction {
+impl NodeRegistration {
     /// Marks a node as permanently removed. Keeps its address and witness flag, so that older releases see no change.
     pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
         let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
@@ -120,13 +118,13 @@ impl Introduction {
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Introductions {
-    pub(crate) list: Vec<Introduction>,
+    pub(crate) list: Vec<NodeRegistration>,
 }
 
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
 impl Introductions {
     /// The registrations, sorted by node id.
-    pub fn list(&self) -> &[Introduction] {
+    pub fn list(&self) -> &[NodeRegistration] {
         &self.list
     }
 
@@ -134,46 +132,46 @@ impl Introductions {
     ///
     /// # Errors
     /// If the registration is invalid or conflicts with another node.
-    pub fn introduce(&mut self, config: &Config, member: Member, witness: bool) -> IntroduceOutcome {
+    pub fn introduce(&mut self, config: &Config, member: Member, witness: bool) -> RegisterOutcome {
         let (node, address) = (member.node, canonical(member.address));
         if node == 0 {
-            return Err(IntroduceError::NoNumber);
+            return Err(RegisterError::NoNumber);
         }
         if node == config.node {
-            return Err(IntroduceError::Itself(node));
+            return Err(RegisterError::Itself(node));
         }
         if self.is_forgotten(node) {
-            return Err(IntroduceError::NotKept(format!(
+            return Err(RegisterError::NotKept(format!(
                 "node {node} was forgotten, so a new node needs another number"
             )));
         }
         if address.port() == 0 || address.ip().is_unspecified() {
-            return Err(IntroduceError::NoAddress(address));
+            return Err(RegisterError::NoAddress(address));
         }
         if let Some(configured) = config.members.iter().find(|of| of.node == node) {
             let (at, is_witness) = (canonical(configured.address), config.is_witness(node));
             return if agrees((at, is_witness), (address, witness)) {
-                Ok(Introduction { node, address, witness, version: 0 })
+                Ok(NodeRegistration { node, address, witness, version: 0 })
             } else {
-                Err(IntroduceError::Configured { node, address: at, witness: is_witness })
+                Err(RegisterError::Configured { node, address: at, witness: is_witness })
             };
         }
         if !config.allows(address) {
-            return Err(IntroduceError::Plaintext(address));
+            return Err(RegisterError::Plaintext(address));
         }
         let is_there = |of: &Member| of.node != node && canonical(of.address) == address;
         let other = self.members(config).find(is_there);
         if let Some(other) = other {
-            return Err(IntroduceError::AddressInUse { address, node: other.node });
+            return Err(RegisterError::AddressInUse { address, node: other.node });
         }
         let at = self.list.binary_search_by_key(&node, |of| of.node);
         let version = match at {
             Ok(at) if (self.list[at].address, self.list[at].witness) == (address, witness) => return Ok(self.list[at]),
             Ok(at) => (self.list[at].version + 1).min(FORGOTTEN - 1),
-            Err(_) if self.list.len() >= INTRODUCED_MAX => return Err(IntroduceError::TooMany),
+            Err(_) if self.list.len() >= INTRODUCED_MAX => return Err(RegisterError::TooMany),
             Err(_) => 1,
         };
-        let introduction = Introduction { node, address, witness, version };
+        let introduction = NodeRegistration { node, address, witness, version };
         match at {
             Ok(at) => self.list[at] = introduction,
             Err(at) => self.list.insert(at, introduction),
@@ -182,7 +180,7 @@ impl Introductions {
     }
 
     /// Merges another node's registrations, keeping the winner for each node. Ignores new nodes once the list is full.
-    pub fn merge(&mut self, heard: &[Introduction]) {
+    pub fn merge(&mut self, heard: &[NodeRegistration]) {
         for introduction in heard {
             match self.list.binary_search_by_key(&introduction.node, |of| of.node) {
                 Ok(at) if self.list[at].rank() < introduction.rank() => self.list[at] = *introduction,
@@ -203,9 +201,9 @@ impl Introductions {
 
     /// All members, including this node: the configured ones, then the registered ones, without removed peers.
     pub(crate) fn members(&self, config: &Config) -> impl Iterator<Item = Member> {
-        let counts = |of: &&Introduction| config.members.iter().all(|member| member.node != of.node);
-        let usable = |of: &&Introduction| config.allows(of.address);
-        let member = |of: &Introduction| Member { node: of.node, address: of.address };
+        let counts = |of: &&NodeRegistration| config.members.iter().all(|member| member.node != of.node);
+        let usable = |of: &&NodeRegistration| config.allows(of.address);
+        let member = |of: &NodeRegistration| Member { node: of.node, address: of.address };
         let introduced = self.list.iter().filter(counts).filter(usable).map(member);
         config
             .members
@@ -221,7 +219,7 @@ impl Introductions {
             tracing::warn!("the cluster has forgotten this node: stop it, and delete its data directory");
         }
         for introduction in self.list.iter().filter(|of| !of.is_tombstone()) {
-            let Introduction { node, address, witness, .. } = *introduction;
+            let NodeRegistration { node, address, witness, .. } = *introduction;
             let configured = config.members.iter().find(|member| member.node == node);
             match configured.map(|member| (canonical(member.address), config.is_witness(node))) {
                 Some((at, is_witness)) if !agrees((at, is_witness), (address, witness)) => tracing::warn!(

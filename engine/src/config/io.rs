@@ -71,7 +71,7 @@ impl fmt::Display for IoDriver {
 /// When a vote counts as durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Sync {
+pub enum Durability {
     /// After fdatasync: survives a power failure.
     #[default]
     Durable,

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
-use super::error::{DirectoryError, io_error};
+use super::error::{DataDirError, io_error};
 use super::meta::{era_of, wait_for_lock};
 use super::sealed::sync_dir;
 use crate::config::Config;
@@ -31,7 +31,7 @@ const PREFIX: &str = "synod-";
 const RANDOM_DIGITS: usize = 32;
 
 /// Fails if the WAL in `log`, or its checkpoints, are on a disk that is not there.
-pub(crate) fn check_mounts(log: &Path) -> Result<(), DirectoryError> {
+pub(crate) fn check_mounts(log: &Path) -> Result<(), DataDirError> {
     for path in [log.to_owned(), log.join(CHECKPOINTS)] {
         if let Ok(target) = fs::read_link(&path)
             && !path.try_exists().map_err(io_error(&target))?
@@ -49,7 +49,7 @@ pub(crate) fn check_mounts(log: &Path) -> Result<(), DirectoryError> {
 
 /// Finds a shard's files, also on a disk with a new mount point, and locks those outside the data directory: a copy of
 /// the data directory has the same links.
-pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<File>, DirectoryError> {
+pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<File>, DataDirError> {
     let mut locks = Vec::new();
     for (path, disk) in wanted(config, shard, log) {
         let Some(target) = own_target(&path) else { continue };
@@ -62,7 +62,7 @@ pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<Fil
         if let Ok(lock) = File::open(&path) {
             // Some network file systems cannot lock a directory.
             if wait_for_lock(&lock) == Err(Errno::WOULDBLOCK) {
-                return Err(DirectoryError::InUse(target));
+                return Err(DataDirError::InUse(target));
             }
             locks.push(lock);
         }
@@ -71,7 +71,7 @@ pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<Fil
 }
 
 /// Creates a shard's directories where the config says, or moves them there. They must not be in use.
-pub(crate) fn arrange(config: &Config, shard: usize, log: &Path) -> Result<(), DirectoryError> {
+pub(crate) fn arrange(config: &Config, shard: usize, log: &Path) -> Result<(), DataDirError> {
     check_mounts(log)?;
     let mut steps = wanted(config, shard, log);
     // In this order, checkpoints never pass through a disk that is only meant for the WAL.

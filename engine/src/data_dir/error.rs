@@ -7,8 +7,7 @@ use crate::data_dir::sealed::Broken;
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[doc(alias = "DataDirError")]
-pub enum DirectoryError {
+pub enum DataDirError {
     /// The data directory does not exist, or was never initialized.
     #[error(
         "{0} holds no node: run `synod init` for a new one. If this node has voted before, its votes are lost with \
@@ -120,7 +119,7 @@ pub enum DirectoryError {
     },
 }
 
-impl DirectoryError {
+impl DataDirError {
     /// The error for a metadata file that is damaged or has another release's format.
     pub(crate) fn broken(file: PathBuf, broken: Broken) -> Self {
         match broken {
@@ -139,6 +138,6 @@ fn hint(error: &io::Error) -> &'static str {
     }
 }
 
-pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DirectoryError + '_ {
-    move |error| DirectoryError::Io { path: path.to_owned(), error }
+pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError + '_ {
+    move |error| DataDirError::Io { path: path.to_owned(), error }
 }

@@ -8,8 +8,8 @@ use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::codec::wire::registrations;
-use crate::config::introductions::{Introduction, Introductions};
-use crate::data_dir::error::{DirectoryError, io_error};
+use crate::config::introductions::{Introductions, NodeRegistration};
+use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
 
 const MAGIC: [u8; 8] = *b"SYNODINT";
@@ -34,7 +34,7 @@ pub(crate) struct IntroductionsFile {
 
 impl IntroductionsFile {
     /// Loads the node registrations. A missing file means none; if it was lost, the other nodes resend them.
-    pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DirectoryError> {
+    pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DataDirError> {
         let file = dir.join(REGISTRATIONS_FILE);
         let known = match sealed::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Introductions::default(),
@@ -42,7 +42,7 @@ impl IntroductionsFile {
                 let bytes = read.map_err(io_error(&file))?;
                 let (of, known) = decode(&bytes).map_err(|broken| broken_file(&file, broken))?;
                 if of != owner {
-                    return Err(DirectoryError::MixedUp(file));
+                    return Err(DataDirError::MixedUp(file));
                 }
                 known
             }
@@ -77,10 +77,10 @@ impl IntroductionsFile {
 }
 
 /// Damage to this file is always recoverable, because the other nodes have the same data.
-fn broken_file(file: &Path, broken: Broken) -> DirectoryError {
+fn broken_file(file: &Path, broken: Broken) -> DataDirError {
     match broken {
-        Broken::Damaged => DirectoryError::IntroducedDamaged(file.to_owned()),
-        Broken::Format => DirectoryError::Format(file.to_owned()),
+        Broken::Damaged => DataDirError::IntroducedDamaged(file.to_owned()),
+        Broken::Format => DataDirError::Format(file.to_owned()),
     }
 }
 
@@ -92,7 +92,7 @@ fn decode(bytes: &[u8]) -> Result<(u128, Introductions), Broken> {
     Ok((owner, Introductions { list }))
 }
 
-fn encode(owner: u128, list: &[Introduction]) -> Vec<u8> {
+fn encode(owner: u128, list: &[NodeRegistration]) -> Vec<u8> {
     let introduced = IntroducedV1 { owner, list: registrations::encode(list) };
     let archive = rkyv::to_bytes::<Failure>(&introduced).expect("numbers and bytes always have an archive");
     sealed::seal(MAGIC, FORMAT, &archive)
@@ -134,7 +134,7 @@ mod tests {
         let introduced = IntroductionsFile::open(&dir.path().join("gone"), OWNER).unwrap();
         let heard = introduced.change(|known| {
             let address = "127.0.0.1:7004".parse().unwrap();
-            known.merge(&[Introduction { node: 4, address, witness: false, version: 1 }]);
+            known.merge(&[NodeRegistration { node: 4, address, witness: false, version: 1 }]);
         });
         assert!(heard.is_err());
         assert_eq!(introduced.now(), Introductions::default());
@@ -153,13 +153,13 @@ mod tests {
             let error = IntroductionsFile::open(dir.path(), OWNER).unwrap_err();
             let format = (8 * 12..8 * 16).contains(&bit);
             assert!(
-                matches!(error, DirectoryError::Format(_)) == format
-                    && matches!(error, DirectoryError::IntroducedDamaged(_)) != format,
+                matches!(error, DataDirError::Format(_)) == format
+                    && matches!(error, DataDirError::IntroducedDamaged(_)) != format,
                 "bit {bit}: {error}"
             );
         }
         fs::write(&file, &sound).unwrap();
         let error = IntroductionsFile::open(dir.path(), OWNER + 1).unwrap_err();
-        assert!(matches!(error, DirectoryError::MixedUp(_)), "{error}");
+        assert!(matches!(error, DataDirError::MixedUp(_)), "{error}");
     }
 }

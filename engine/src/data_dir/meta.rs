@@ -33,7 +33,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
 use crate::data_dir::disks;
-use crate::data_dir::error::{DirectoryError, io_error};
+use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::peers;
 use crate::data_dir::sealed::{self, Broken};
 use crate::random::random_u128;
@@ -328,10 +328,10 @@ impl MetaV8 {
     }
 
     /// Fails if the data directory uses a format of a later release.
-    fn check_formats(&self, path: &Path) -> Result<(), DirectoryError> {
+    fn check_formats(&self, path: &Path) -> Result<(), DataDirError> {
         let Some(reason) = self.formats.refusal_by_engine(path) else { return Ok(()) };
         tracing::error!("{reason}");
-        Err(DirectoryError::Format(path.join(META)))
+        Err(DataDirError::Format(path.join(META)))
     }
 
     /// Fails unless the data directory belongs to this cluster and, if they are given, has this node id and shard
@@ -340,7 +340,7 @@ impl MetaV8 {
         &self,
         path: &Path,
         (cluster, node, shards): (u128, Option<u64>, Option<usize>),
-    ) -> Result<(), DirectoryError> {
+    ) -> Result<(), DataDirError> {
         let (node, shards) = (node.unwrap_or(self.node), shards.unwrap_or(self.logs.len()));
         if (self.cluster, self.node, self.logs.len()) == (cluster, node, shards) {
             return Ok(());
@@ -348,7 +348,7 @@ impl MetaV8 {
         let name = |cluster: u128, node: u64, shards: usize| {
             format!("node {node} of cluster {cluster:032x} with {shards} shard(s)")
         };
-        Err(DirectoryError::Foreign {
+        Err(DataDirError::Foreign {
             path: path.to_owned(),
             theirs: name(self.cluster, self.node, self.logs.len()),
             ours: name(cluster, node, shards),
@@ -357,11 +357,11 @@ impl MetaV8 {
 
     /// Fails unless the data directory was created with this many static groups. An unknown group in the WAL would be
     /// treated as dropped, and discarded with its votes.
-    fn check_groups(&self, path: &Path, groups: u64) -> Result<(), DirectoryError> {
+    fn check_groups(&self, path: &Path, groups: u64) -> Result<(), DataDirError> {
         if self.groups == groups {
             return Ok(());
         }
-        Err(DirectoryError::Groups { path: path.to_owned(), theirs: self.groups, ours: groups })
+        Err(DataDirError::Groups { path: path.to_owned(), theirs: self.groups, ours: groups })
     }
 }
 
@@ -400,7 +400,7 @@ pub(crate) struct DataDirLock {
 
 impl DataDirLock {
     /// Checks that the node's directories on other disks are there, and extends the lock to them.
-    pub(crate) fn claim_disks(&mut self, config: &Config, directory: &DataDir) -> Result<(), DirectoryError> {
+    pub(crate) fn claim_disks(&mut self, config: &Config, directory: &DataDir) -> Result<(), DataDirError> {
         self.disks.clear();
         for shard in 0..directory.shards() {
             self.disks.extend(disks::claim(config, shard, &log_dir(&directory.logs(), shard))?);
@@ -425,7 +425,7 @@ pub(crate) struct FormatRecorder {
 
 impl FormatRecorder {
     /// Persists that the data directory uses `format`. Call it before writing anything in that format.
-    pub(crate) fn require(&self, format: Format) -> Result<(), DirectoryError> {
+    pub(crate) fn require(&self, format: Format) -> Result<(), DataDirError> {
         let mut meta = self.meta.lock().expect("no holder panics");
         if meta.formats.contains(format) {
             return Ok(());
@@ -441,11 +441,11 @@ impl FormatRecorder {
 
 impl DataDir {
     /// Creates a new data directory. `founding` lists the cluster's initial members: see [`peers::init`].
-    pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
+    pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DataDirError> {
         fs::create_dir_all(path).map_err(io_error(path))?;
         for entry in fs::read_dir(path).map_err(io_error(path))? {
             if !is_of_volume(&entry.map_err(io_error(path))?.file_name()) {
-                return Err(DirectoryError::NotEmpty(path.to_owned()));
+                return Err(DataDirError::NotEmpty(path.to_owned()));
             }
         }
         // Write `meta` last: it marks the data directory as complete.
@@ -459,9 +459,9 @@ impl DataDir {
         cluster: u128,
         node: u64,
         (groups, phase_2, witness): (u64, u16, bool),
-    ) -> Result<(Self, DataDirLock), DirectoryError> {
+    ) -> Result<(Self, DataDirLock), DataDirError> {
         if !path.join(META).try_exists().map_err(io_error(path))? {
-            return Err(DirectoryError::NotInitialised(path.to_owned()));
+            return Err(DataDirError::NotInitialised(path.to_owned()));
         }
         let lock_path = path.join(LOCK);
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
@@ -472,15 +472,15 @@ impl DataDir {
         meta.check_owner(path, (cluster, Some(node), None))?;
         meta.check_groups(path, groups)?;
         if meta.phase_2 != phase_2 {
-            return Err(DirectoryError::Quorum { path: path.to_owned(), theirs: meta.phase_2, ours: phase_2 });
+            return Err(DataDirError::Quorum { path: path.to_owned(), theirs: meta.phase_2, ours: phase_2 });
         }
         if meta.witness != witness {
-            return Err(DirectoryError::Kind { path: path.to_owned(), witness: meta.witness });
+            return Err(DataDirError::Kind { path: path.to_owned(), witness: meta.witness });
         }
         let logs = era_dir(path, meta.era);
         if !logs.try_exists().map_err(io_error(&logs))? {
             // Resharding creates and opens all its new WALs, so a missing directory means that they are lost.
-            return Err(DirectoryError::Damaged(logs));
+            return Err(DataDirError::Damaged(logs));
         }
         meta.boot += 1;
         write_meta(path, &meta)?;
@@ -563,7 +563,7 @@ impl DataDir {
     }
 
     /// Persists a group's shard. **This is the commit point** of a migration between shards.
-    pub(crate) fn persist_migration(&self, update: MigrationUpdate) -> Result<(), DirectoryError> {
+    pub(crate) fn persist_migration(&self, update: MigrationUpdate) -> Result<(), DataDirError> {
         let mut meta = self.meta();
         let mut next = meta.clone();
         apply_migration_update(&mut next.moved, update);
@@ -590,7 +590,7 @@ impl DataDir {
 
     /// Quarantines a shard's WAL, whatever its state, and returns the id of its replacement. The WAL must not be in
     /// use.
-    pub(crate) fn renew_replica(&self, shard: usize) -> Result<u128, DirectoryError> {
+    pub(crate) fn renew_replica(&self, shard: usize) -> Result<u128, DataDirError> {
         let mut meta = self.meta();
         RENEWAL.iter().try_for_each(|step| step(&self.path, &mut meta, shard))?;
         Ok(meta.logs[shard].log)
@@ -601,7 +601,7 @@ impl DataDir {
     }
 
     /// Commits a resharding: switches to its new WALs, which must be durable.
-    pub(crate) fn begin_era(&self, next: &MetaV8) -> Result<(), DirectoryError> {
+    pub(crate) fn begin_era(&self, next: &MetaV8) -> Result<(), DataDirError> {
         let mut meta = self.meta();
         assert_eq!(meta.era + 1, next.era, "eras follow each other");
         write_meta(&self.path, next)?;
@@ -622,8 +622,8 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
     whole.contains(&name) || ["aquota.", "..", ".nfs"].iter().any(|begin| name.starts_with(begin))
 }
 
-fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DirectoryError> {
-    wait_for_lock(&file).map_err(|_| DirectoryError::InUse(path.to_owned()))?;
+fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DataDirError> {
+    wait_for_lock(&file).map_err(|_| DataDirError::InUse(path.to_owned()))?;
     Ok(DataDirLock { _file: file, disks: Vec::new() })
 }
 
@@ -646,15 +646,15 @@ pub(crate) fn open_stopped(
     path: &Path,
     (cluster, node, shards): (u128, Option<u64>, usize),
     groups: u64,
-) -> Result<(MetaV8, DataDirLock), DirectoryError> {
+) -> Result<(MetaV8, DataDirLock), DataDirError> {
     if !path.join(META).try_exists().map_err(io_error(path))? {
-        return Err(DirectoryError::NotInitialised(path.to_owned()));
+        return Err(DataDirError::NotInitialised(path.to_owned()));
     }
     let lock_path = path.join(LOCK);
     let lock = match File::open(&lock_path) {
         // Every start of the node creates the lock file.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(DirectoryError::NeverStarted(path.to_owned()));
+            return Err(DataDirError::NeverStarted(path.to_owned()));
         }
         opened => take_lock(path, opened.map_err(io_error(&lock_path))?)?,
     };
@@ -664,14 +664,14 @@ pub(crate) fn open_stopped(
     meta.check_owner(path, (cluster, node, node.map(|_| shards)))?;
     meta.check_groups(path, groups)?;
     if meta.logs.iter().any(|log| log.aside != 0) {
-        return Err(DirectoryError::HalfDone(path.to_owned()));
+        return Err(DataDirError::HalfDone(path.to_owned()));
     }
     (0..meta.logs.len()).try_for_each(|shard| disks::check_mounts(&log_dir(&era_dir(path, meta.era), shard)))?;
     Ok((meta, lock))
 }
 
 /// Reads `meta` and whether a node is running, without changing anything or keeping the lock.
-pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DirectoryError> {
+pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DataDirError> {
     let meta = read_meta(path)?;
     // A node that is starting right now retries until this lock is released.
     let is_held =
@@ -679,19 +679,19 @@ pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DirectoryError> {
     Ok((meta, is_held))
 }
 
-pub(crate) fn is_initialised(path: &Path) -> Result<bool, DirectoryError> {
+pub(crate) fn is_initialised(path: &Path) -> Result<bool, DataDirError> {
     path.join(META).try_exists().map_err(io_error(path))
 }
 
 /// Retires a data directory after a repair. `text` says which data directory now has its groups.
-pub(crate) fn mark_repaired(path: &Path, text: &str) -> Result<(), DirectoryError> {
+pub(crate) fn mark_repaired(path: &Path, text: &str) -> Result<(), DataDirError> {
     sealed::replace(path, REPAIRED, text.as_bytes()).map_err(io_error(&path.join(REPAIRED)))
 }
 
-fn refuse_repaired(path: &Path) -> Result<(), DirectoryError> {
+fn refuse_repaired(path: &Path) -> Result<(), DataDirError> {
     let file = path.join(REPAIRED);
     match sealed::read(&file) {
-        Ok(text) => Err(DirectoryError::Repaired {
+        Ok(text) => Err(DataDirError::Repaired {
             path: path.to_owned(),
             text: String::from_utf8_lossy(&text).trim().to_owned(),
         }),
@@ -700,7 +700,7 @@ fn refuse_repaired(path: &Path) -> Result<(), DirectoryError> {
     }
 }
 
-type RenewalStep = fn(&Path, &mut MetaV8, usize) -> Result<(), DirectoryError>;
+type RenewalStep = fn(&Path, &mut MetaV8, usize) -> Result<(), DataDirError>;
 
 /// The steps that replace a damaged WAL with an empty one. Each is idempotent, and durable before the next begins;
 /// recovery after a crash resumes at the second. The first changes the shard's WAL id, so that the old WAL can never
@@ -762,7 +762,7 @@ pub(crate) fn era_dir(path: &Path, era: u64) -> PathBuf {
     if era == 0 { path.to_owned() } else { path.join(format!("{ERA}{era}")) }
 }
 
-fn remove_other_eras(path: &Path, era: u64) -> Result<(), DirectoryError> {
+fn remove_other_eras(path: &Path, era: u64) -> Result<(), DataDirError> {
     let mut removed = false;
     for entry in fs::read_dir(path).map_err(io_error(path))? {
         let entry = entry.map_err(io_error(path))?;
@@ -856,10 +856,10 @@ pub(crate) fn suspect_reason(path: &Path, shard: usize) -> io::Result<Option<Str
     }
 }
 
-fn read_meta(path: &Path) -> Result<MetaV8, DirectoryError> {
+fn read_meta(path: &Path) -> Result<MetaV8, DataDirError> {
     let file = path.join(META);
     let bytes = sealed::read(&file).map_err(io_error(&file))?;
-    decode_meta(&bytes).map_err(|broken| DirectoryError::broken(file, broken))
+    decode_meta(&bytes).map_err(|broken| DataDirError::broken(file, broken))
 }
 
 /// The content of a `meta` file of version [`FORMAT_MARKED`].
@@ -889,7 +889,7 @@ pub(crate) fn encode_meta(meta: &MetaV8) -> Vec<u8> {
     sealed::seal(MAGIC, meta.file_format(), &archive.expect("plain numbers always have an archive"))
 }
 
-pub(crate) fn write_meta(path: &Path, meta: &MetaV8) -> Result<(), DirectoryError> {
+pub(crate) fn write_meta(path: &Path, meta: &MetaV8) -> Result<(), DataDirError> {
     sealed::replace(path, META, &encode_meta(meta)).map_err(io_error(&path.join(META)))
 }
 

@@ -25,7 +25,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::hello::{Hello, HelloStatus, KnownPeer, Refusal};
 
 use crate::api::outcome::NodeId;
-use crate::data_dir::error::{DirectoryError, io_error};
+use crate::data_dir::error::{DataDirError, io_error};
 use crate::data_dir::sealed::{self, Broken};
 
 const MAGIC: [u8; 8] = *b"SYNODPRS";
@@ -215,7 +215,7 @@ pub(crate) struct Peers {
 
 /// Creates the `peers` file for a new data directory. `founding` lists the initial members, sorted; it is empty if the
 /// cluster already exists.
-pub(crate) fn init(dir: &Path, incarnation: u128, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
+pub(crate) fn init(dir: &Path, incarnation: u128, founding: Vec<NodeId>) -> Result<(), DataDirError> {
     write(dir, &PeersV2 { owner: incarnation, founding, peers: Vec::new() }).map_err(io_error(&dir.join(PEERS)))
 }
 
@@ -227,18 +227,18 @@ pub(super) fn digest(founding: &[NodeId]) -> u32 {
 
 impl Peers {
     /// Loads the `peers` file. Without it the node refuses to start, because it would treat known peers as new.
-    pub(crate) fn open(dir: &Path, owner: Owner) -> Result<Self, DirectoryError> {
+    pub(crate) fn open(dir: &Path, owner: Owner) -> Result<Self, DataDirError> {
         let file = dir.join(PEERS);
         let bytes = match sealed::read(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(DirectoryError::Damaged(file)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(DataDirError::Damaged(file)),
             read => read.map_err(io_error(&file))?,
         };
-        let table = decode(&bytes).map_err(|broken| DirectoryError::broken(file.clone(), broken))?;
+        let table = decode(&bytes).map_err(|broken| DataDirError::broken(file.clone(), broken))?;
         if table.owner != owner.incarnation {
-            return Err(DirectoryError::MixedUp(file));
+            return Err(DataDirError::MixedUp(file));
         }
         if table.peers.iter().any(|peer| peer.founders.len() != owner.shards) {
-            return Err(DirectoryError::Damaged(file));
+            return Err(DataDirError::Damaged(file));
         }
         Ok(Self { dir: dir.to_owned(), owner, table: Mutex::new(table) })
     }

@@ -13,6 +13,7 @@ use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::api::binding::Binding;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::clock::now_ns;
 use crate::data_dir::sealed::{self, Broken};
@@ -71,7 +72,7 @@ pub(crate) struct CursorUpdate {
     /// The first unread index; `None` deletes the cursor.
     pub(crate) index: Option<u64>,
     /// Called once the change is durable, or has failed.
-    pub(crate) reply: Box<dyn FnOnce(Result<(), String>) + Send>,
+    pub(crate) reply: Box<dyn FnOnce(Result<(), Error>) + Send>,
 }
 
 /// The queue of the thread that persists readers' cursors.
@@ -179,15 +180,17 @@ impl Pins {
         update.index = update.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
         let refusal = match &*waiting {
-            UpdateQueue { stopping: true, .. } => "the node is stopping",
-            UpdateQueue { updates, .. } if updates.len() == QUEUE_MAX => "too many cursor updates are queued",
+            UpdateQueue { stopping: true, .. } => Error::new(ErrorKind::Stopping, "the node is stopping"),
+            UpdateQueue { updates, .. } if updates.len() == QUEUE_MAX => {
+                Error::new(ErrorKind::Overloaded, "too many cursor updates are queued")
+            }
             _ => {
                 waiting.updates.push(update);
                 return self.woken.notify_all();
             }
         };
         drop(waiting);
-        (update.reply)(Err(refusal.into()));
+        (update.reply)(Err(refusal));
     }
 
     /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
@@ -346,6 +349,6 @@ mod tests {
         assert_eq!(pins.next_updates().unwrap().len(), 1);
         assert!(pins.next_updates().is_none() && begin.elapsed() < 2 * WRITE_INTERVAL);
         set(5);
-        assert_eq!(told.recv(), Ok(Err("the node is stopping".into())));
+        assert_eq!(told.recv(), Ok(Err(Error::new(ErrorKind::Stopping, "the node is stopping"))));
     }
 }

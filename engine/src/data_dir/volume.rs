@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::error::{DirectoryError, io_error};
+use super::error::{DataDirError, io_error};
 use super::meta::{META, is_of_volume};
 use super::peers::PEERS;
 
@@ -19,7 +19,7 @@ pub(crate) struct EmptyVolume {
 
 impl EmptyVolume {
     /// Locks a volume for bootstrap; it must be mounted, writable and empty. `None` if it is already initialized.
-    pub(crate) fn claim(dir: &Path, allow_root_disk: bool) -> Result<Option<Self>, DirectoryError> {
+    pub(crate) fn claim(dir: &Path, allow_root_disk: bool) -> Result<Option<Self>, DataDirError> {
         let has_node = || dir.join(META).try_exists().map_err(io_error(dir));
         if has_node()? {
             return Ok(None);
@@ -27,7 +27,7 @@ impl EmptyVolume {
         let lock = open_mounted(dir, allow_root_disk).map_err(io_error(dir))?;
         // Some network file systems cannot lock a directory. The node's own lock still lets only one process start.
         if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
-            return Err(DirectoryError::InUse(dir.to_owned()));
+            return Err(DataDirError::InUse(dir.to_owned()));
         }
         if has_node()? {
             return Ok(None);
@@ -38,7 +38,7 @@ impl EmptyVolume {
         for entry in fs::read_dir(dir).map_err(io_error(dir))? {
             let entry = entry.map_err(io_error(dir))?;
             if !is_of_volume(&entry.file_name()) && !leftovers.contains(&entry.path()) {
-                return Err(DirectoryError::NotEmpty(dir.to_owned()));
+                return Err(DataDirError::NotEmpty(dir.to_owned()));
             }
         }
         // Creating these files reports a read-only volume now, and not after the wait for peers.

@@ -23,6 +23,13 @@ pub(super) fn encode(families: Vec<Family>, accept: &str) -> (&'static str, Stri
     (kind.expect("a string takes all"), out)
 }
 
+impl super::Metrics {
+    /// The [families](Self::families) in Prometheus's text format, for your own HTTP server. Needs the feature `metrics`.
+    pub fn to_prometheus(&self) -> String {
+        encode(self.families(), "").1
+    }
+}
+
 #[derive(Debug)]
 struct Families(Vec<Family>);
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::handle::Handle;
 use super::{Node, spawn};
-use crate::api::groups::directory_group;
+use crate::api::groups::catalog_group;
 use crate::api::outcome::Rejection;
-use crate::api::placement::{Order, PlacementError, plan};
+use crate::api::placement::{PlacementCommand, PlacementError, plan};
 
 /// The most concurrent replica moves.
 const MOVES_MAX: usize = 4;
@@ -36,7 +36,7 @@ impl Node {
 }
 
 fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
-    let leads = |number| handle.info(directory_group(number)).is_some_and(|info| info.epoch > 0);
+    let leads = |number| handle.info(catalog_group(number)).is_some_and(|info| info.epoch > 0);
     let led: Vec<bool> = (0..directories).map(leads).collect();
     if !led.contains(&true) {
         return Ok(());
@@ -49,7 +49,7 @@ fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
     let moving = layout.groups.iter().filter(|of| of.moving && of.nodes.iter().all(is_up)).count();
     let moves = plan(&layout, &BTreeMap::new(), None).moves.into_iter();
     for step in moves.filter(|of| led[(of.group % directories) as usize]).take(MOVES_MAX.saturating_sub(moving)) {
-        match handle.place(Order::Move(step.clone()), COMMAND_TIMEOUT).wait() {
+        match handle.place_replicas(PlacementCommand::Move(step.clone()), COMMAND_TIMEOUT).wait() {
             Ok(_) => tracing::info!(group = step.group, nodes = ?step.nodes, "the balancer moves a group"),
             Err(PlacementError::Rejected(rejection)) => return Err(rejection),
             Err(error) => tracing::warn!(group = step.group, %error, "the balancer cannot move a group"),

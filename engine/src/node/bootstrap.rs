@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// ```no_run
 /// # fn main() -> Result<(), synod::StartError> {
 /// let config = synod::Config::from_env(None)?;
-/// synod::Bootstrap::default().run(&config, |why| eprintln!("{why}"))?;
+/// synod::config::Bootstrap::default().run(&config, |why| eprintln!("{why}"))?;
 /// let node = synod::Node::start(config, synod::Options::default())?;
 /// # Ok(())
 /// # }

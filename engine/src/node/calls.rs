@@ -18,7 +18,7 @@ use synod_transport::net::messages::{KIND_PART, Message, MessageReader, MessageS
 use synod_transport::net::socket::Socket;
 use synod_transport::tls::Proof;
 
-use crate::api::calls::{Call, CallError};
+use crate::api::calls::{Call, RpcError};
 use crate::api::oneshot::Completer;
 use crate::api::outcome::NodeId;
 pub(crate) use in_flight::CallOutcome;
@@ -42,7 +42,7 @@ pub(crate) type Handler = Arc<dyn Fn(Call) + Send + Sync>;
 /// The node's services that calls depend on.
 pub(crate) trait Network: Send + Sync {
     /// Connects and performs the handshake. Blocks.
-    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError>;
+    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, RpcError>;
     /// Whether a node is a member, and its certificate is not revoked.
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool;
 }
@@ -70,18 +70,18 @@ struct Links {
 enum Outgoing {
     /// Connected or connecting.
     Open(Arc<Outbox>),
-    Failed(CallError),
+    Failed(RpcError),
 }
 
-fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), CallError> {
+fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), RpcError> {
     let spawned = thread::Builder::new().name("synod-calls".into()).spawn(run);
     spawned
         .map(drop)
-        .map_err(|error| CallError::Unreachable(format!("cannot start a thread for the connection: {error}")))
+        .map_err(|error| RpcError::Unreachable(format!("cannot start a thread for the connection: {error}")))
 }
 
-fn stopping() -> CallError {
-    CallError::Unreachable("this node is stopping".into())
+fn stopping() -> RpcError {
+    RpcError::Unreachable("this node is stopping".into())
 }
 
 impl Calls {
@@ -134,11 +134,11 @@ impl Calls {
         let is_taken = outbox.push(Message { kind: KIND_REQUEST, tag, body });
         drop(links);
         if !is_taken {
-            self.in_flight.end(tag, Err(CallError::Overloaded));
+            self.in_flight.end(tag, Err(RpcError::Overloaded));
         }
     }
 
-    fn link_to(self: &Arc<Self>, node: NodeId, links: &mut Links) -> Result<Arc<Outbox>, CallError> {
+    fn link_to(self: &Arc<Self>, node: NodeId, links: &mut Links) -> Result<Arc<Outbox>, RpcError> {
         match links.outgoing.get(&node) {
             Some(Outgoing::Open(outbox)) => return Ok(Arc::clone(outbox)),
             Some(Outgoing::Failed(error)) => return Err(error.clone()),
@@ -163,11 +163,11 @@ impl Calls {
             Ok(socket) => {
                 self.run_connection(node, socket, outbox, |Message { kind, tag, body }| match kind {
                     KIND_RESPONSE => self.in_flight.end(tag, Ok(body)),
-                    KIND_NO_RESPONSE => self.in_flight.end(tag, Err(CallError::NoResponse)),
-                    KIND_NO_HANDLER => self.in_flight.end(tag, Err(CallError::NoHandler)),
+                    KIND_NO_RESPONSE => self.in_flight.end(tag, Err(RpcError::NoResponse)),
+                    KIND_NO_HANDLER => self.in_flight.end(tag, Err(RpcError::NoHandler)),
                     _ => {}
                 });
-                (CallError::NoResponse, CallError::Unreachable("the connection broke".into()))
+                (RpcError::NoResponse, RpcError::Unreachable("the connection broke".into()))
             }
             Err(error) => (error.clone(), error),
         };

@@ -18,7 +18,7 @@ use synod_transport::peer::Backoff;
 use synod_transport::tls::Proof;
 
 use super::{PeerHandshake, Shared};
-use crate::api::calls::CallError;
+use crate::api::calls::RpcError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::client::client_hello;
@@ -357,8 +357,8 @@ impl Shared {
         Err(DialFailure::Transient(format!("node {node} keeps restarting the handshake")))
     }
 
-    fn dial_as_caller(&self, node: NodeId, address: SocketAddr) -> Result<Socket, CallError> {
-        let unreachable = |why: &dyn std::fmt::Display| CallError::Unreachable(why.to_string());
+    fn dial_as_caller(&self, node: NodeId, address: SocketAddr) -> Result<Socket, RpcError> {
+        let unreachable = |why: &dyn std::fmt::Display| RpcError::Unreachable(why.to_string());
         let as_client = client_hello(self.cluster, node, 0, 1);
         let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
         match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
@@ -368,7 +368,7 @@ impl Shared {
                 if error.kind() == io::ErrorKind::UnexpectedEof
                     && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
             {
-                Err(CallError::NeedsUpgrade)
+                Err(RpcError::NeedsUpgrade)
             }
             Err(error) => Err(unreachable(&error)),
         }
@@ -405,17 +405,17 @@ impl Shared {
 }
 
 impl Network for Shared {
-    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError> {
+    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, RpcError> {
         let address = self.address_of(node).filter(|_| node != self.config.node);
         let address =
-            address.ok_or_else(|| CallError::Unreachable("it is this node, or not a member of the cluster".into()))?;
+            address.ok_or_else(|| RpcError::Unreachable("it is this node, or not a member of the cluster".into()))?;
         let advertised = self.advertised.lock().expect("no holder panics").get(&node).copied();
         let (first, second) = match advertised {
             Some(advertised) if advertised.has_moved => (advertised.address, Some(address)),
             _ => (address, advertised.map(|advertised| advertised.address)),
         };
         match (self.dial_as_caller(node, first), second) {
-            (Err(error @ CallError::Unreachable(_)), Some(second)) => self.dial_as_caller(node, second).or(Err(error)),
+            (Err(error @ RpcError::Unreachable(_)), Some(second)) => self.dial_as_caller(node, second).or(Err(error)),
             (dialled, _) => dialled,
         }
     }

@@ -1,19 +1,26 @@
 //! [`Handle`], the API for using a node from any thread. Its methods are grouped by topic in the submodules.
 
-pub(super) mod alarms;
-mod calls;
+// Rustdoc shows the methods in the order of these modules. The blank lines keep rustfmt from sorting them.
+mod submit;
+
+mod reads;
+mod subscription;
+
+mod log;
+mod propose;
+mod session;
+
 mod groups;
 mod leaders;
-mod log;
 mod membership;
-pub(super) mod pending;
 mod placement;
-mod propose;
-mod reads;
 mod retention;
-mod session;
-mod submit;
-mod subscription;
+
+mod calls;
+
+pub(super) mod alarms;
+mod old_names;
+pub(super) mod pending;
 
 use std::future::Future;
 use std::io;
@@ -49,6 +56,19 @@ const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
 ///
+/// # Which call to use
+///
+/// | to | call | at |
+/// |---|---|---|
+/// | write at most once, and get the state machine's response | [`submit`](Self::submit) | any node |
+/// | the same, for a request that your own client may retry | [`submit_once`](Self::submit_once) | any node |
+/// | read the state machine | [`query`](Self::query) | any replica |
+/// | wait until a read of your own storage is up to date | [`read_index`](Self::read_index) | any replica |
+/// | follow the log | [`subscribe`](Self::subscribe) | any node |
+/// | append in order, exactly once; fence, seal or truncate | [`open_log`](Self::open_log) | any node |
+/// | write faster, and handle leader changes yourself | [`propose`](Self::propose) | the leader |
+/// | write from another process | [`AsyncClient`](crate::client::AsyncClient) | anywhere |
+///
 /// A call with a `timeout` ends within about half a second after it, even if a state machine or a shard is blocked.
 #[derive(Clone)]
 pub struct Handle {
@@ -75,6 +95,7 @@ fn read_error(rejection: Rejection) -> ReadError {
     }
 }
 
+/// # This node and its shards
 impl Handle {
     pub(crate) fn new(
         senders: Vec<MailSender>,
@@ -206,6 +227,22 @@ impl Handle {
     ///
     /// The task may await anything, such as a [`Pending`], but must not block: [`Pending::wait`] and blocking calls
     /// such as [`Handle::info`] panic. The task is dropped when the node stops; a panic ends only the task.
+    ///
+    /// ```no_run
+    /// # fn accept(listener: std::net::TcpListener, handle: synod::Handle) -> Result<(), Box<dyn std::error::Error>> {
+    /// for (number, stream) in listener.incoming().enumerate() {
+    ///     let own = handle.clone();
+    ///     handle.serve_on_shard(number, stream?, async move |mut client| {
+    ///         let mut bytes = [0; 1024];
+    ///         while let Ok(read @ 1..) = client.read(&mut bytes).await {
+    ///             let outcome = own.propose(1, &bytes[..read]).await;
+    ///             let _ = client.write_all(format!("{outcome:?}\n").as_bytes()).await;
+    ///         }
+    ///     })?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// When the shard's mailbox is full, the node is stopping, or the connection is not

@@ -27,7 +27,7 @@ use crate::api::responses::Response as CallResponse;
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
 use crate::client::message::Response;
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::shard::apply::job::ApplyDone;
@@ -44,7 +44,7 @@ use crate::shard::requests::producers::LocalShard;
 pub(crate) enum Mail {
     Request(Target, ShardRequest),
     /// The complete list of nodes registered at run time, as persisted by this node.
-    Registrations(Vec<Introduction>),
+    Registrations(Vec<NodeRegistration>),
     /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
     /// An apply thread has finished a job.

@@ -9,13 +9,13 @@ use std::sync::{Arc, PoisonError};
 use super::{DNS_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
 use crate::client::log_requests::LogReply;
-use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction, Introductions};
+use crate::config::introductions::{Introductions, NodeRegistration, RegisterError, RegisterOutcome};
 use crate::config::{Config, Member, hosts};
 use crate::node::dialers::{DialerEvent, Dialers};
 use crate::node::mailbox::{Mail, MailSender};
 
 /// The callback for a registration's outcome.
-pub(crate) type RegisterReply = Box<dyn FnOnce(IntroduceOutcome) + Send>;
+pub(crate) type RegisterReply = Box<dyn FnOnce(RegisterOutcome) + Send>;
 
 /// The capacity of the registration thread's queue.
 const QUEUE_MAX: usize = 64;
@@ -25,7 +25,7 @@ pub(crate) enum RegistrarMessage {
     /// A caller registers a node, which may be a witness.
     Register { member: Member, witness: bool, reply: RegisterReply },
     /// A peer gossips all registrations that it knows.
-    Gossip(Vec<Introduction>),
+    Gossip(Vec<NodeRegistration>),
     /// A status query about this node.
     Query(StatusQuery, Box<dyn FnOnce(LogReply) + Send>),
     /// The node is stopping.
@@ -136,14 +136,14 @@ impl Shared {
         witness: bool,
         senders: &[MailSender],
         dialers: &Dialers,
-    ) -> IntroduceOutcome {
+    ) -> RegisterOutcome {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Rejection::Stopping.into());
         }
         let named = member.address;
-        let member = hosts::resolve_member(member, DNS_TIMEOUT).map_err(|_| IntroduceError::NoAddress(named))?;
+        let member = hosts::resolve_member(member, DNS_TIMEOUT).map_err(|_| RegisterError::NoAddress(named))?;
         let changed = self.introduced.change(|known| known.introduce(&self.config, member, witness));
-        let (outcome, changed) = changed.map_err(|error| IntroduceError::NotKept(error.to_string()))?;
+        let (outcome, changed) = changed.map_err(|error| RegisterError::NotKept(error.to_string()))?;
         if changed {
             self.update_members(senders, dialers);
         }
@@ -151,7 +151,7 @@ impl Shared {
     }
 
     /// Merges the registrations gossiped by a peer.
-    fn merge_gossip(self: &Arc<Self>, list: &[Introduction], senders: &[MailSender], dialers: &Dialers) {
+    fn merge_gossip(self: &Arc<Self>, list: &[NodeRegistration], senders: &[MailSender], dialers: &Dialers) {
         match self.introduced.change(|known| known.merge(list)) {
             Ok(((), true)) => self.update_members(senders, dialers),
             Ok(((), false)) => {}

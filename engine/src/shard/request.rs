@@ -18,18 +18,19 @@ use super::writes::forwarding::submission::Submission;
 use super::writes::sessions::SessionRequest;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
-use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
+use crate::api::error::Error;
+use crate::api::groups::{DynamicGroup, GroupChange, GroupOutcome};
 use crate::api::limits::*;
 use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, GroupId, NodeId, Outcome, Rejection, TransferError};
-use crate::api::placement::{Layout, Order, PlacementOutcome};
+use crate::api::placement::{Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::api::responses::Responder;
 use crate::client::log_requests::{AdminReply, LogReply, LogRequest};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::ReplyV1;
 use crate::config::Member;
-use crate::config::introductions::{IntroduceOutcome, Introduction};
+use crate::config::introductions::{NodeRegistration, RegisterOutcome};
 use crate::monitoring::ShardMetrics;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::LargePermit;
@@ -110,15 +111,15 @@ pub(crate) enum ShardRequest {
     /// Change the group's voters, if `version` is its current configuration version.
     ChangeMembership { version: u64, change: MembershipChange, wait_ns: u64, reply: ReplyTo<MembershipOutcome> },
     /// Register a node, optionally as a witness. The driver handles this.
-    Introduce { member: Member, witness: bool, reply: Callback<IntroduceOutcome> },
+    Introduce { member: Member, witness: bool, reply: Callback<RegisterOutcome> },
     /// List the registered nodes.
-    Introductions { reply: ReplyTo<Vec<Introduction>> },
+    Introductions { reply: ReplyTo<Vec<NodeRegistration>> },
     /// Create, drop or migrate a group.
     ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
     /// List the shard's dynamic groups: all, or one page with ids above `after`.
-    Groups { after: Option<GroupId>, reply: ReplyTo<Vec<MadeGroup>> },
+    Groups { after: Option<GroupId>, reply: ReplyTo<Vec<DynamicGroup>> },
     /// Change which nodes have replicas of a group.
-    Place { order: Order, wait_ns: u64, reply: Callback<PlacementOutcome> },
+    Place { order: PlacementCommand, wait_ns: u64, reply: Callback<PlacementOutcome> },
     /// List the placement of up to `count` of a catalog's groups, starting at id `from`.
     Layout { from: GroupId, count: usize, reply: Callback<Layout> },
     /// Get the shard's metrics, optionally per group.
@@ -126,17 +127,17 @@ pub(crate) enum ShardRequest {
     /// Take a checkpoint.
     Checkpoint { reply: CheckpointReply },
     /// Pin the log for a reader: the first index to keep, and for how many nanoseconds. `None` unpins.
-    Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), String>> },
+    Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), Error>> },
     /// Perform one step of setting a reader's cursor. Responds with the group's uid.
-    PlaceReader { binding: Binding, name: String, step: CursorStep, reply: Callback<Result<u128, String>> },
+    PlaceReader { binding: Binding, name: String, step: CursorStep, reply: Callback<Result<u128, Error>> },
     /// Inspect the shard's logs and their readers, or run an admin command.
     Log { request: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
-    Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, String>> },
+    Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, Error>> },
     /// Respond with true after `wait_ns`, or with false at once if the shard has too many timers.
     Sleep { wait_ns: u64, reply: Callback<bool> },
     /// Pause trimming, or resume it.
-    PauseTrimming { paused: bool, reply: Callback<Result<(), String>> },
+    PauseTrimming { paused: bool, reply: Callback<Result<(), Error>> },
 }
 
 impl ShardRequest {
@@ -163,7 +164,7 @@ impl ShardRequest {
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// A peer sent node registrations that this node has not persisted yet.
-    Registrations(Vec<Introduction>),
+    Registrations(Vec<NodeRegistration>),
     /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
     /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.

@@ -49,7 +49,7 @@ use disk_reads::DiskReads;
 use formats::FormatGuard;
 use frames::WalFrames;
 use repair::Repairs;
-use retention::Retention;
+use retention::RetentionState;
 use scrub::Scrub;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
@@ -65,7 +65,7 @@ pub(crate) struct Storage {
     /// The submitted WAL frames whose Paxos values may still be in memory, oldest first.
     cached: VecDeque<CachedFrame>,
     memory: MemoryLimits,
-    retention: Retention,
+    retention: RetentionState,
     space: SpaceUsage,
     summaries: SummaryQueue,
     compaction: Compaction,
@@ -83,7 +83,7 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
-    pub(crate) fn new(writer: Writer, index: Index, memory: MemoryLimits, retention: Retention) -> Self {
+    pub(crate) fn new(writer: Writer, index: Index, memory: MemoryLimits, retention: RetentionState) -> Self {
         Self {
             frames: WalFrames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
             wal_end: WalEnd::ending_at(writer.durable_through()),

@@ -28,7 +28,7 @@ use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::wire::registrations::{REGISTRATIONS, encode};
 use crate::codec::wire::{self, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, UDP_OFFER};
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::config::{Config, Member};
 use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardSpec, assemble};
@@ -361,8 +361,8 @@ fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
     }
 }
 
-fn introduction(node: u64, port: u16, witness: bool) -> Introduction {
-    Introduction { node, address: ([127, 0, 0, 1], port).into(), witness, version: 1 }
+fn introduction(node: u64, port: u16, witness: bool) -> NodeRegistration {
+    NodeRegistration { node, address: ([127, 0, 0, 1], port).into(), witness, version: 1 }
 }
 
 fn nodes(shard: &Shard) -> Vec<u64> {
@@ -431,7 +431,7 @@ fn only_new_registrations_from_a_peer_reach_the_driver() {
         format!("{notices:?}")
     };
     let known = [introduction(4, 7, false)];
-    assert!(receive(&encode(&known)).starts_with("[Registrations([Introduction { node: 4"));
+    assert!(receive(&encode(&known)).starts_with("[Registrations([NodeRegistration { node: 4"));
     assert_eq!(receive(&encode(&known)), "[]", "it is known now");
     assert_eq!(receive(&[1; 39]), "[Close(2)]");
 }

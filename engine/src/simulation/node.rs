@@ -15,7 +15,7 @@ use crate::api::shard_map::ReplicaIds;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
 use crate::config::Config;
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::upgraded::UpgradedPeers;
@@ -67,7 +67,7 @@ struct Outputs {
     datagrams: Vec<SimDatagram>,
     closed: Vec<u64>,
     passes: Vec<(usize, SimPass)>,
-    registrations: Vec<Introduction>,
+    registrations: Vec<NodeRegistration>,
 }
 
 impl SimShard {
@@ -291,7 +291,7 @@ impl SimShard {
     }
 
     /// Takes the node registrations that peers have reported.
-    pub fn take_heard(&mut self) -> Vec<Introduction> {
+    pub fn take_heard(&mut self) -> Vec<NodeRegistration> {
         std::mem::take(&mut self.outputs().registrations)
     }
 }

@@ -8,7 +8,7 @@ use synod_core::{Configuration, Slot};
 use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover, salvage};
 use synod_wal::writer::{Writer, WriterConfig};
 
-use crate::api::groups::directory_group;
+use crate::api::groups::catalog_group;
 use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
@@ -259,7 +259,7 @@ pub(crate) fn assemble(
     }
     let mut directories = HashMap::new();
     for number in shard_map.catalogs(place.shard) {
-        let names = GroupIds { id: directory_group(number), uid: config.catalog_uid(number), home: number };
+        let names = GroupIds { id: catalog_group(number), uid: config.catalog_uid(number), home: number };
         let directory = add(&mut recoverer, names, GroupKind::Catalog, None)?;
         for (slot, made) in directory.iter() {
             // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.

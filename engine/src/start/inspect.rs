@@ -13,11 +13,11 @@ use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, Visit, recover
 
 pub use record::Record;
 
-use crate::api::groups::{directory_group, name_of};
+use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::data_dir::disks;
-use crate::data_dir::error::DirectoryError;
+use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8};
 use crate::shard::storage::recovery::Recoverer;
 
@@ -79,7 +79,7 @@ impl Inspector {
     ///
     /// # Errors
     /// If `path` is not a data directory, or the file is damaged.
-    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
         meta::peek(path).map(|(meta, is_running)| Self { path: path.to_owned(), meta, is_running })
     }
 
@@ -209,7 +209,7 @@ impl Inspector {
             ..Config::new(meta.cluster, meta.node, "", Vec::new())
         };
         let directories =
-            (0..meta.first.len() as u64).map(|number| (config.catalog_uid(number), directory_group(number)));
+            (0..meta.first.len() as u64).map(|number| (config.catalog_uid(number), catalog_group(number)));
         let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
         let mut left: Vec<_> =
             (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();

@@ -7,7 +7,7 @@ use synod_core::{Configuration, Quorums, ReplicaId, Slot};
 use synod_wal::recover::{Expect, Recovery, recover};
 
 use crate::api::formats::Format;
-use crate::api::groups::{directory_group, name_of};
+use crate::api::groups::{catalog_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::GroupId;
@@ -118,7 +118,7 @@ impl Opening<'_> {
         let configured = meta.groups_of(config, shard).into_iter().map(|id| (id, Slot::ZERO, None));
         let guests = meta::migrated_dynamic_groups(&meta.moved, shard_map, shard);
         let guests = guests.map(|(moved, slot, birth)| (moved.group, slot, birth.genesis()));
-        let directories = shard_map.catalogs(shard).map(|number| (directory_group(number), Slot::ZERO, None));
+        let directories = shard_map.catalogs(shard).map(|number| (catalog_group(number), Slot::ZERO, None));
         let mut left: VecDeque<(GroupId, Slot, Option<Configuration>)> =
             configured.chain(guests).chain(directories).collect();
         let absent = found.absent(config);
@@ -333,7 +333,7 @@ mod tests {
     /// Enough members, but too few voters: if this WAL were quarantined, the node could never vote again.
     #[test]
     fn a_log_without_which_the_others_are_no_quorum_is_not_set_aside() {
-        for (group, name) in [(1, "group 1"), (directory_group(0), "directory 0")] {
+        for (group, name) in [(1, "group 1"), (catalog_group(0), "directory 0")] {
             for others in [0, 1] {
                 let error = check_with_others(group, others).unwrap_err();
                 let says = format!("In {name} the other voters");

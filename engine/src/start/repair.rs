@@ -34,13 +34,13 @@ use std::path::{Path, PathBuf};
 
 use synod_core::Slot;
 
-use crate::api::groups::{catalog_number, directory_group, name_of};
+use crate::api::groups::{catalog_group, catalog_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::contents::own_file_name;
 use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
-use crate::data_dir::error::DirectoryError;
+use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8};
 use crate::data_dir::peers;
 use crate::data_dir::sealed;
@@ -66,7 +66,7 @@ pub enum RepairError {
     Config(#[from] ConfigError),
     /// A data directory is unusable.
     #[error(transparent)]
-    Directory(#[from] DirectoryError),
+    Directory(#[from] DataDirError),
     /// A WAL is damaged, or must not vote for another reason.
     #[error("{0}. Pass all surviving data directories: `damaged_too` merges the intact parts of their WALs")]
     Damaged(String),
@@ -107,7 +107,7 @@ pub struct RepairNote {
 /// A group's state on the surviving nodes, and the repair's plan for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupFinding {
-    /// The group or catalog: see [`crate::directory_group`].
+    /// The group or catalog: see [`crate::admin::catalog_group`].
     pub group: GroupId,
     /// The group was being dropped. The drop continues, so its data need not be preserved.
     pub ending: bool,
@@ -228,7 +228,7 @@ impl Repair {
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
-                sources.plan_group(&survivors, &config, &meta, SourceGroup::of(directory_group(number)))?;
+                sources.plan_group(&survivors, &config, &meta, SourceGroup::of(catalog_group(number)))?;
             made.extend(SourceGroup::all_of(&after.catalog));
             let placed = after.catalog.placements().into_iter().flat_map(|all| all.groups.keys());
             dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
@@ -354,7 +354,7 @@ impl Repair {
             read => read.map_err(at(&mark))? == self.mark(into),
         };
         match (meta::is_initialised(&into.dir)?, begun) {
-            (true, false) => Err(DirectoryError::NotEmpty(into.dir.clone()).into()),
+            (true, false) => Err(DataDirError::NotEmpty(into.dir.clone()).into()),
             (decided, _) => Ok(decided),
         }
     }
@@ -370,7 +370,7 @@ impl Repair {
                 continue;
             }
             if !ours && !path.starts_with(dir.join(format!("{UNFINISHED}.new"))) {
-                return Err(DirectoryError::NotEmpty(dir.clone()).into());
+                return Err(DataDirError::NotEmpty(dir.clone()).into());
             }
             // Left over from an earlier attempt, and never used.
             if path != mark {

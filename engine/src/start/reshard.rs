@@ -41,10 +41,9 @@ use crate::start::new_log::NewLog;
 use copy::Copier;
 
 /// Why a data directory cannot be resharded.
-#[doc(alias = "ReshardError")]
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the directory has {from} shard(s) and the configuration says {to}, but its logs cannot be copied: {reason}")]
-pub struct RehomeError {
+pub struct ReshardError {
     /// The current shard count.
     pub from: usize,
     /// The configured shard count.
@@ -90,7 +89,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> String + '_ {
 }
 
 /// Checks that, with `shards` shards, every shard's replica ids can be described in a handshake.
-pub(crate) fn check_rules(meta: &MetaV8, shards: usize) -> Result<(), RehomeError> {
+pub(crate) fn check_rules(meta: &MetaV8, shards: usize) -> Result<(), ReshardError> {
     let most = (0..shards).map(|shard| meta.rules_of(shard, shards).len()).max().unwrap_or(0);
     if most <= REPLICA_RULES_MAX {
         return Ok(());
@@ -98,7 +97,7 @@ pub(crate) fn check_rules(meta: &MetaV8, shards: usize) -> Result<(), RehomeErro
     let reason = format!(
         "a shard would hold groups from {most} earlier WALs, and the limit is {REPLICA_RULES_MAX}: choose more shards"
     );
-    Err(RehomeError { from: meta.logs.len(), to: shards, reason })
+    Err(ReshardError { from: meta.logs.len(), to: shards, reason })
 }
 
 /// Reshards a data directory to the config's shard count. The config's `first_shards` must match the data directory.
@@ -110,7 +109,7 @@ pub(crate) fn reshard(
     config: &Config,
     directory: &DataDir,
     peers: &Peers,
-) -> Result<(), RehomeError> {
+) -> Result<(), ReshardError> {
     reshard_on(logs, STEPS.len(), config, directory, peers)
 }
 
@@ -120,12 +119,12 @@ fn reshard_on(
     config: &Config,
     directory: &DataDir,
     peers: &Peers,
-) -> Result<(), RehomeError> {
+) -> Result<(), ReshardError> {
     let now = directory.snapshot();
     let (from, to) = (now.logs.len(), config.shards);
     let failed = |reason: String| {
         let reason = format!("{reason}. Nothing was changed: with `shards = {from}` the node starts as before");
-        RehomeError { from, to, reason }
+        ReshardError { from, to, reason }
     };
     check_rules(&now, to)?;
     tracing::warn!(from, to, "the shard count has changed: copying the WALs before the node starts");
@@ -142,7 +141,7 @@ fn reshard_on(
         let unknown = |reason| {
             let reason =
                 format!("{reason}. The switch may have happened anyway: start the node again, with either number");
-            RehomeError { from, to, reason }
+            ReshardError { from, to, reason }
         };
         let old = directory.logs();
         commit(&resharding).map_err(unknown)?;

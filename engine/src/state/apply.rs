@@ -8,7 +8,7 @@ use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
 use synod_wal::crc32c_append;
 use synod_wal::record::body_crc;
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::log::LogError;
 use crate::marks::{Mark, mark};
 use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
@@ -40,7 +40,7 @@ pub(crate) struct ApplyState {
     pub(crate) configuration: Option<Configuration>,
     /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
     /// older releases must still be able to read.
-    pub(crate) keep: Option<Keep>,
+    pub(crate) keep: Option<Retention>,
     /// The list of dynamic groups, if this is a catalog group. Other groups store only their placement version here.
     pub(crate) catalog: CatalogState,
     /// The last slot applied.
@@ -218,7 +218,7 @@ impl ApplyState {
 
     /// Sets the log retention from its encoding in the record header.
     pub(crate) fn with_keep(self, number: u64) -> Self {
-        Self { keep: Keep::of_number(number), ..self }
+        Self { keep: Retention::of_number(number), ..self }
     }
 
     /// The last applied slot that is not in the middle of a large entry.

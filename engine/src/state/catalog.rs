@@ -157,7 +157,7 @@ impl InitialConfig {
 
 /// A dynamic group: one created at run time.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct DynamicGroup {
+pub(crate) struct ListedGroup {
     pub(crate) id: GroupId,
     pub(crate) dropping: bool,
     pub(crate) initial: InitialConfig,
@@ -183,7 +183,7 @@ pub(crate) struct CatalogState {
     /// The slot of each dynamic group's create command, by group id.
     slots: BTreeMap<GroupId, Slot>,
     /// The dynamic groups, by the slot of their create command.
-    made: BTreeMap<Slot, DynamicGroup>,
+    made: BTreeMap<Slot, ListedGroup>,
     /// Which nodes hold which groups. While this is `None`, the encoding is the one that the first release reads.
     placements: Option<Box<Placements>>,
 }
@@ -203,7 +203,7 @@ impl CatalogState {
                 if enough && !self.is_full() && self.find(id).is_none() {
                     let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
                     let initial = InitialConfig { phase_2, voters };
-                    self.insert(slot, DynamicGroup { id, dropping: false, initial, placed: None });
+                    self.insert(slot, ListedGroup { id, dropping: false, initial, placed: None });
                 }
             }
             CatalogCommand::BeginDrop { made } => {
@@ -236,13 +236,13 @@ impl CatalogState {
         }
     }
 
-    fn insert(&mut self, slot: Slot, made: DynamicGroup) {
+    fn insert(&mut self, slot: Slot, made: ListedGroup) {
         self.slots.insert(made.id, slot);
         self.made.insert(slot, made);
     }
 
     fn remove(&mut self, slot: Slot) {
-        let Some(DynamicGroup { id, .. }) = self.made.remove(&slot) else { return };
+        let Some(ListedGroup { id, .. }) = self.made.remove(&slot) else { return };
         self.slots.remove(&id);
         self.placements.iter_mut().for_each(|all| drop(all.groups.remove(&id)));
     }
@@ -259,7 +259,7 @@ impl CatalogState {
 
     /// All shard assignments.
     pub(crate) fn placed(&self) -> impl Iterator<Item = ShardAssignment> + '_ {
-        let made = |(slot, made): (Slot, &DynamicGroup)| {
+        let made = |(slot, made): (Slot, &ListedGroup)| {
             made.placed.map(|(_, on)| ShardAssignment { id: made.id, made: slot, on })
         };
         let configured =
@@ -282,7 +282,7 @@ impl CatalogState {
     }
 
     /// All dynamic groups, in creation order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &DynamicGroup)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &ListedGroup)> {
         self.made.iter().map(|(slot, made)| (*slot, made))
     }
 
@@ -292,12 +292,12 @@ impl CatalogState {
     }
 
     /// The group created in this slot, if it still exists.
-    pub(crate) fn get(&self, made: Slot) -> Option<&DynamicGroup> {
+    pub(crate) fn get(&self, made: Slot) -> Option<&ListedGroup> {
         self.made.get(&made)
     }
 
     /// The group with this id, and the slot of its create command.
-    pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &DynamicGroup)> {
+    pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &ListedGroup)> {
         self.slots.get(&id).map(|slot| (*slot, &self.made[slot]))
     }
 
@@ -307,8 +307,8 @@ impl CatalogState {
     }
 
     fn encode_plain(&self) -> impl Iterator<Item = u64> + '_ {
-        let group = |(slot, made): (&Slot, &DynamicGroup)| {
-            let DynamicGroup { id, dropping: ending, initial: InitialConfig { phase_2, voters }, placed } = made;
+        let group = |(slot, made): (&Slot, &ListedGroup)| {
+            let ListedGroup { id, dropping: ending, initial: InitialConfig { phase_2, voters }, placed } = made;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
             let head = [slot.0, *id, u64::from(*ending), u64::from(*phase_2), placed_by, on, voters.len() as u64];
             let voters: Vec<u64> =
@@ -353,7 +353,7 @@ impl CatalogState {
                 of.push((node, u128::from(high) << 64 | u128::from(low)));
             }
             let group =
-                DynamicGroup { id, dropping: ending == 1, initial: InitialConfig { phase_2, voters: of }, placed };
+                ListedGroup { id, dropping: ending == 1, initial: InitialConfig { phase_2, voters: of }, placed };
             if catalog.find(id).is_some() || group.initial.genesis().is_some_and(|genesis| !genesis.is_legal()) {
                 return None;
             }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::api::groups::directory_group;
+use crate::api::groups::catalog_group;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Config, ConfigError, Member};
 use crate::node::handle::Handle;
@@ -191,7 +191,7 @@ impl TestCluster {
 
     fn wait_for_groups(&self, config: &Config) -> Result<(), StartError> {
         let (handle, begin) = (self.handle(config.node), Instant::now());
-        for group in (1..=config.groups).chain((0..config.shards as u64).map(directory_group)) {
+        for group in (1..=config.groups).chain((0..config.shards as u64).map(catalog_group)) {
             while handle.wait_leader(group, POLL_PAUSE).is_none() {
                 self.report_failure();
                 if begin.elapsed() >= BEGIN_TIMEOUT {

@@ -10,7 +10,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 
-use synod::placement::Order;
+use synod::placement::PlacementCommand;
 use synod::simulation::{SimBinding, SimShard};
 use synod::{
     CommittedEntries, Consistency, Entries, Executed, GroupId, ProposeError, ReadError, Rejection, RequestId,
@@ -257,9 +257,9 @@ impl Calls {
         });
     }
 
-    pub(super) fn place(&mut self, cluster: &mut Cluster, at: At, id: GroupId, order: &Order) {
+    pub(super) fn place(&mut self, cluster: &mut Cluster, at: At, id: GroupId, order: &PlacementCommand) {
         tracing::debug!(?order);
-        let creates = matches!(order, Order::Create { .. });
+        let creates = matches!(order, PlacementCommand::Create { .. });
         self.call(cluster, ("place", at, id), |shard, timeout_ns, respond| {
             shard.order(order, timeout_ns, move |outcome| respond(Response::Created(creates && outcome.is_ok())));
         });

@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use synod::config::Retention;
 use synod::simulation::{
     Files, NoShard, SimFiles, SimJob, SimMoves, SimPass, SimPlace, SimShard, SimStoreDone, SimStoreOp, member,
 };
-use synod::{Config, GroupId, Keep};
+use synod::{Config, GroupId};
 use synod_wal::Expect;
 
 use super::features::{Feature, Features};
@@ -118,7 +119,7 @@ impl Cluster {
         config.batch_entries_max = 20;
         config.compression = features.uses(Feature::Compression);
         config.quorum_reads = features.allows(Feature::ClockJumps);
-        config.keep = Keep::UntilTrimmed;
+        config.keep = Retention::UntilTrimmed;
         let node = |node| {
             let mut config = config.clone();
             config.node = node;

@@ -8,9 +8,10 @@
 use std::fmt::Write;
 use std::ops::RangeInclusive;
 
-use synod::placement::{GroupLayout, Order, Replicas};
+use synod::GroupId;
+use synod::admin::DynamicGroup;
+use synod::placement::{GroupLayout, PlacementCommand, Replicas};
 use synod::simulation::DIRECTORIES;
-use synod::{GroupId, MadeGroup};
 
 use super::archivers::Archivers;
 use super::bare_log::BareLog;
@@ -123,7 +124,7 @@ impl Run {
         self.leader(DIRECTORIES, |node| self.cluster.catalog_of(node, id))
     }
 
-    fn listed(&self, catalog: At, id: GroupId) -> Option<MadeGroup> {
+    fn listed(&self, catalog: At, id: GroupId) -> Option<DynamicGroup> {
         self.cluster.shard(catalog)?.made_groups().into_iter().find(|made| made.group == id)
     }
 
@@ -228,7 +229,7 @@ impl Run {
     }
 
     fn move_replicas(&mut self, at: At, group: GroupId) {
-        let order = Order::Place { group, replicas: self.any_replicas(), force: self.cluster.below(2) == 0 };
+        let order = PlacementCommand::Place { group, replicas: self.any_replicas(), force: self.cluster.below(2) == 0 };
         self.calls.place(&mut self.cluster, at, group, &order);
     }
 
@@ -238,7 +239,7 @@ impl Run {
         let Some(at) = self.catalog_leader(id) else { return };
         if self.is_dropped(id) {
             if self.draws(Feature::Placement, 2) {
-                let order = Order::Create { group: id, replicas: self.any_replicas(), phase_2: 0 };
+                let order = PlacementCommand::Create { group: id, replicas: self.any_replicas(), phase_2: 0 };
                 return self.calls.place(&mut self.cluster, at, id, &order);
             }
             return self.calls.create(&mut self.cluster, at, id);

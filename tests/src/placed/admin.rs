@@ -1,9 +1,10 @@
 //! Admin commands that race with each other and with faults. Nodes 1 to 3 are the catalog's voters.
 
+use synod::admin::catalog_group;
 use synod::client::log_requests::{AdminReply, AdminRequest};
-use synod::placement::{Order, PlacementError, Replicas};
+use synod::placement::{PlacementCommand, PlacementError, Replicas};
 use synod::simulation::DIRECTORIES;
-use synod::{MembershipChange, MembershipError, NodeId, directory_group};
+use synod::{MembershipChange, MembershipError, NodeId};
 
 use super::World;
 use crate::disk::Dice;
@@ -14,7 +15,7 @@ const TOKEN: u64 = 7;
 impl World {
     fn send(&mut self, at: usize, request: AdminRequest) -> Told<Result<AdminReply, String>> {
         let (told, tell) = answer();
-        self.shards.shard(at).admin(directory_group(0), request, tell);
+        self.shards.shard(at).admin(catalog_group(0), request, tell);
         told
     }
 
@@ -72,7 +73,8 @@ pub(super) fn one_of_two_creates_wins_whenever_the_leader_dies() {
 
 pub(super) fn drains_in_one_turn_take_turns() {
     let mut world = World::new(5, 1, false, |_| ());
-    let drain = |node, drained: &[NodeId]| Order::DrainBeside { directory: 0, node, drained: drained.to_vec() };
+    let drain =
+        |node, drained: &[NodeId]| PlacementCommand::DrainBeside { directory: 0, node, drained: drained.to_vec() };
     let outcomes = world.order_all(&[drain(4, &[4]), drain(5, &[5])]);
     assert!(matches!(outcomes[..], [Ok(_), Err(PlacementError::Refused(_))]), "{outcomes:?}");
     world.order(drain(5, &[4, 5])).expect("it is planned with the first");
@@ -90,7 +92,7 @@ pub(super) fn a_fenced_node_gets_no_vote() {
     };
     world.fence(0..3, 4, 5000);
     assert_eq!(add(&mut world), Err(MembershipError::NotCaughtUp(4)));
-    world.order(Order::Create { group: 2, replicas: Replicas::Nodes(vec![4]), phase_2: 0 }).unwrap_err();
+    world.order(PlacementCommand::Create { group: 2, replicas: Replicas::Nodes(vec![4]), phase_2: 0 }).unwrap_err();
     world.run(5000);
     let late = world.send(0, AdminRequest::Forget { node: 4, token: TOKEN });
     assert!(late.lock().unwrap().take().unwrap().is_err(), "the fence has expired");
@@ -109,7 +111,7 @@ pub(super) fn a_forgotten_node_stays_so_after_power_cuts() {
     let change = MembershipChange::Replace(3, 6);
     let version = world.shards.shard(leader).info(DIRECTORIES).unwrap().configuration;
     let (told, tell) = answer();
-    world.shards.shard(leader).change_membership(directory_group(0), version, change, 10_000 * MS, Box::new(tell));
+    world.shards.shard(leader).change_membership(catalog_group(0), version, change, 10_000 * MS, Box::new(tell));
     world.wait("the directory's voters", |_| told.lock().unwrap().is_some());
     told.lock().unwrap().take().unwrap().unwrap();
     world.shards.cut_power(4, &mut dice);
@@ -125,7 +127,9 @@ pub(super) fn a_forgotten_node_stays_so_after_power_cuts() {
                 && world.layout().is_some_and(|all| all.nodes.iter().all(|of| of.up))
         });
         assert!(world.running().all(|(_, shard)| !shard.needs(3) && !shard.needs(4)));
-        world.order(Order::Create { group, replicas: Replicas::Nodes(vec![1, 2, 5, 6]), phase_2: 0 }).unwrap();
+        world
+            .order(PlacementCommand::Create { group, replicas: Replicas::Nodes(vec![1, 2, 5, 6]), phase_2: 0 })
+            .unwrap();
         world.load(1, 8);
         world.place(1, &nodes);
         world.settle();

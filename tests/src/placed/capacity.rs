@@ -1,6 +1,6 @@
 //! Measures the load on a node as the cluster, its groups and its workload grow together.
 
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 
 use super::{STEP_MS, World};
 use crate::shards::Setup;
@@ -23,7 +23,7 @@ pub fn cost(nodes: usize, groups: u64, entries: usize) -> Cost {
     let setup = Setup { segment_bytes: 4 << 20, ..Setup::default() };
     let mut world = World::with(setup, nodes, false, |config| config.segment_mib = 4);
     world.place(1, &[1, 2, 3]);
-    let create = |group| Order::Create { group, replicas: Replicas::Copies(3), phase_2: 0 };
+    let create = |group| PlacementCommand::Create { group, replicas: Replicas::Copies(3), phase_2: 0 };
     let outcomes = world.order_all(&(2..=groups).map(create).collect::<Vec<_>>());
     assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|of| of.is_err()));
     world.settle();

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use synod::placement::{Order, Replicas, plan};
+use synod::admin::catalog_group;
+use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
-use synod::{GroupId, MembershipChange, NodeId, directory_group};
+use synod::{GroupId, MembershipChange, NodeId};
 
 use super::World;
 use crate::disk::{Dice, SimDisk};
@@ -93,16 +94,16 @@ impl Run {
         let (group, node, replicas) = (self.group(), self.node(), self.replicas());
         let orders = match self.dice.below(60) {
             _ if self.world.checker.dropped.contains(&group) => return,
-            _ if layout.group(group).is_none() => vec![Order::Create { group, replicas, phase_2: 0 }],
+            _ if layout.group(group).is_none() => vec![PlacementCommand::Create { group, replicas, phase_2: 0 }],
             0 => {
                 self.world.checker.dropped.insert(group);
                 return self.world.shards.shard(leader).change_groups(group, None, ORDER_NS, Box::new(drop));
             }
-            1..6 => vec![Order::Drain { directory: 0, node, drained: self.dice.below(3) == 0 }],
-            6..12 => plan(&layout, &BTreeMap::new(), None).moves.into_iter().map(Order::Move).collect(),
+            1..6 => vec![PlacementCommand::Drain { directory: 0, node, drained: self.dice.below(3) == 0 }],
+            6..12 => plan(&layout, &BTreeMap::new(), None).moves.into_iter().map(PlacementCommand::Move).collect(),
             12..20 => return self.change_voters(group, group),
-            20..24 => return self.change_voters(DIRECTORIES, directory_group(0)),
-            force => vec![Order::Place { group, replicas, force: force % 2 == 0 }],
+            20..24 => return self.change_voters(DIRECTORIES, catalog_group(0)),
+            force => vec![PlacementCommand::Place { group, replicas, force: force % 2 == 0 }],
         };
         for order in orders {
             self.count("orders");

@@ -1,6 +1,6 @@
 //! Replica moves with exact timing. Nodes 1 to 3 are the catalog's voters, and the group starts on nodes 4 to 6.
 
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 
 use super::admin::{
     a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
@@ -41,7 +41,9 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
 fn begin() -> World {
     let mut world = World::new(7, 1, true, |config| config.retain_mib = 1);
     world.checker.watch(GROUP);
-    world.order(Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 }).unwrap();
+    world
+        .order(PlacementCommand::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 })
+        .unwrap();
     commit(&mut world);
     world
 }
@@ -192,13 +194,15 @@ fn a_node_that_has_just_connected_is_not_taken_for_an_older_release() {
     let follower = (world.leader(DIRECTORIES).unwrap() + 1) % 3;
     world.shards.kill(follower);
     world.shards.start(follower);
-    world.order(Order::Create { group: GROUP, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
+    world.order(PlacementCommand::Create { group: GROUP, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
 }
 
 /// Node 7 has no connection to the group's nodes at first, then gets a replica, and loses it again.
 fn a_node_without_a_replica_gets_answers_while_the_group_moves() {
     let mut world = World::new(7, 1, true, |_| {});
-    world.order(Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 }).unwrap();
+    world
+        .order(PlacementCommand::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 })
+        .unwrap();
     world.place(1, &[1, 2, 3]);
     world.settle();
     world.run(10_000);
@@ -222,7 +226,7 @@ fn a_node_without_a_replica_gets_answers_while_the_group_moves() {
 fn a_larger_node_gets_more_new_groups() {
     let mut world = World::new(3, 1, false, |config| config.capacity = 50 * config.node as u16);
     for group in 2..14 {
-        world.order(Order::Create { group, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
+        world.order(PlacementCommand::Create { group, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
     }
     world.settle();
     assert_eq!([1, 2, 3].map(|node| (2..14).filter(|group| world.holders(*group) == [node]).count()), [2, 4, 6]);
@@ -230,7 +234,7 @@ fn a_larger_node_gets_more_new_groups() {
 
 fn a_node_gets_no_more_groups_than_its_segments_hold() {
     let mut world = World::new(3, 1, false, |config| config.segment_mib = 1);
-    let create = |group| Order::Create { group, replicas: Replicas::Nodes(vec![2]), phase_2: 0 };
+    let create = |group| PlacementCommand::Create { group, replicas: Replicas::Nodes(vec![2]), phase_2: 0 };
     let outcomes = world.order_all(&(2..1100).map(create).collect::<Vec<_>>());
     assert_eq!(outcomes.iter().flatten().count(), 1024);
     assert!(world.order(create(2000)).unwrap_err().to_string().contains("`segment_mib`"));
@@ -238,11 +242,11 @@ fn a_node_gets_no_more_groups_than_its_segments_hold() {
 
 fn what_cannot_be_placed_is_refused_with_what_can() {
     let mut world = begin();
-    world.order(Order::Drain { directory: 0, node: 3, drained: true }).unwrap();
+    world.order(PlacementCommand::Drain { directory: 0, node: 3, drained: true }).unwrap();
     world.shards.kill(6);
     world.run(1000);
     let refused = |world: &mut World, group, replicas, words: &str| {
-        let error = world.order(Order::Place { group, replicas, force: false }).unwrap_err().to_string();
+        let error = world.order(PlacementCommand::Place { group, replicas, force: false }).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
     };
     for (replicas, words) in [

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use super::World;
@@ -61,7 +61,9 @@ pub(super) fn a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint
             world.shards.start(node);
         }
         world.run(3000);
-        world.order(Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![1, 2, 3]), phase_2: 0 }).unwrap();
+        world
+            .order(PlacementCommand::Create { group: GROUP, replicas: Replicas::Nodes(vec![1, 2, 3]), phase_2: 0 })
+            .unwrap();
         world.settle();
         let leader = world.leader(GROUP).unwrap();
         able.store((leader + distance) % 3, Ordering::Relaxed);

@@ -1,8 +1,9 @@
 //! Damaged WAL records: repaired from peers if they are chosen, and fatal to the vote only if they may hide one.
 
-use synod::placement::{Order, Replicas};
+use synod::config::Retention;
+use synod::placement::{PlacementCommand, Replicas};
 use synod::simulation::{NoShard, directory_uid};
-use synod::{Config, GroupId, Keep, ReadError};
+use synod::{Config, GroupId, ReadError};
 use synod_wal::{Expect, recover};
 
 use super::incarnations::with_dynamic_group;
@@ -18,7 +19,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 
 fn cluster(setup: Setup, configure: impl Fn(&mut Config)) -> Shards {
     let world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..setup });
-    world.configured(|config| config.keep = Keep::UntilTrimmed).configured(configure).led()
+    world.configured(|config| config.keep = Retention::UntilTrimmed).configured(configure).led()
 }
 
 /// Three nodes with `ENTRIES` entries in group 1.
@@ -193,7 +194,7 @@ fn a_replica_that_has_moved_back_to_its_node_is_repaired() {
     world.change_groups(0, 9, true, 1000);
     fill(&mut world, 9, 1..=3);
     for nodes in [vec![1, 2], vec![1, 2, 3]] {
-        let order = Order::Place { group: 9, replicas: Replicas::Nodes(nodes), force: true };
+        let order = PlacementCommand::Place { group: 9, replicas: Replicas::Nodes(nodes), force: true };
         world.shard(0).order(&order, 2000 * MS, |outcome| assert!(outcome.is_ok(), "{outcome:?}"));
         world.run(3000);
     }

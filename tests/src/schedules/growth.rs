@@ -1,6 +1,7 @@
 //! Registering and adding nodes in a running cluster.
 
-use synod::{Introduction, Member, MembershipChange, Outcome};
+use synod::admin::NodeRegistration;
+use synod::{Member, MembershipChange, Outcome};
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards, Told, member};
@@ -28,13 +29,13 @@ fn applied(world: &Shards, at: usize) -> u64 {
 }
 
 /// The registrations that a node knows.
-fn known(world: &Shards, at: usize) -> &[Introduction] {
+fn known(world: &Shards, at: usize) -> &[NodeRegistration] {
     world.nodes[at].known.list()
 }
 
 /// The registration of this member at this version.
-fn introduction(Member { node, address }: Member, version: u64) -> Introduction {
-    Introduction { node, address, witness: false, version }
+fn introduction(Member { node, address }: Member, version: u64) -> NodeRegistration {
+    NodeRegistration { node, address, witness: false, version }
 }
 
 /// A fourth node joins a running cluster of three: it is registered at a follower, becomes a voter, and is needed for a

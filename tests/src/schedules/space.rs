@@ -1,6 +1,7 @@
 //! Full WALs and full disks, and WALs that consist mostly of group summaries.
 
-use synod::{Config, GroupId, Keep, Outcome, Overload, ProposeError, Rejection};
+use synod::config::Retention;
+use synod::{Config, GroupId, Outcome, Overload, ProposeError, Rejection};
 
 use super::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, answer};
@@ -121,10 +122,10 @@ fn a_full_group_leaves_room_for_a_window() {
     // One that is created at run time has entries before its first summary.
     for full in [2, 9] {
         let mut world = lone(|config| {
-            (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Keep::UntilTrimmed, 1, 4);
+            (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Retention::UntilTrimmed, 1, 4);
         });
         create(&mut world, 9);
-        world.shard(0).keep_log(1, Keep::Window);
+        world.shard(0).keep_log(1, Retention::Window);
         let entries = fill(&mut world, full, Overload::Log);
         assert!(entries > 50, "{entries}");
         (0..600).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
@@ -144,7 +145,7 @@ fn a_window_as_large_as_the_log_allows_moves_on() {
 /// Three nodes that keep all entries, with group 9. These nodes have a disk of 32 segments.
 fn with_small_disks(small: &[usize]) -> Shards {
     let world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() });
-    let mut world = world.configured(|config| config.keep = Keep::UntilTrimmed).led();
+    let mut world = world.configured(|config| config.keep = Retention::UntilTrimmed).led();
     small.iter().for_each(|at| world.nodes[*at].disk.limit_bytes(32 * SEGMENT_BYTES));
     create(&mut world, 9);
     world
@@ -186,10 +187,10 @@ fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
 
 fn a_crash_loop_on_a_full_disk_wastes_no_space_on_copies() {
     let mut world = lone(|config| {
-        (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Keep::UntilTrimmed, 0, 8);
+        (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Retention::UntilTrimmed, 0, 8);
     });
     world.nodes[0].disk.limit_bytes(32 * SEGMENT_BYTES);
-    world.shard(0).keep_log(2, Keep::Window);
+    world.shard(0).keep_log(2, Retention::Window);
     (0..60).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
     // The pin ends with the process. The space of group 2 is then behind segments that must be copied.
     world.shard(0).pin(2, "slow", Some((1, 3_600_000 * MS))).unwrap();

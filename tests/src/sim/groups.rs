@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use synod::admin::catalog_group;
 use synod::simulation::{SimShard, directory_of, directory_uid};
-use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection, directory_group};
+use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection};
 
 use super::plan::{MS, S};
 use super::world::World;
@@ -185,8 +186,7 @@ impl World {
         // After a migration, a group and its catalog may be on different shards.
         let listed = sim.made_groups().into_iter().map(|made| made.group);
         let here = listed.filter(|group| moves.shard(*group) == shard);
-        let directories =
-            (shard as u64..self.plan.shards as u64).step_by(self.plan.shards_of(node)).map(directory_group);
+        let directories = (shard as u64..self.plan.shards as u64).step_by(self.plan.shards_of(node)).map(catalog_group);
         let groups: Vec<GroupId> = here.chain(moves.guests(shard)).chain(directories).collect();
         for group in groups {
             let (Some(uid), Some(held)) = (sim.uid(group), sim.held(group)) else {
@@ -213,7 +213,7 @@ impl World {
 
     fn groups_agree(&self) -> Result<(), String> {
         for shard in 0..self.plan.shards {
-            let (nodes, directory) = (0..self.plan.nodes, directory_group(shard as u64));
+            let (nodes, directory) = (0..self.plan.nodes, catalog_group(shard as u64));
             let sims: Option<Vec<&SimShard>> = nodes.map(|node| self.shard(node, directory)).collect();
             let Some(sims) = sims else { return Err("a node does not run".into()) };
             let mut lists: Vec<_> = sims.iter().map(|sim| sim.made_groups()).collect();

@@ -3,7 +3,8 @@
 //! That node is an initial member and a voter, as if it had later been deleted from the configs, so all checks apply to
 //! it. No node connects to it until it is registered.
 
-use synod::{Introduction, Member};
+use synod::Member;
+use synod::admin::NodeRegistration;
 
 use super::plan::MS;
 use super::world::{Event, World};
@@ -53,7 +54,7 @@ impl World {
     }
 
     /// Merges the registrations that a node has received from its peers.
-    pub(super) fn hear(&mut self, at: usize, heard: &[Introduction]) {
+    pub(super) fn hear(&mut self, at: usize, heard: &[NodeRegistration]) {
         let state = &mut self.nodes[at];
         let before = state.known.clone();
         state.known.merge(heard);

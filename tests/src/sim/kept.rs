@@ -1,6 +1,7 @@
 //! Checks the retention guarantee (`keep`) on every running node.
 
-use synod::{GroupId, Keep};
+use synod::GroupId;
+use synod::config::Retention;
 
 use super::load::PARTS;
 use super::plan::Plan;
@@ -14,10 +15,10 @@ const OVERHEAD: u64 = 8;
 
 impl Plan {
     /// The plan's retention policy; `None` if it guarantees nothing.
-    pub fn promise(&self) -> Option<Keep> {
+    pub fn promise(&self) -> Option<Retention> {
         match self.keep {
-            1 => Some(Keep::UntilTrimmed),
-            2 => Some(Keep::Window),
+            1 => Some(Retention::UntilTrimmed),
+            2 => Some(Retention::Window),
             _ => None,
         }
     }
@@ -48,14 +49,14 @@ impl World {
         for group in (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard) {
             let Some(info) = self.shard(node, group).and_then(|shard| shard.info(group)) else { continue };
             let window_from = match promise {
-                Keep::Window => info.next_index.saturating_sub(self.plan.window_entries()),
+                Retention::Window => info.next_index.saturating_sub(self.plan.window_entries()),
                 _ => 1,
             };
             let promised = window_from.max(self.trimmed[group as usize - 1]).max(1);
             // If the window holds only a few entries, a run of no-op session batches can exceed `OVERHEAD`.
             let is_filled_by_sessions = || {
                 let batches = self.load.session_batches_after(group, info.first_index - 1);
-                promise == Keep::Window && batches >= self.plan.window_entries().max(1) * OVERHEAD
+                promise == Retention::Window && batches >= self.plan.window_entries().max(1) * OVERHEAD
             };
             if info.first_index > promised && !is_filled_by_sessions() {
                 return Err(format!(

@@ -8,10 +8,11 @@ use std::time::{Duration, SystemTime};
 use crate::archiver::TestArchive;
 use synod::backup::{Beginning, CheckpointFile, Opening};
 use synod::client::Client;
+use synod::config::Retention;
 use synod::log::{Log, LogError};
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 use synod::{
-    Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, GroupId, Keep, MachineError, Options, ReadError,
+    Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, GroupId, MachineError, Options, ReadError,
     ReceivedFiles, RequestId, StateMachine, SubmitError,
 };
 use synod_archive::{Error, ErrorKind, Round};
@@ -149,7 +150,7 @@ fn indexes_requests_and_epochs_continue_in_a_cluster_of_another_shape() {
 
     let archiver = archive.start(&old.configs[0], |_| ());
     request(&old, 2).unwrap();
-    admin(&old).keep_log(2, Keep::UntilTrimmed).unwrap();
+    admin(&old).set_retention(2, Retention::UntilTrimmed).unwrap();
     archive.runtime.block_on(async {
         for entry in [&b"a"[..], b"", &noise(2, 3 << 20)] {
             log(&old, 2).exclusive_writer().await.unwrap().append(entry).await.unwrap().await.unwrap();
@@ -177,7 +178,7 @@ fn indexes_requests_and_epochs_continue_in_a_cluster_of_another_shape() {
     assert_eq!(new.node(1).submit(4, b"x", PATIENCE).wait().unwrap_err(), SubmitError::Sealed);
     let bounds = archive.runtime.block_on(log(&new, 2).exclusive_writer()).unwrap().opened_at();
     assert_eq!((bounds.first_index, bounds.next_index, bounds.writer_epoch), (2, 4, 4));
-    assert_eq!(admin(&new).log(1, 2, PATIENCE).unwrap().unwrap().keep, Some(Keep::UntilTrimmed));
+    assert_eq!(admin(&new).log(1, 2, PATIENCE).unwrap().unwrap().keep, Some(Retention::UntilTrimmed));
     archive.restore(&new.configs[0], |_| ()).expect("a repeated restore changes nothing");
     assert_eq!(state(&new, 2, 1).len(), 5);
     check_error(archive.restore(&Cluster::start(1, |_| ()).configs[0], |_| ()), ErrorKind::Refused, "no state machine");
@@ -309,7 +310,7 @@ fn a_drop_waits_until_the_group_is_archived() {
         submit(&old, group, b"last");
         wait_until("the drop has begun", || {
             impatient.drop_group(group).unwrap_err();
-            old.node(1).made_groups().unwrap().iter().any(|of| of.group == group && of.ending)
+            old.node(1).dynamic_groups().unwrap().iter().any(|of| of.group == group && of.ending)
         });
     }
     let archiver = archive.start(&old.configs[0], |_| ());
@@ -323,7 +324,9 @@ fn a_drop_waits_until_the_group_is_archived() {
 }
 
 fn create_on(cluster: &Cluster, group: GroupId, nodes: Vec<u64>) {
-    admin(cluster).place(&Order::Create { group, replicas: Replicas::Nodes(nodes), phase_2: 0 }).unwrap();
+    admin(cluster)
+        .place_replicas(&PlacementCommand::Create { group, replicas: Replicas::Nodes(nodes), phase_2: 0 })
+        .unwrap();
 }
 
 #[test]
@@ -432,7 +435,9 @@ fn a_replica_move_takes_nothing_from_the_archive() {
     archive.start(&cluster.configs[0], |_| ()).catch_up();
     let index = submit(&cluster, 5, b"only on node 1");
     archive.runtime.block_on(log(&cluster, 5).fetch_checkpoint()).unwrap();
-    admin(&cluster).place(&Order::Place { group: 5, replicas: Replicas::Nodes(vec![2]), force: true }).unwrap();
+    admin(&cluster)
+        .place_replicas(&PlacementCommand::Place { group: 5, replicas: Replicas::Nodes(vec![2]), force: true })
+        .unwrap();
     wait_until("a new leader", || {
         cluster.node(2).info(5).is_some_and(|info| info.epoch > 0 && info.first_index > index)
     });

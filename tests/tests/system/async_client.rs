@@ -212,14 +212,14 @@ async fn bad_input_gets_an_error_of_its_kind() {
     assert_eq!(kind(client.submit(1, &vec![0; (64 << 20) + 1]).await), ErrorKind::TooLarge);
     assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::TooLarge);
     let node = cluster.leader(1);
-    (0..2).for_each(|shard| drop(cluster.leader(synod::directory_group(shard))));
+    (0..2).for_each(|shard| drop(cluster.leader(synod::admin::catalog_group(shard))));
     node.create_group(9, PATIENCE).await.unwrap();
     let mut tail = client.subscribe(9, 1);
     assert_eq!(submit(&client, 9, b"x").await, 1);
     follow(&mut tail, &mut Vec::new(), 1).await;
     node.drop_group(9, PATIENCE).await.unwrap();
     assert_eq!((kind(tail.next().await.unwrap()), tail.next().await.is_none()), (ErrorKind::NotFound, true));
-    for group in [0, 9, 10, u64::MAX, synod::directory_group(0)] {
+    for group in [0, 9, 10, u64::MAX, synod::admin::catalog_group(0)] {
         assert_eq!(kind(client.submit(group, b"x").await), ErrorKind::NotFound, "group {group}");
         assert_eq!(kind(client.read(group, 1, Consistency::Stale).await), ErrorKind::NotFound, "group {group}");
     }
@@ -246,7 +246,7 @@ async fn a_trimmed_log_says_where_it_begins() {
     for _ in 0..=SEGMENT_MIB {
         assert_eq!(client.submit(1, &vec![0; 1 << 20]).await.unwrap().answer, None);
     }
-    let first_index = cluster.node(1).trim(1, SEGMENT_MIB + 1, PATIENCE).await.unwrap();
+    let first_index = cluster.node(1).trim_log(1, SEGMENT_MIB + 1, PATIENCE).await.unwrap();
     let error = client.subscribe(1, 1).next().await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.first_index()), (ErrorKind::Trimmed, Some(first_index)));
 }
@@ -263,7 +263,11 @@ async fn a_client_that_knows_only_a_witness_follows_a_group_from_node_to_node() 
     assert_eq!(submit(&client, 9, b"here").await, 1);
     follow(&mut tail, &mut log, 1).await;
     admin
-        .place(&synod::placement::Order::Place { group: 9, replicas: Replicas::Nodes(vec![2]), force: false })
+        .place_replicas(&synod::placement::PlacementCommand::Place {
+            group: 9,
+            replicas: Replicas::Nodes(vec![2]),
+            force: false,
+        })
         .unwrap();
     synod_sim::wait_until("the group has left node 1", || cluster.node(1).info(9).is_none());
     assert_eq!(submit(&client, 9, b"there").await, 2);

@@ -122,7 +122,7 @@ fn a_checkpoint_before_its_record_in_the_log_is_taken_over_at_the_start() {
     c.converge(&[1, 2, 3]);
     c.stop_node(3);
     c.write(1000);
-    c.cluster.node(1).checkpoint(1).wait().expect("a checkpoint");
+    c.cluster.node(1).take_checkpoint(1).wait().expect("a checkpoint");
     let newest = c.files(1, "checkpoint").pop().expect("there is one");
     let to = c.cluster.configs[2].dir.join("shard-0/checkpoints").join(newest.file_name().expect("a name"));
     std::fs::copy(&newest, to).expect("it is copied");
@@ -138,20 +138,20 @@ fn a_pinned_log_stays_until_it_is_unpinned() {
     let mut c = Summing::start();
     c.write(10);
     let handle = c.cluster.node(1);
-    handle.pin(1, "a slow reader", 5, Duration::from_secs(600)).expect("it is there");
+    handle.pin_log(1, "a slow reader", 5, Duration::from_secs(600)).expect("it is there");
     c.write(300);
     let info = handle.info(1).expect("the group is there");
     assert!(info.first_index <= 5 && info.pins == 1 && info.pinned_index == 5 && info.pin_seconds > 0, "{info:?}");
     assert!(handle.read(1, 5, Duration::ZERO).wait().is_ok());
-    handle.unpin(1, "a slow reader").expect("the node runs");
+    handle.unpin_log(1, "a slow reader").expect("the node runs");
     c.write(300);
     let end = Instant::now() + PATIENCE;
     while handle.info(1).expect("the group is there").first_index <= 5 {
         assert!(Instant::now() < end, "nothing is trimmed");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let refused = handle.pin(1, "too late", 5, Duration::from_secs(1)).expect_err("it is gone");
-    assert!(refused.contains("trimmed"), "{refused}");
+    let refused = handle.pin_log(1, "too late", 5, Duration::from_secs(1)).expect_err("it is gone");
+    assert!(refused.kind() == synod::ErrorKind::Trimmed && refused.to_string().contains("trimmed"), "{refused}");
 }
 
 /// A log above its budget is trimmed as soon as possible: before a reader could pin it again.
@@ -159,7 +159,7 @@ fn a_pinned_log_stays_until_it_is_unpinned() {
 fn what_a_reader_has_pinned_outlives_a_restart_under_load() {
     let mut c = Summing::start();
     c.write(10);
-    c.cluster.node(1).pin(1, "a reader", 5, Duration::from_secs(600)).expect("it is there");
+    c.cluster.node(1).pin_log(1, "a reader", 5, Duration::from_secs(600)).expect("it is there");
     // The pin keeps only this node's log. If the node lagged until the others had trimmed theirs, it would need a checkpoint.
     for round in 0..30 {
         if round == 10 {
@@ -172,9 +172,9 @@ fn what_a_reader_has_pinned_outlives_a_restart_under_load() {
     let handle = c.cluster.node(1);
     let info = handle.info(1).expect("the group is there");
     assert!(info.first_index <= 5 && info.pins == 1 && info.pinned_index == 5, "{info:?}");
-    handle.pin(1, "a reader", 5, Duration::from_secs(600)).expect("it is there still");
+    handle.pin_log(1, "a reader", 5, Duration::from_secs(600)).expect("it is there still");
     assert!(handle.read(1, 5, Duration::ZERO).wait().is_ok());
-    handle.unpin(1, "a reader").expect("the node runs");
+    handle.unpin_log(1, "a reader").expect("the node runs");
     c.stop_node(1);
     c.start_node(1);
     c.write(200);
@@ -193,28 +193,34 @@ fn a_log_is_trimmed_on_demand_and_never_past_a_pinned_reader() {
     let handle = c.cluster.node(1);
     let first_index = || handle.info(1).expect("the group is there").first_index;
     assert_eq!(first_index(), 1, "nothing is trimmed below the budget");
-    handle.pin(1, "a reader", 250, Duration::from_secs(600)).expect("it is there");
-    let past = handle.trim(1, 300, PATIENCE).wait().expect_err("a reader needs it");
-    assert!(past.contains("a reader") && past.contains("250"), "{past}");
-    let first = handle.trim(1, 250, PATIENCE).wait().expect("nobody needs what is before");
+    handle.pin_log(1, "a reader", 250, Duration::from_secs(600)).expect("it is there");
+    let past = handle.trim_log(1, 300, PATIENCE).wait().expect_err("a reader needs it");
+    assert!(
+        past.kind() == synod::ErrorKind::Pinned
+            && past.to_string().contains("a reader")
+            && past.to_string().contains("250"),
+        "{past}"
+    );
+    let first = handle.trim_log(1, 250, PATIENCE).wait().expect("nobody needs what is before");
     assert!(first > 1 && first <= 250 && first_index() == first, "it begins at {first}");
     // What it needs is there after a restart.
     c.stop_node(1);
     c.start_node(1);
     let handle = c.cluster.node(1);
     let first_index = || handle.info(1).expect("the group is there").first_index;
-    handle.pin(1, "a reader", 250, Duration::from_secs(600)).expect("it is there still");
+    handle.pin_log(1, "a reader", 250, Duration::from_secs(600)).expect("it is there still");
     assert!(handle.read(1, 250, Duration::ZERO).wait().is_ok());
     c.converge(&[1, 2, 3]);
-    handle.unpin(1, "a reader").expect("the node runs");
-    let behind = handle.trim(1, 602, PATIENCE).wait().expect_err("it ends before");
-    assert!(behind.contains("ends"), "{behind}");
-    handle.pause_trimming(1, true).expect("the node runs");
-    let paused = handle.trim(1, 500, PATIENCE).wait().expect_err("trimming is paused");
-    assert!(paused.contains("paused"), "{paused}");
-    handle.pause_trimming(1, false).expect("the node runs");
-    let last = handle.trim(1, 601, PATIENCE).wait().expect("there are checkpoints");
+    handle.unpin_log(1, "a reader").expect("the node runs");
+    let behind = handle.trim_log(1, 602, PATIENCE).wait().expect_err("it ends before");
+    assert!(behind.kind() == synod::ErrorKind::Invalid && behind.to_string().contains("ends"), "{behind}");
+    handle.set_trimming_paused(1, true).expect("the node runs");
+    let paused = handle.trim_log(1, 500, PATIENCE).wait().expect_err("trimming is paused");
+    assert!(paused.kind() == synod::ErrorKind::Pinned && paused.to_string().contains("paused"), "{paused}");
+    handle.set_trimming_paused(1, false).expect("the node runs");
+    let last = handle.trim_log(1, 601, PATIENCE).wait().expect("there are checkpoints");
     assert!(last > first && last <= 601 && first_index() == last, "it begins at {last}");
+    // The old name fails with the text alone.
     assert!(handle.trim(9, 1, PATIENCE).wait().expect_err("there is none").contains("no group 9"));
     // What is gone is not needed: all come back and go on.
     (1..=3).for_each(|node| c.stop_node(node));
@@ -229,7 +235,7 @@ fn a_node_whose_checkpoints_are_damaged_is_given_one() {
     let mut c = Summing::start();
     c.write(600);
     c.converge(&[1, 2, 3]);
-    c.cluster.node(3).checkpoint(1).wait().expect("a checkpoint");
+    c.cluster.node(3).take_checkpoint(1).wait().expect("a checkpoint");
     c.write(600);
     c.converge(&[1, 2, 3]);
     c.stop_node(3);
@@ -308,12 +314,12 @@ fn who_asks_for_a_checkpoint_gets_one_of_then_and_not_an_older_one() {
     cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone(), options).unwrap());
     let commit = |number| cluster.commit(1, 1, number, &Entries::one(b"entry").unwrap());
     commit(1);
-    let first = cluster.node(1).checkpoint(1);
+    let first = cluster.node(1).take_checkpoint(1);
     // It is still being written when a later entry is applied.
-    cluster.node(1).checkpoint(1);
+    cluster.node(1).take_checkpoint(1);
     std::thread::sleep(Duration::from_millis(100));
     commit(2);
-    let second = cluster.node(1).checkpoint(1);
+    let second = cluster.node(1).take_checkpoint(1);
     (0..2).for_each(|_| allow.send(()).unwrap());
     assert_eq!(first.wait(), Ok(1));
     assert_eq!(second.wait(), Ok(2));

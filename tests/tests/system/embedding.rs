@@ -93,7 +93,7 @@ fn entries_from_all_nodes_take_effect_once_while_leaders_change() {
         submitted.extend(handles.iter().cycle().take(30).map(|node| node.submit(1, b"x", PATIENCE)));
         // Nobody waits for this one.
         drop(handles[round % 3].submit(1, b"x", PATIENCE));
-        cluster.leader(1).resign(1).wait();
+        cluster.leader(1).step_down(1).wait();
     }
     let mut counts = Vec::from_iter(submitted.into_iter().map(|pending| {
         let executed = pending.wait().unwrap();
@@ -125,11 +125,11 @@ fn bad_input_gets_an_error() {
     let (node, entry) = (cluster.leader(1), || Entries::one(b"x").unwrap());
     let rejection = |group, entry: &[u8]| node.submit(group, entry, PATIENCE).wait().unwrap_err();
     assert_eq!(rejection(1, &vec![0; (64 << 20) + 1]), Rejection::TooLarge.into());
-    cluster.leader(synod::directory_group(0));
+    cluster.leader(synod::admin::catalog_group(0));
     node.create_group(9, PATIENCE).wait().unwrap();
     node.submit(9, &vec![0; 1 << 20], Duration::MAX).wait().unwrap();
     node.drop_group(9, PATIENCE).wait().unwrap();
-    for group in [0, 9, 10, u64::MAX, synod::directory_group(0)] {
+    for group in [0, 9, 10, u64::MAX, synod::admin::catalog_group(0)] {
         assert_eq!(rejection(group, b"x"), Rejection::UnknownGroup.into(), "group {group}");
     }
     for (id, sequence, error) in [

@@ -31,7 +31,7 @@ fn listeners_hear_of_peers_and_checkpoints() {
         }
     };
     write(&cluster, 3);
-    let index = cluster.node(3).checkpoint(1).wait().expect("the machine takes checkpoints");
+    let index = cluster.node(3).take_checkpoint(1).wait().expect("the machine takes checkpoints");
     heard.wait(1, |event| *event == Event::CheckpointTaken { group: 1, index });
 
     cluster.stop_node(2);

@@ -184,7 +184,7 @@ fn small_checkpoints_do_not_wait_for_large_ones() {
     let log = cluster.node(1);
     let checkpoint = |group| {
         log.submit(group, b"entry", PATIENCE).wait().unwrap();
-        log.checkpoint(group)
+        log.take_checkpoint(group)
     };
     // First no size is known, then all are.
     for index in 1..=2 {

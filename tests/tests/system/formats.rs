@@ -94,7 +94,7 @@ fn a_directory_is_marked_by_the_first_entry_in_a_new_format() {
         cluster.commit(1, 1, 3, &batch(&[&large(b'o')]));
         for node in 1..=3 {
             cluster.log(node as u64, 1, 3);
-            cluster.node(node as u64).checkpoint(1).wait().unwrap();
+            cluster.node(node as u64).take_checkpoint(1).wait().unwrap();
             assert_eq!(recorded(&cluster, node), ["8"]);
         }
         cluster.commit(1, 1, 4, &new);

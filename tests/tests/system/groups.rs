@@ -5,12 +5,13 @@ use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use synod::admin::DynamicGroup;
 use synod::client::Client;
 use synod::client::log_requests::LogRequest;
 use synod::client::protocol::{MadeGroupV1, ReplyV1};
 use synod::{
-    CommittedBatch, Entries, GroupError, MachineError, MachineFactory, MadeGroup, Node, Options, ProposeError,
-    ReadError, Rejection, StateMachine,
+    CommittedBatch, Entries, GroupError, MachineError, MachineFactory, Node, Options, ProposeError, ReadError,
+    Rejection, StateMachine,
 };
 use synod_sim::orders::{create, drop_group};
 use synod_sim::{Cluster, PATIENCE, hello, wait_until};
@@ -46,13 +47,13 @@ fn open(cluster: &Cluster, group: u64) -> u64 {
 }
 
 /// Waits until all running nodes have exactly this group under its number, or none.
-fn wait_for(cluster: &Cluster, group: u64, made: Option<MadeGroup>) {
+fn wait_for(cluster: &Cluster, group: u64, made: Option<DynamicGroup>) {
     for node in cluster.nodes.iter().flatten() {
         let handle = node.handle();
         wait_until(
-            &format!("node {} of group {group}: {:?}, not {made:?}", handle.node(), handle.made_groups()),
+            &format!("node {} of group {group}: {:?}, not {made:?}", handle.node(), handle.dynamic_groups()),
             || {
-                let found = handle.made_groups().unwrap().into_iter().find(|made| made.group == group);
+                let found = handle.dynamic_groups().unwrap().into_iter().find(|made| made.group == group);
                 found == made && handle.info(group).is_some() == made.is_some()
             },
         );
@@ -152,14 +153,14 @@ fn who_waits_for_a_dropped_group_is_told() {
     create(&cluster.handles(), 5).unwrap();
     commit(&cluster, 5, b"one");
     let leader = cluster.leader(5);
-    leader.pin(5, "reader", 1, PATIENCE).unwrap();
+    leader.pin_log(5, "reader", 1, PATIENCE).unwrap();
     let tail = leader.read(5, 2, PATIENCE);
     drop_group(&cluster.handles(), 5).unwrap();
     assert!(matches!(tail.wait(), Err(ReadError::UnknownGroup(5))));
     wait_for(&cluster, 5, None);
     let refused = leader.propose(5, b"late").wait();
     assert_eq!(refused, Err(ProposeError::Rejected(Rejection::UnknownGroup)));
-    assert!(leader.pin(5, "reader", 1, PATIENCE).unwrap_err().contains("no group 5"));
+    assert_eq!(leader.pin_log(5, "reader", 1, PATIENCE).unwrap_err().kind(), synod::ErrorKind::NotFound);
 }
 
 /// A node is away while a group is dropped and another one with its number is created. It comes back with the old replica
@@ -209,7 +210,7 @@ fn a_session_of_a_dropped_group_is_unknown_in_the_next() {
     drop_group(&cluster.handles(), 5).unwrap();
     create(&cluster.handles(), 5).unwrap();
     wait_until("a node still has the old group", || {
-        let uids: Vec<_> = (1..=3).map(|node| cluster.node(node).made_groups().unwrap()).collect();
+        let uids: Vec<_> = (1..=3).map(|node| cluster.node(node).dynamic_groups().unwrap()).collect();
         uids.iter().all(|made| made == &uids[0])
     });
     let new = open(&cluster, 5);
@@ -317,7 +318,7 @@ fn a_dropped_group_keeps_no_log() {
     commit(&cluster, 5, b"kept by a reader");
     for node in 1..=3 {
         cluster.log(node, 5, 1);
-        cluster.node(node).pin(5, "reader", 1, Duration::from_secs(3600)).unwrap();
+        cluster.node(node).pin_log(5, "reader", 1, Duration::from_secs(3600)).unwrap();
     }
     let large = vec![7; 1 << 19];
     // Without the reader's pin this would recycle the segments several times.

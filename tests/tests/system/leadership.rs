@@ -32,7 +32,9 @@ impl StateMachine for Counter {
 
 /// Transfers a group from its current leader, once the other node is there.
 fn hand_over(cluster: &Cluster, group: u64, to: NodeId) {
-    wait_until("the other node takes over", || cluster.leader(group).transfer(group, to, SOON).wait() == Ok(()));
+    wait_until("the other node takes over", || {
+        cluster.leader(group).transfer_leadership(group, to, SOON).wait() == Ok(())
+    });
 }
 
 #[test]
@@ -104,7 +106,7 @@ fn leadership_goes_where_it_is_sent_and_listeners_hear_of_it() {
     cluster.commit(1, 1, 2, &Entries::one(b"after").unwrap());
     assert_eq!(cluster.log(1, 1, 2), [b"before".to_vec(), b"after".to_vec()]);
     heard.wait(1, |event| matches!(event, Event::LeaderChanged { group: 1, leader: Some(3), .. }));
-    let unknown = cluster.leader(1).transfer(1, 9, SOON).wait();
+    let unknown = cluster.leader(1).transfer_leadership(1, 9, SOON).wait();
     assert!(matches!(unknown, Err(TransferError::NotReady(9) | TransferError::NotLeader { .. })), "{unknown:?}");
 }
 

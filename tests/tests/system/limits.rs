@@ -150,7 +150,7 @@ fn a_log_at_its_limit_refuses_and_takes_proposals_again_when_it_may_be_trimmed()
     (2..=3).for_each(|node| cluster.start_node(node));
     commit_when_there_is_room(&cluster, 1);
     // A reader needs the log.
-    cluster.node(1).pin(1, "reader", 1, Duration::from_secs(600)).expect("it is there");
+    cluster.node(1).pin_log(1, "reader", 1, Duration::from_secs(600)).expect("it is there");
     cluster.stop_node(3);
     let committed = fill_up(&cluster, 1, 2000, || false);
     assert!(committed > 300, "{committed} entries of 64 KiB are far below 40 MiB");
@@ -159,7 +159,7 @@ fn a_log_at_its_limit_refuses_and_takes_proposals_again_when_it_may_be_trimmed()
         1,
         |event| matches!(event, Event::LogFull { group: 1, why, .. } if why.contains("a reader has pinned it")),
     );
-    cluster.node(1).unpin(1, "reader").expect("the node runs");
+    cluster.node(1).unpin_log(1, "reader").expect("the node runs");
     cluster.start_node(3);
     commit_when_there_is_room(&cluster, committed + 1);
     for node in 1..=3 {
@@ -184,7 +184,7 @@ fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
         }
     });
     commit_when_there_is_room(&cluster, 1);
-    cluster.node(1).pause_trimming(1, true).expect("the node runs");
+    cluster.node(1).set_trimming_paused(1, true).expect("the node runs");
     cluster.stop_node(3);
     let free = || statvfs(disk.path()).map(|disk| disk.f_bavail * disk.f_frsize).expect("it is mounted");
     let committed = fill_up(&cluster, 1, 2000, || free() < 4 << 20);
@@ -226,7 +226,7 @@ fn a_checkpoint_that_the_disk_has_no_room_for_is_taken_later() {
         commit_when_there_is_room(&cluster, sequence);
     }
     disk.fill(0).expect("it is full");
-    let refused = cluster.node(1).checkpoint(1).wait().expect_err("there is no room");
+    let refused = cluster.node(1).take_checkpoint(1).wait().expect_err("there is no room");
     assert!(refused.to_string().contains("No space left on device"), "{refused}");
     // The node keeps running, and has nothing less after a restart on the full disk.
     assert_eq!(tail(&cluster, 1, 20), (1..=20).collect::<Vec<_>>());
@@ -235,7 +235,7 @@ fn a_checkpoint_that_the_disk_has_no_room_for_is_taken_later() {
     cluster.start_summing(1, &sums);
     commit_when_there_is_room(&cluster, 21);
     wait_until("its machine has all entries", || sums.of(1, 1).is_some_and(|(count, _)| count == 21));
-    let index = cluster.node(1).checkpoint(1).wait().expect("there is room");
+    let index = cluster.node(1).take_checkpoint(1).wait().expect("there is room");
     assert!(index >= 21, "{index}");
 }
 
@@ -324,7 +324,7 @@ fn a_checkpoint_that_panics_stops_its_node_and_says_why() {
     };
     cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone(), options).expect("it starts"));
     cluster.commit(1, 1, 1, &entry(1));
-    assert!(cluster.node(1).checkpoint(1).wait().is_err());
+    assert!(cluster.node(1).take_checkpoint(1).wait().is_err());
     let said = told.recv_timeout(PATIENCE).expect("it ends loudly");
     assert!(said.contains("checkpoint") && said.contains("it has forgotten its state"), "{said}");
 }

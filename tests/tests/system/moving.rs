@@ -122,7 +122,7 @@ fn a_state_machine_moves_with_its_group_and_who_was_away_follows() {
         });
     };
     let count = write(&cluster, 50);
-    cluster.node(1).checkpoint(GROUP).wait().expect("a machine in memory takes checkpoints");
+    cluster.node(1).take_checkpoint(GROUP).wait().expect("a machine in memory takes checkpoints");
     converge(count, &[1, 2, 3]);
     // One node is away while the others move the group.
     cluster.stop_node(3);
@@ -198,7 +198,7 @@ fn a_group_made_at_run_time_moves_and_ends_where_it_is() {
     let gone = |cluster: &Cluster, nodes: &[u64]| {
         wait_until("the group is still there", || nodes.iter().all(|node| cluster.node(*node).info(MADE).is_none()));
     };
-    assert_eq!(cluster.node(1).made_groups(), Ok(vec![first]));
+    assert_eq!(cluster.node(1).dynamic_groups(), Ok(vec![first]));
     orders::drop_group(&cluster.handles(), MADE).expect("it may be dropped");
     gone(&cluster, &[1, 2]);
     let second = orders::create(&cluster.handles(), MADE).expect("it may be made");

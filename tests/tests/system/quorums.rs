@@ -95,7 +95,7 @@ fn one_that_chooses_alone_hands_over_and_is_missed() {
     while cluster.leader(1).node() != to {
         let leader = cluster.leader(1);
         leader.read_index(1, Consistency::Linearizable, PATIENCE).wait().expect("it leads");
-        let ended = leader.transfer(1, to, Duration::from_secs(2)).wait();
+        let ended = leader.transfer_leadership(1, to, Duration::from_secs(2)).wait();
         assert!(Instant::now() < end, "node {to} never takes over: {ended:?}");
     }
     commit(&cluster, 2);

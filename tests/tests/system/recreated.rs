@@ -68,14 +68,14 @@ fn a_handles_subscription_proposer_and_cursor_end_with_their_group() {
     node.submit(9, b"old", PATIENCE).wait().unwrap();
     let (mut tail, mut unused, mut proposer) = (node.subscribe(9, 1), node.subscribe(9, 1), node.proposer(9).unwrap());
     assert_eq!(tail.next(PATIENCE).unwrap().entries.concatenated(), b"old");
-    node.place_reader(9, "indexer", 1).wait().unwrap();
+    node.set_cursor(9, "indexer", 1).wait().unwrap();
 
     recreate(&mut client);
     (0..2).for_each(|_| drop(node.submit(9, b"new", PATIENCE).wait().unwrap()));
     assert_eq!(tail.next(PATIENCE).unwrap_err(), ReadError::UnknownGroup(9));
     assert_eq!(unused.next(PATIENCE).unwrap_err(), ReadError::UnknownGroup(9));
     assert!(matches!(proposer.propose(Entries::one(b"late").unwrap()).wait(), Err(ProposeError::Rejected(_))));
-    assert!(node.readers(9).unwrap().is_empty());
+    assert!(node.cursors(9).unwrap().is_empty());
     assert_eq!(node.subscribe(9, 1).next(PATIENCE).unwrap().entries.concatenated(), b"newnew");
 }
 
@@ -84,13 +84,13 @@ fn a_cursor_that_is_queued_or_late_does_not_reach_the_next_group() {
     let cluster = Cluster::start(1, |_| ());
     let (mut client, node) = (Client::new(cluster.configs[0].cluster()), cluster.node(1));
     let uid = client.create_group(9, 0).unwrap().uid;
-    client.place_reader_by_uid(1, (9, uid), "late", 1, PATIENCE).unwrap();
+    client.set_cursor_by_uid(1, (9, uid), "late", 1, PATIENCE).unwrap();
     // The node has just written its cursors, so this update waits for the next write.
-    let queued = node.place_reader(9, "queued", 4);
+    let queued = node.set_cursor(9, "queued", 4);
     recreate(&mut client);
     let _ = queued.wait();
-    assert_eq!(client.place_reader_by_uid(1, (9, uid), "late", 4, PATIENCE).unwrap_err().kind(), ErrorKind::NotFound);
-    assert_eq!(node.readers(9).unwrap(), []);
+    assert_eq!(client.set_cursor_by_uid(1, (9, uid), "late", 4, PATIENCE).unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(node.cursors(9).unwrap(), []);
 }
 
 /// Has data from another cluster.

@@ -4,8 +4,9 @@ mod machines;
 
 use std::time::{Duration, Instant};
 
+use synod::admin::catalog_group;
 use synod::repair::{Repair, RepairNote, RepairOptions};
-use synod::{Config, Entries, GroupId, Handle, MembershipChange, Node, Options, directory_group, new_cluster_id};
+use synod::{Config, Entries, GroupId, Handle, MembershipChange, Node, Options, new_cluster_id};
 use synod_sim::{Cluster, PATIENCE, free_addresses, orders, wait_until};
 
 /// Proposes at a node until it is committed.
@@ -196,13 +197,13 @@ fn groups_made_at_run_time_are_repaired_and_more_can_be_made() {
     // It is dropped, whether or not the order to drop it was given in time.
     wait_until("it is not dropped", || {
         let _ = handle.drop_group(7, PATIENCE).wait();
-        handle.made_groups().is_ok_and(|groups| groups.iter().map(|made| made.group).eq([MADE, 9]))
+        handle.dynamic_groups().is_ok_and(|groups| groups.iter().map(|made| made.group).eq([MADE, 9]))
     });
     // A node that joins gets all of them, and may vote.
     Node::init_replacement(&new[2]).unwrap();
     let third = start(&new[2]);
     let other = third.handle();
-    for group in [MADE, 9, directory_group(1)] {
+    for group in [MADE, 9, catalog_group(1)] {
         wait_until("it does not lead", || handle.info(group).is_some_and(|info| info.epoch > 0));
         add_vote_in(&handle, group, 3);
         assert_eq!(handle.membership(group).unwrap().voters, [2, 3]);

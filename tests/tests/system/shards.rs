@@ -89,7 +89,7 @@ fn a_cluster_goes_on_with_another_number_of_shards() {
     all.write("two shards");
     all.drop_group(9);
     let uids = |all: &Written| -> Vec<(u64, u128)> {
-        let mut made = all.cluster.node(1).made_groups().unwrap();
+        let mut made = all.cluster.node(1).dynamic_groups().unwrap();
         made.sort_by_key(|made| made.group);
         made.into_iter().map(|made| (made.group, made.uid)).collect()
     };

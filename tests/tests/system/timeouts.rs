@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use synod::client::protocol::Request;
 use synod::client::{AsyncClient, Client};
-use synod::placement::{Order, PlacementError, Replicas};
+use synod::config::Retention;
+use synod::placement::{PlacementCommand, PlacementError, Replicas};
 use synod::{
-    CommittedBatch, Consistency, Entries, GroupError, Handle, Keep, MachineError, MembershipChange, MembershipError,
-    Options, ReadError, RequestId, StateMachine, SubmitError, TransferError,
+    CommittedBatch, Consistency, Entries, GroupError, Handle, MachineError, MembershipChange, MembershipError, Options,
+    ReadError, RequestId, StateMachine, SubmitError, TransferError,
 };
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
@@ -82,8 +83,8 @@ fn entry(bytes: usize) -> Entries {
     Entries::one(&vec![7; bytes]).unwrap()
 }
 
-fn create() -> Order {
-    Order::Create { group: 8, replicas: Replicas::Nodes(vec![1]), phase_2: 0 }
+fn create() -> PlacementCommand {
+    PlacementCommand::Create { group: 8, replicas: Replicas::Nodes(vec![1]), phase_2: 0 }
 }
 
 const HANDLE_CALLS: &[Case<Handle>] = cases! { node:
@@ -97,13 +98,13 @@ const HANDLE_CALLS: &[Case<Handle>] = cases! { node:
     node.subscribe(1, 1).next(TIMEOUT).is_ok_and(|read| read.entries.is_empty()),
     node.wait_leader(1, TIMEOUT).is_none(),
     block_on(node.wait_leader_async(1, TIMEOUT)).is_none(),
-    node.transfer(1, 2, TIMEOUT).wait() == Err(TransferError::TimedOut),
+    node.transfer_leadership(1, 2, TIMEOUT).wait() == Err(TransferError::TimedOut),
     node.create_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
     node.drop_group(9, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.place_group(2, 0, TIMEOUT).wait() == Err(GroupError::Unknown),
-    node.place(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),
+    node.migrate_group(2, 0, TIMEOUT).wait() == Err(GroupError::Unknown),
+    node.place_replicas(create(), TIMEOUT).wait() == Err(PlacementError::Unknown),
     node.change_membership(1, 0, MembershipChange::Add(2), TIMEOUT).wait() == Err(MembershipError::Unknown),
-    node.trim(1, 1, TIMEOUT).wait().is_err(),
+    node.trim_log(1, 1, TIMEOUT).wait().is_err(),
 };
 
 const CLIENT_CALLS: &[Case<Client>] = cases! { client:
@@ -117,14 +118,14 @@ const CLIENT_CALLS: &[Case<Client>] = cases! { client:
     client.read(1, 1, 1, TIMEOUT).is_err(),
     client.read_index(1, 1, Consistency::Linearizable, TIMEOUT).is_err(),
     client.trim(1, 1, 1, TIMEOUT).is_err(),
-    client.keep_log(1, Keep::UntilTrimmed).is_err(),
+    client.set_retention(1, Retention::UntilTrimmed).is_err(),
     client.membership(1).is_err(),
     client.change_membership(1, 0, MembershipChange::Remove(3)).is_err(),
-    { client.set_timeout(PATIENCE); client.transfer(1, 2, TIMEOUT).is_err() },
+    { client.set_timeout(PATIENCE); client.transfer_leadership(1, 2, TIMEOUT).is_err() },
     client.create_group(9, 0).is_err(),
     client.drop_group(9).is_err(),
-    client.place_group(2, 0).is_err(),
-    client.place(&create()).is_err(),
+    client.migrate_group(2, 0).is_err(),
+    client.place_replicas(&create()).is_err(),
     client.locate(1).is_err(),
     client.current_layout().is_err(),
     client.forget(3).is_err(),
@@ -132,7 +133,7 @@ const CLIENT_CALLS: &[Case<Client>] = cases! { client:
     client.info(77, TIMEOUT).is_err(),
     client.logs(1, TIMEOUT).is_err(),
     client.health(1, TIMEOUT).is_err(),
-    client.place_reader(1, 1, "reader", 1, TIMEOUT).is_err(),
+    client.set_cursor(1, 1, "reader", 1, TIMEOUT).is_err(),
 };
 
 const ASYNC_CALLS: &[Case<AsyncClient>] = cases! { client:

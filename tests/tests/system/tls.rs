@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{AsyncClient, Client, Connector};
+use synod::config::Retention;
 use synod::log::LogError;
 use synod::tls::{Access, DevAuthority, Principal};
-use synod::{ClusterConfig, Config, Entries, Keep, MembershipChange, TlsConfig};
+use synod::{ClusterConfig, Config, Entries, MembershipChange, TlsConfig};
 use synod_sim::{Cluster, PATIENCE, hello, http_get, wait_until};
 use synod_transport::hello::Extension;
 use synod_transport::net::listen::dial_tls;
@@ -64,14 +65,14 @@ fn each_role_may_do_its_part_and_no_more() {
     says(reader.append(1, session, 1, &Entries::one(&vec![0; 2 << 20]).unwrap()), "`write`");
     let mut appender = reader.appender(1, session, 1);
     says(appender.append(&entries).and_then(|_| appender.flush()), "`write`");
-    says(reader.place_reader(1, 1, "me", 1, PATIENCE), "`write`");
+    says(reader.set_cursor(1, 1, "me", 1, PATIENCE), "`write`");
     writer.append(1, session, 1, &entries).unwrap();
     assert_eq!(reader.read(1, 1, 1, PATIENCE).unwrap().next_index, 3);
     says(writer.trim(1, 1, 2, PATIENCE), "`admin`");
-    says(writer.transfer(1, 1, PATIENCE), "`admin`");
+    says(writer.transfer_leadership(1, 1, PATIENCE), "`admin`");
     says(writer.change_membership(1, 0, MembershipChange::Remove(1)), "`admin`");
-    says(writer.introduce(1, cluster.configs[0].members[0], false, PATIENCE), "`admin`");
-    says(writer.keep_log(1, Keep::Window), "`admin`");
+    says(writer.register_node(1, cluster.configs[0].members[0], false, PATIENCE), "`admin`");
+    says(writer.set_retention(1, Retention::Window), "`admin`");
     says(writer.create_group(9, 0), "`admin`");
     admin.create_group(9, 0).unwrap();
     says(writer.drop_group(9), "`admin`");
@@ -97,7 +98,7 @@ async fn only_an_admin_may_fence_seal_or_truncate() {
 fn the_certificate_of_a_forgotten_node_opens_nothing() {
     let mut cluster = start(3);
     let mut admin = connector(&cluster, Access::Admin).client();
-    for group in [1, synod::directory_group(0)] {
+    for group in [1, synod::admin::catalog_group(0)] {
         let version = admin.membership(group).unwrap().version;
         admin.change_membership(group, version, MembershipChange::Remove(3)).unwrap();
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use synod::client::{AsyncClient, Client, ErrorKind};
 use synod::log::{Log, LogError};
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 use synod::{Consistency, Entries, GroupId, ReadError, Rejection, RequestId, SubmitError};
 use synod_sim::relay::Relay;
 use synod_sim::{Cluster, PATIENCE, free_addresses, wait_until};
@@ -35,7 +35,11 @@ fn start_placed() -> Cluster {
 
 fn move_to(cluster: &Cluster, nodes: [u64; 3]) {
     admin(cluster)
-        .place(&Order::Place { group: PLACED, replicas: Replicas::Nodes(nodes.into()), force: true })
+        .place_replicas(&PlacementCommand::Place {
+            group: PLACED,
+            replicas: Replicas::Nodes(nodes.into()),
+            force: true,
+        })
         .unwrap();
 }
 
@@ -57,7 +61,7 @@ async fn appends_keep_their_order_through_leader_changes_and_a_replica_move() {
                     cluster.stop_node(2);
                     cluster.start_node(2);
                 }
-                _ => _ = cluster.leader(PLACED).transfer(PLACED, 3 - step % 2, Duration::from_secs(1)).await,
+                _ => _ = cluster.leader(PLACED).transfer_leadership(PLACED, 3 - step % 2, Duration::from_secs(1)).await,
             }
         }
         assert_eq!((writer.flush().await, writer.settle().await), (Ok(()), Ok(3000)));
@@ -159,13 +163,13 @@ async fn a_truncation_is_exact_everywhere_and_respects_readers() {
     }
     writer.flush().await.unwrap();
     assert_eq!(log.truncate(202).await, Err(LogError::BeyondEnd { next_index: 201 }));
-    cluster.handles().iter().for_each(|node| node.place_reader(1, "billing", 150).wait().unwrap());
+    cluster.handles().iter().for_each(|node| node.set_cursor(1, "billing", 150).wait().unwrap());
     assert!(matches!(log.truncate(151).await, Err(LogError::Pinned(text)) if text.contains("billing")));
     assert_eq!([log.truncate(150).await, log.truncate(20).await], [Ok(()), Ok(())]);
     for node in [1, 2, 3, 1, 2, 3] {
         let handle = cluster.node(node);
         wait_until("the truncation", || handle.info(1).unwrap().first_index == 150);
-        assert!(handle.place_reader(1, "late", 149).await.is_err() && handle.pin(1, "late", 149, PATIENCE).is_err());
+        assert!(handle.set_cursor(1, "late", 149).await.is_err() && handle.pin_log(1, "late", 149, PATIENCE).is_err());
         assert_eq!(handle.read(1, 149, PATIENCE).await.unwrap_err(), ReadError::Trimmed { first_index: 150 });
         assert_eq!(handle.read(1, 150, PATIENCE).await.unwrap().entries.concatenated()[0], 150);
         assert_eq!(log_at(&cluster, node, 1).bounds().await.unwrap().first_index, 150);
@@ -261,7 +265,7 @@ async fn a_client_reads_in_its_own_zone_while_it_can() {
     let client = client(&cluster);
     client.submit_batch(1, Entries::one(b"kept").unwrap()).await.unwrap();
     // A reader that only node 3 knows of keeps the entry readable there, which shows where a read was served.
-    cluster.node(3).place_reader(1, "local", 1).await.unwrap();
+    cluster.node(3).set_cursor(1, "local", 1).await.unwrap();
     while let Err(error) = client.open_log(1).truncate(2).await {
         assert!(matches!(error, LogError::Pinned(_)), "{error}");
         wait_until("node 1 leads", || cluster.leader(1).node() == 1);

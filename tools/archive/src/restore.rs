@@ -207,7 +207,8 @@ impl Plan {
             };
             let exists =
                 created.or_else(|error| if error.kind() == client::ErrorKind::Exists { Ok(()) } else { Err(error) });
-            let kept = exists.and_then(|()| if found == Some(Some(keep)) { Ok(()) } else { admin.keep_log(id, keep) });
+            let kept =
+                exists.and_then(|()| if found == Some(Some(keep)) { Ok(()) } else { admin.set_retention(id, keep) });
             kept.map_err(|error| Error::from(error).in_group(id))
         };
         tokio::task::spawn_blocking(|| settings.into_iter().try_for_each(prepare)).await??;

@@ -9,7 +9,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;
 
-use synod::{Config, Member, Node, Options, StateMachine};
+use synod::config::Member;
+use synod::{Config, Node, Options, StateMachine};
 use synod_kv::{Machine, Reply, Server, Settings};
 
 const GROUPS: u64 = 4;

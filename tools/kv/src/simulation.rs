@@ -15,8 +15,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use synod::placement::{Order, Replicas};
-use synod::{Consistency, Entries, GroupId, StateMachine, directory_group};
+use synod::admin::catalog_group;
+use synod::placement::{PlacementCommand, Replicas};
+use synod::{Consistency, Entries, GroupId, StateMachine};
 use synod_sim::check::porcupine::is_linearizable;
 use synod_sim::disk::Dice;
 use synod_sim::shards::{MS, Setup, Shards, Told, answer};
@@ -135,9 +136,10 @@ impl World {
     /// Moves replicas between nodes during the fault phase.
     async fn place(&self) {
         for turn in (0..).take_while(|_| NOW_MS.get() < STORM_MS - 1000) {
-            let (first, at) = (self.any_node(), self.leader(directory_group(0)));
+            let (first, at) = (self.any_node(), self.leader(catalog_group(0)));
             let replicas = Replicas::Nodes((first..first + 3).map(|at| (at % self.nodes) as u64 + 1).collect());
-            let (order, (told, tell)) = (Order::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());
+            let (order, (told, tell)) =
+                (PlacementCommand::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());
             if self.shards.borrow().nodes[at].is_up() {
                 self.shards.borrow_mut().shard(at).order(&order, TIMEOUT_MS * MS, |outcome| tell(outcome.ok()));
             }

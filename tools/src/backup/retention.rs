@@ -6,9 +6,10 @@
 use std::io::Write;
 use std::time::Duration;
 
+use synod::NodeId;
 use synod::client::ClientError;
 use synod::client::log_requests::LogInfo;
-use synod::{Keep, NodeId};
+use synod::config::Retention;
 
 use super::log::Log;
 use crate::error::ToolError;
@@ -26,7 +27,7 @@ fn responses(logs: &Logs) -> impl Iterator<Item = (NodeId, &LogInfo)> {
 }
 
 fn is_window(logs: &Logs) -> bool {
-    responses(logs).any(|(_, log)| log.keep == Some(Keep::Window))
+    responses(logs).any(|(_, log)| log.keep == Some(Retention::Window))
 }
 
 /// The first index that every node still has.
@@ -36,7 +37,7 @@ fn first_index(logs: &Logs) -> u64 {
 
 /// How an import treats its group's retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Retention {
+pub(crate) enum Preservation {
     /// The state machine keeps the entries' effects, so the log may be trimmed.
     Machine,
     /// The log must keep every entry.
@@ -45,7 +46,7 @@ pub(crate) enum Retention {
     Unchanged,
 }
 
-impl Retention {
+impl Preservation {
     /// Runs before the first append. `bytes` is the approximate remaining size of the export, if known.
     pub(crate) fn prepare(self, log: &mut Log, bytes: Option<u64>) -> Result<(), ToolError> {
         let (group, logs) = (log.group, log.logs());
@@ -55,8 +56,9 @@ impl Retention {
         if let Some(bytes) = bytes {
             check_room(log, &logs, bytes + bytes / OVERHEAD_DIVISOR)?;
         }
-        let keeps_all =
-            |(_, log): &(_, Result<LogInfo, _>)| log.as_ref().is_ok_and(|log| log.keep == Some(Keep::UntilTrimmed));
+        let keeps_all = |(_, log): &(_, Result<LogInfo, _>)| {
+            log.as_ref().is_ok_and(|log| log.keep == Some(Retention::UntilTrimmed))
+        };
         if self == Self::Unchanged || logs.iter().all(keeps_all) {
             return Ok(());
         }
@@ -73,7 +75,7 @@ impl Retention {
         }
         check_complete(log, &logs, is_window(&logs))?;
         // A node that is down may default to `window` retention, but that alone is no reason to fail.
-        let changed = log.client.keep_log(group, Keep::UntilTrimmed);
+        let changed = log.client.set_retention(group, Retention::UntilTrimmed);
         if is_window(&logs) || responses(&logs).next().is_none() {
             changed.map_err(|error| refused(&error))?;
             // This is a notice, so it lacks the `synod:` prefix of errors.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use synod::NodeId;
 use synod::client::{Client, ClientError};
-use synod::placement::{Layout, Order};
+use synod::placement::{Layout, PlacementCommand};
 
 use crate::error::ToolError;
 use crate::retry::{may_have_taken_effect, retry_unknown};
@@ -36,17 +36,17 @@ impl DrainFlags {
     ) -> Result<(), ClientError> {
         let is_change = before.node(node).is_some_and(|entry| entry.drained != drained);
         for directory in 0..planned.directories {
-            let plain = Order::Drain { directory, node, drained };
+            let plain = PlacementCommand::Drain { directory, node, drained };
             let mut order = match directory == 0 && drained {
-                true => Order::DrainBeside { directory, node, drained: drained_nodes(planned) },
+                true => PlacementCommand::DrainBeside { directory, node, drained: drained_nodes(planned) },
                 false => plain.clone(),
             };
             let mut may_be_set = false;
             let outcome = retry_unknown(timeout, None, || {
-                let mut outcome = client.place(&order);
+                let mut outcome = client.place_replicas(&order);
                 if outcome.as_ref().is_err_and(ClientError::is_older_release) && order != plain {
                     order = plain.clone();
-                    outcome = client.place(&order);
+                    outcome = client.place_replicas(&order);
                 }
                 may_be_set |= outcome.as_ref().err().is_none_or(may_have_taken_effect);
                 outcome
@@ -68,9 +68,9 @@ impl DrainFlags {
         client.set_timeout(UNDO_TIMEOUT);
         let mut left = Vec::new();
         for DrainFlag { directory, node, drained } in self.0.into_iter().rev() {
-            let order = Order::Drain { directory, node, drained: !drained };
+            let order = PlacementCommand::Drain { directory, node, drained: !drained };
             let remedy = format!("`synod balance --{} {node}`", if drained { "undrain" } else { "drain" });
-            if retry_unknown(UNDO_TIMEOUT, None, || client.place(&order)).is_err() && !left.contains(&remedy) {
+            if retry_unknown(UNDO_TIMEOUT, None, || client.place_replicas(&order)).is_err() && !left.contains(&remedy) {
                 left.push(remedy);
             }
         }

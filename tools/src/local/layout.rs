@@ -8,8 +8,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+use synod::config::Retention;
 use synod::tls::{Access, Principal};
-use synod::{Cluster, ClusterConfig, Config, Keep, Member, MetricsConfig, Node, NodeId, TlsConfig, new_cluster_id};
+use synod::{Cluster, ClusterConfig, Config, Member, MetricsConfig, Node, NodeId, TlsConfig, new_cluster_id};
 
 use crate::error::{ToolError, at};
 
@@ -98,7 +99,7 @@ fn create(dir: &Path, wanted: &ClusterFlags) -> Result<Cluster, ToolError> {
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
         // A trial cluster should not silently delete appended entries.
-        config.keep = Keep::UntilTrimmed;
+        config.keep = Retention::UntilTrimmed;
         config.tls = tls(Principal::Node(node));
         config.metrics = Some(MetricsConfig::new(for_metrics[node as usize - 1].address));
         config

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use synod::admin::catalog_group;
 use synod::client::log_requests::{LogInfo, PeerInfo};
 use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeInfo};
-use synod::{Cluster, GroupId, NodeId, directory_group};
+use synod::{Cluster, GroupId, NodeId};
 
 use super::{LogStatus, Logs, TIMEOUT};
 use crate::survey::Survey;
@@ -48,7 +49,7 @@ impl Snapshot {
 
     /// All groups and then all catalogs, each with the status responses that cover it.
     pub(super) fn groups_and_catalogs(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
-        let directories = (0..self.directory_count).map(|number| (directory_group(number), &self.directories));
+        let directories = (0..self.directory_count).map(|number| (catalog_group(number), &self.directories));
         self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
     }
 
@@ -63,11 +64,11 @@ impl Snapshot {
 
     /// Requests that Synod's first release does not support come last, so that their failure loses nothing else.
     fn query_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
-        let names = || (0..self.directory_count).map(directory_group);
+        let names = || (0..self.directory_count).map(catalog_group);
         let groups = names().filter_map(|name| client.group_info(node, name, TIMEOUT).transpose());
         let groups = groups.collect::<Result<_, _>>()?;
         self.directories.nodes.push((node, Ok(NodeInfo { node, process: 0, groups })));
-        self.introduced.extend(client.introductions(node, TIMEOUT)?.iter().map(|introduction| introduction.node));
+        self.introduced.extend(client.registered_nodes(node, TIMEOUT)?.iter().map(|introduction| introduction.node));
         let mut logs = client.logs(node, TIMEOUT)?;
         for name in names() {
             logs.extend(client.log(node, name, TIMEOUT)?);

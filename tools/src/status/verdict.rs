@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use synod::admin::catalog_group;
 use synod::client::protocol::GroupInfoV1;
 use synod::monitoring::FaultTolerance;
-use synod::{Cluster, GroupId, NodeId, directory_group};
+use synod::{Cluster, GroupId, NodeId};
 
 use super::snapshot::Snapshot;
 use crate::survey::Survey;
@@ -64,7 +65,7 @@ pub(super) enum Obstacle {
 }
 
 pub(super) fn name(group: GroupId) -> String {
-    group.checked_sub(directory_group(0)).map_or(format!("group {group}"), |number| format!("directory {number}"))
+    group.checked_sub(catalog_group(0)).map_or(format!("group {group}"), |number| format!("directory {number}"))
 }
 
 /// On success, the groups and catalogs that are not required to survive a failure: they have only one or two replicas.
@@ -83,7 +84,7 @@ pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -
     }
     let (mut exempt, mut lag) = (Vec::new(), None);
     for (group, survey) in snapshot.groups_and_catalogs(cluster) {
-        let is_directory = group >= directory_group(0);
+        let is_directory = group >= catalog_group(0);
         let leader = match survey.leader(group).and_then(|node| survey.group(node, group)) {
             Some(leader) => leader,
             None if is_directory => return Err(Obstacle::NoLeader(group)),

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
-use synod::{Keep, MetricsConfig};
+use synod::MetricsConfig;
+use synod::config::Retention;
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::{free_addresses, http_get};
 
@@ -46,7 +47,7 @@ impl Store {
 }
 
 fn survives_kills_and_the_loss_of_the_cluster(store: &Store) {
-    let mut old = TestCluster::start_with(3, 2, 1, |config| config.keep = Keep::UntilTrimmed);
+    let mut old = TestCluster::start_with(3, 2, 1, |config| config.keep = Retention::UntilTrimmed);
     store.start("archive list URL", None).finish().check_failure(&["there is no archive"]);
     let mut expected = Vec::new();
     for round in 0..3 {

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use synod::client::log_requests::LogInfo;
-use synod::{Entries, GroupId, Keep, NodeId};
+use synod::config::Retention;
+use synod::{Entries, GroupId, NodeId};
 use synod_sim::free_addresses;
 use synod_sim::relay::Relay;
 use synod_sim::small_disk::SmallDisk;
@@ -478,7 +479,7 @@ fn an_import_keeps_all_that_it_brings_or_fails_before_it_begins() {
     });
     import(&small, 1, &file).check_failure(&["needs 14 MiB", "log of node 1", "nothing was appended", "wal_mib_max"]);
     let untouched = log_of(&small, 1);
-    assert_eq!((untouched.next_index, untouched.keep), (1, Some(Keep::Window)));
+    assert_eq!((untouched.next_index, untouched.keep), (1, Some(Retention::Window)));
 }
 
 #[test]
@@ -560,5 +561,5 @@ fn a_slow_export_holds_a_window_but_neither_for_ever_nor_until_the_log_is_full()
     drop(blocked_export(&cluster));
     let left = info();
     assert!(left.pins == 0 || (1..=15).contains(&left.pin_seconds), "{left:?}");
-    assert!(cluster.client().readers(1, None, PATIENCE).unwrap().is_empty());
+    assert!(cluster.client().cursors(1, None, PATIENCE).unwrap().is_empty());
 }

@@ -130,7 +130,7 @@ impl TestCluster {
         wait_for("the new node", || {
             let mut client = self.client();
             (0..config.first_shards.unwrap_or(config.shards) as u64).try_for_each(|directory| {
-                let (leader, _) = client.leader(synod::directory_group(directory)).ok()?;
+                let (leader, _) = client.leader(synod::admin::catalog_group(directory)).ok()?;
                 client.peers(leader, PATIENCE).ok()?.iter().find(|of| of.node == node && of.away.is_none())?;
                 client.layout(leader, PATIENCE).ok()?.node(node).filter(|of| of.up).map(drop)
             })

@@ -25,7 +25,7 @@ fn groups_are_made_and_dropped() {
     let settle = |groups: &[GroupId]| {
         let known = |node| {
             let made =
-                Client::new(Cluster::read(&cluster.cluster_file()).unwrap()).made_groups(node, PATIENCE).unwrap();
+                Client::new(Cluster::read(&cluster.cluster_file()).unwrap()).dynamic_groups(node, PATIENCE).unwrap();
             made.iter().map(|made| made.group).collect::<Vec<_>>()
         };
         wait_for("the groups on all nodes", || (1..=3).all(|node| known(node) == groups).then_some(()));

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use synod::{Keep, LoneWrite};
+use synod::LoneWrite;
+use synod::config::Retention;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::{TestCluster, input};
@@ -83,7 +84,7 @@ fn a_quiet_group_keeps_its_lines_beside_a_busy_one() {
 #[test]
 fn entries_stay_until_they_are_trimmed() {
     let cluster = TestCluster::start_with(1, 1, 1, |config| {
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
         config.wal_mib_max = 12 * config.segment_mib;
     });
     let line = [&[b'x'; 999][..], b"\n"].concat();
@@ -109,7 +110,7 @@ fn entries_stay_until_they_are_trimmed() {
 #[test]
 fn part_of_what_was_copied_can_be_trimmed() {
     let mut cluster = TestCluster::start_with(1, 5, 1, |config| {
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
     });
     let lines = numbered(0..12_000_u32);
     // Each group is a small part of a log over its budget, and is copied once the others have come after it.
@@ -141,7 +142,7 @@ fn full_disks_and_starts_on_them_lose_nothing() {
     other_files.iter().for_each(|file| std::fs::write(file, vec![1; 32 << 20]).unwrap());
     let mut cluster = TestCluster::start_with(3, 2, 1, |config| {
         config.dir = disks[config.node as usize - 1].path().join("data");
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
     });
     let few = input(1, 1000);
     cluster.append_all(1, &few).success();
@@ -184,7 +185,7 @@ fn a_full_disk_that_copies_on_write_is_waited_out() {
     let Some(disk) = SmallDisk::copying_or_skip(dir.path().join("disk"), 300) else { return };
     let mut cluster = TestCluster::start_with(1, 1, 1, |config| {
         config.dir = disk.path().join("data");
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
     });
     let spare = disk.path().join("data/shard-0/0000000000000002.seg");
     wait_for("a spare segment", || spare.exists().then_some(()));
@@ -248,7 +249,7 @@ fn a_group_that_moves_on_a_full_disk_loses_nothing() {
         let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 160) else { return };
         let mut cluster = TestCluster::start_with(1, 2, 2, |config| {
             config.dir = disk.path().join("data");
-            (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+            (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
         });
         let lines = numbered(0..count);
         cluster.append_all(1, &lines).success();
@@ -269,7 +270,7 @@ fn a_group_that_moves_on_a_full_disk_loses_nothing() {
 #[test]
 fn new_machines_take_all_that_the_others_keep() {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| {
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
         config.wal_mib_max = 16 * config.segment_mib;
     });
     let numbers = 1..=30_000_u32;
@@ -302,7 +303,7 @@ fn new_machines_take_all_that_the_others_keep() {
 #[test]
 fn a_log_is_trimmed_in_small_steps() {
     let cluster = TestCluster::start_with(3, 1, 1, |config| {
-        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
         config.wal_mib_max = 64 * config.segment_mib;
     });
     let (file, lines) = (cluster.cluster_file(), numbered(1..=70_000));
@@ -322,7 +323,7 @@ fn a_group_that_leaves_a_full_node_frees_its_disk() {
     let dir = temporary();
     let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 48) else { return };
     let mut cluster = TestCluster::start_with(4, 1, 1, |config| {
-        (config.keep, config.segment_mib) = (Keep::UntilTrimmed, 4);
+        (config.keep, config.segment_mib) = (Retention::UntilTrimmed, 4);
         if config.node == 1 {
             config.dir = disk.path().join("data");
         }

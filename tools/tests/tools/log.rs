@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use synod::Keep;
+use synod::config::Retention;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::async_client::{block_on, client_of};
@@ -61,7 +61,7 @@ fn fill_and_truncate(cluster: &TestCluster) -> u64 {
 #[test]
 fn a_truncation_frees_a_full_wal_and_outlives_all_its_nodes() {
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| {
-        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) = (Keep::UntilTrimmed, 4, 4, 48);
+        (config.keep, config.segment_mib, config.retain_mib, config.wal_mib_max) = (Retention::UntilTrimmed, 4, 4, 48);
     });
     let first_index = fill_and_truncate(&cluster);
     let before = text(&cluster, "log show --group 1");
@@ -84,7 +84,7 @@ fn a_truncation_frees_full_disks() {
     let mount = |node: u64| SmallDisk::mount_or_skip(dir.path().join(format!("disk-{node}")), 64);
     let Some(disks) = (1..=3).map(mount).collect::<Option<Vec<_>>>() else { return };
     let cluster = TestCluster::start_with(3, 1, 1, |config| {
-        (config.dir, config.keep) = (disks[config.node as usize - 1].path().join("data"), Keep::UntilTrimmed);
+        (config.dir, config.keep) = (disks[config.node as usize - 1].path().join("data"), Retention::UntilTrimmed);
     });
     assert!(fill_and_truncate(&cluster) > 100);
 }

@@ -5,7 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use synod::{Config, Keep, Node, Options, Rejection};
+use synod::config::Retention;
+use synod::{Config, Node, Options, Rejection};
 use synod_sim::free_addresses;
 
 use crate::cluster::{TestCluster, members};
@@ -202,13 +203,18 @@ fn a_program_that_embeds_a_node_has_readers_too() {
     for entry in [b"one", b"two"] {
         log.propose(1, entry).wait().unwrap();
     }
-    assert_eq!(log.log(1).unwrap().unwrap().keep, Some(Keep::Window));
-    log.keep_log(1, Keep::UntilTrimmed).wait().unwrap();
-    assert_eq!(log.keep_log(synod::directory_group(0), Keep::Window).wait(), Err(Rejection::UnknownGroup.into()));
-    log.place_reader(1, "one", 1).wait().unwrap();
-    log.place_reader(1, "two", 1).wait().unwrap();
-    log.place_reader(1, "two", 2).wait().unwrap();
-    log.drop_reader(1, "one").wait().unwrap();
+    assert_eq!(log.log(1).unwrap().unwrap().keep, Some(Retention::Window));
+    log.set_retention(1, Retention::UntilTrimmed).wait().unwrap();
+    assert_eq!(
+        log.set_retention(synod::admin::catalog_group(0), Retention::Window).wait(),
+        Err(Rejection::UnknownGroup.into())
+    );
+    log.set_cursor(1, "one", 1).wait().unwrap();
+    log.set_cursor(1, "two", 1).wait().unwrap();
+    log.set_cursor(1, "two", 2).wait().unwrap();
+    log.drop_cursor(1, "one").wait().unwrap();
+    assert_eq!(log.set_cursor(1, "", 2).wait().unwrap_err().kind(), synod::ErrorKind::Invalid);
+    // The old name fails with the text alone.
     assert!(log.place_reader(1, "", 2).wait().unwrap_err().contains("1 to 256 bytes"));
     assert!(log.place_reader(9, "two", 2).wait().unwrap_err().contains("no group 9"));
     node.shutdown();
@@ -216,10 +222,10 @@ fn a_program_that_embeds_a_node_has_readers_too() {
 
     let node = Node::start(config, Options::default()).unwrap();
     let log = node.handle();
-    let places: Vec<_> = log.readers(1).unwrap().into_iter().map(|reader| (reader.name, reader.index)).collect();
+    let places: Vec<_> = log.cursors(1).unwrap().into_iter().map(|reader| (reader.name, reader.index)).collect();
     assert_eq!(places, [("two".to_owned(), 2)]);
     let held = log.log(1).unwrap().unwrap();
-    assert_eq!((held.keep, held.first_index, held.next_index), (Some(Keep::UntilTrimmed), 1, 3));
+    assert_eq!((held.keep, held.first_index, held.next_index), (Some(Retention::UntilTrimmed), 1, 3));
     assert_eq!(log.log(9), Ok(None));
 }
 
@@ -360,6 +366,6 @@ fn every_node_knows_how_long_a_group_keeps_its_log() {
     assert!(made.starts_with("group 7, uid ") && made.ends_with("keeps entries: until_trimmed\n"), "{made}");
     wait_kept("7", "until_trimmed");
     check(&args(&cluster, "group keep", "--group 9 window"), &["no group 9"]);
-    let directory = synod::directory_group(0);
+    let directory = synod::admin::catalog_group(0);
     check(&args(&cluster, "group keep", &format!("--group {directory} window")), &["directory 0 has no entries"]);
 }

@@ -64,8 +64,8 @@ const BB8EF8D: [(u64, &str); 5] = [
 
 #[test]
 fn the_first_releases_name_of_an_error_still_makes_it() {
-    let error = synod::StartError::Rehome(synod::RehomeError { from: 1, to: 2, reason: String::new() });
-    assert!(matches!(error, synod::StartError::Reshard(synod::RehomeError { to: 2, .. })));
+    let error = synod::StartError::Rehome(synod::error::ReshardError { from: 1, to: 2, reason: String::new() });
+    assert!(matches!(error, synod::StartError::Reshard(synod::error::ReshardError { to: 2, .. })));
 }
 
 fn sha256(dir: &Path, bytes: &[u8]) -> String {

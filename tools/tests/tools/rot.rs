@@ -6,7 +6,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use synod::{Entries, GroupId, Keep, NodeId};
+use synod::config::Retention;
+use synod::{Entries, GroupId, NodeId};
 use synod_sim::disk::Dice;
 
 use crate::cluster::TestCluster;
@@ -67,7 +68,7 @@ pub(crate) fn wait_intact(cluster: &TestCluster) {
 fn heal_rounds(damage: impl Fn((PathBuf, u64), &mut Dice)) {
     let (rounds, seed) = (setting("SYNOD_ROT_ROUNDS", 3), setting("SYNOD_ROT_SEED", 1));
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| {
-        (config.keep, config.segment_mib, config.scrub_mib_per_second) = (Keep::UntilTrimmed, 4, 32)
+        (config.keep, config.segment_mib, config.scrub_mib_per_second) = (Retention::UntilTrimmed, 4, 32)
     });
     cluster.run("group create --group 9").success();
     let (mut dice, mut logs, mut old) = (Dice::new(seed), GROUPS.map(|_| Vec::new()), Vec::new());

@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 
 use serde_json::Value;
 use synod::client::protocol::Request;
-use synod::{Config, Entries, Keep, LoneWrite, MetricsConfig, NodeId};
+use synod::config::Retention;
+use synod::{Config, Entries, LoneWrite, MetricsConfig, NodeId};
 use synod_sim::relay::Relay;
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::{free_addresses, http_get};
@@ -218,7 +219,7 @@ fn fill(cluster: &TestCluster, node: NodeId) {
 fn a_full_log_serves_only_readers_and_no_node_can_be_stopped() {
     let cluster = TestCluster::start_with(3, 1, 1, |config| {
         with_metrics(config);
-        (config.keep, config.segment_mib, config.retain_mib) = (Keep::UntilTrimmed, 4, 4);
+        (config.keep, config.segment_mib, config.retain_mib) = (Retention::UntilTrimmed, 4, 4);
         config.wal_mib_max = if config.node == 1 { 24 } else { 400 };
     });
     let lead = |node| {
@@ -252,7 +253,7 @@ fn a_full_disk_serves_only_readers_and_takes_no_import() {
     let Some(disk) = SmallDisk::mount_or_skip(mount.path().to_owned(), 40) else { return };
     let cluster = TestCluster::start_with(1, 2, 1, |config| {
         with_metrics(config);
-        (config.dir, config.keep, config.segment_mib) = (disk.path().join("node"), Keep::UntilTrimmed, 4);
+        (config.dir, config.keep, config.segment_mib) = (disk.path().join("node"), Retention::UntilTrimmed, 4);
     });
     disk.fill(0).unwrap();
     fill(&cluster, 1);

@@ -76,8 +76,8 @@ fn verify_covers_checkpoints_and_the_nodes_own_files() {
         let mut cluster = Cluster::prepare(1, |_| {});
         cluster.start_summing(1, &Sums::with_filling(filling));
         cluster.commit(1, 1, 1, &Entries::one(b"entry").unwrap());
-        cluster.node(1).checkpoint(1).wait().unwrap();
-        cluster.node(1).pin(1, "reader", 1, PATIENCE).unwrap();
+        cluster.node(1).take_checkpoint(1).wait().unwrap();
+        cluster.node(1).pin_log(1, "reader", 1, PATIENCE).unwrap();
         cluster.stop_node(1);
         let dir = &cluster.configs[0].dir;
         assert!(output(&["wal", "verify", arg(dir)]).contains("1 intact checkpoint"));

@@ -44,7 +44,7 @@ enum Error {
     #[error(transparent)]
     Client(#[from] synod::client::ClientError),
     #[error(transparent)]
-    Config(#[from] synod::ConfigError),
+    Config(#[from] synod::error::ConfigError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use synod::Keep;
+use synod::config::Retention;
 use synod::log::{Commit, Writer};
 
 use crate::replication::{Connection, Server};
@@ -48,7 +48,7 @@ async fn connect_and_stream(store: &Store, server: &Server) -> Result<Infallible
     let start = match last {
         Some(last) if last.kind != Kind::Fence => last.end(),
         last => {
-            store.cluster.client().keep_log(store.group, Keep::UntilTrimmed)?;
+            store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
             let (start, history) = timeline_start(&mut connection, primary, last).await?;
             writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
             start

@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use synod::{Config, Member, Node, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{Config, Node};
 
 use crate::protocol::{Fresh, Reply, Request, Status};
 use crate::{Content, Outcome, Rows, Statement, Transaction};

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use rusqlite::Connection;
-use synod::{Batch, CommittedBatch, StateMachine};
+use synod::batch::Batch;
+use synod::{CommittedBatch, StateMachine};
 
 use crate::content::Content;
 use crate::database::{self, OUTCOMES_KEPT, Outcome};

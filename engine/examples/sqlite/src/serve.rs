@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod::{Config, MachineFactory, Node, Options, Rejection, RequestId, StateMachine, SubmitError};
+use synod::error::Rejection;
+use synod::machine::MachineFactory;
+use synod::{Config, Node, Options, RequestId, StateMachine, SubmitError};
 
 use crate::protocol::{Reply, Request, Status};
 use crate::{Database, ExecuteError, Outcome, SqliteMachine, sessions};
@@ -88,9 +90,9 @@ fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
             }),
             None => Reply::Failed("the node is stopping".into()),
         },
-        Request::Checkpoint => match node.handle().checkpoint(GROUP).wait() {
+        Request::Checkpoint => match node.handle().take_checkpoint(GROUP).wait() {
             Ok(index) => Reply::Checkpoint(index),
-            Err(reason) => Reply::Failed(reason),
+            Err(error) => Reply::Failed(error.to_string()),
         },
         Request::Stop => Reply::Failed("the node is stopping".into()),
     }

@@ -1,6 +1,7 @@
 //! Serves legacy clients, which find the leader and manage a session themselves. A new program does not need this.
 
-use synod::{Entries, Handle, ProposeError, Rejection};
+use synod::error::{ProposeError, Rejection};
+use synod::{Entries, Handle};
 
 use crate::protocol::Reply;
 use crate::serve::{GROUP, reply_with};

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::after_lost_response;
 use crate::api::groups::{CATALOG_IDS_START, GroupError};
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::api::placement::{Order, Replicas};
+use crate::api::placement::{PlacementCommand, Replicas};
 use crate::client::error::unexpected;
 use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
 use crate::client::message::Response;
@@ -51,11 +51,12 @@ impl Client {
         self.describe(group, &created)
     }
 
-    /// Like [`Client::keep_log`], but spares a later group with the same id, unless the leader runs an older release.
+    /// Like [`Client::set_retention`], but spares a later group with the same id, unless the leader runs an older release.
     ///
     /// # Errors
     /// If no leader responds in time, or the group was dropped.
-    pub fn keep_log_of(&mut self, made: MadeGroupV1, keep: Keep) -> Result<(), ClientError> {
+    #[doc(alias = "keep_log_of")]
+    pub fn set_retention_of(&mut self, made: MadeGroupV1, keep: Retention) -> Result<(), ClientError> {
         let MadeGroupV1 { group, uid, .. } = made;
         self.begin_call(self.timeout).retry(|_| {
             let request = AdminRequest::Keep { uid, keep };
@@ -64,7 +65,7 @@ impl Client {
                     Ok(AdminReply::Done) => return Ok(()),
                     Ok(AdminReply::Retry { reason }) => reason,
                     Ok(_) => GroupError::Unknown.to_string(),
-                    Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
+                    Err(error) if error.is_older_release() => return Ok(self.set_retention(group, keep)?),
                     Err(error @ ClientError::Connection { .. }) => error.to_string(),
                     Err(error) => return Err(error.into()),
                 };
@@ -137,7 +138,8 @@ impl Client {
         let reply = match replicas.cloned() {
             None => self.call(leader, &Request::CreateGroup { group, phase_2, wait_ms }, limit)?,
             Some(replicas) => {
-                let request = LogRequest::Place { order: Order::Create { group, replicas, phase_2 }, wait_ms };
+                let request =
+                    LogRequest::Place { order: PlacementCommand::Create { group, replicas, phase_2 }, wait_ms };
                 match self.exchange(leader, &request, limit)? {
                     Response::V1(reply) => reply,
                     response => return Err(unexpected(leader, &response)),
@@ -162,7 +164,7 @@ impl Client {
             return Ok(MadeGroupV1 { group, uid, ending: false });
         }
         let (_, leader) = self.catalog_leader(group)?;
-        let made = self.made_groups(leader, RESPONSE_TIMEOUT)?.into_iter().find(|made| made.group == group);
+        let made = self.dynamic_groups(leader, RESPONSE_TIMEOUT)?.into_iter().find(|made| made.group == group);
         made.ok_or_else(|| ClientError::Failed(format!("group {group} was created, and has been dropped since")))
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::api::groups::directory_group;
+use crate::api::groups::catalog_group;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Layout, NodeLayout};
 use crate::client::error::unexpected;
@@ -147,7 +147,7 @@ impl Client {
 
     /// Whether the leader of catalog 0 can reach a node.
     fn is_connected(&mut self, node: NodeId) -> Result<bool, ClientError> {
-        let (leader, _) = self.leader(directory_group(0))?;
+        let (leader, _) = self.leader(catalog_group(0))?;
         Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|of| of.up))
     }
 
@@ -179,7 +179,7 @@ impl Client {
         let mut directories = Vec::new();
         // Check the catalogs before listing the groups: a new group inherits its catalog's voters.
         for number in 0..self.catalog_count()? {
-            if self.membership(directory_group(number))?.voters.contains(&node) {
+            if self.membership(catalog_group(number))?.voters.contains(&node) {
                 directories.push(number);
             }
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Purpose};
 use super::pool::Pool;
 use super::{CallError, lock};
-use crate::api::groups::{CATALOG_IDS_START, directory_group};
+use crate::api::groups::{CATALOG_IDS_START, catalog_group};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Layout;
 use crate::client::log_requests::{LogReply, LogRequest};
@@ -297,7 +297,7 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     if let Some(of) = layout.group(group).filter(|of| !of.is_dropped() || of.moving) {
         return Ok(View::Elsewhere([&of.nodes[..], &of.leaving].concat()));
     }
-    let directory = directory_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
+    let directory = catalog_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
     Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })
 }
 

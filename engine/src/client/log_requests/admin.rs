@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Replicas;
 
@@ -30,7 +30,7 @@ pub enum AdminRequest {
         /// The group's expected uid.
         uid: u128,
         /// The retention policy.
-        keep: Keep,
+        keep: Retention,
     },
     /// Temporarily prevent a node from being given a vote or a replica. Send it to each shard.
     Fence {

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, DiskBackend, Sync};
+use crate::config::{Config, DiskBackend, Durability};
 use crate::metrics::Phases;
 
 /// One shard's cumulative statistics. Subtract two snapshots to get those of the time between them.
@@ -37,7 +37,7 @@ impl ShardStatistics {
         });
         Self {
             phases: phases.into(),
-            syncs: config.sync == Sync::Durable,
+            syncs: config.sync == Durability::Durable,
             blocking_disk: config.disk == DiskBackend::Blocking,
             retain_mib: config.retain_mib,
             spin_us: config.spin_us,

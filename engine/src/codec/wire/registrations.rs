@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use super::Malformed;
 use crate::api::limits::INTRODUCED_MAX;
 use crate::config::Member;
-use crate::config::introductions::{Introduction, canonical};
+use crate::config::introductions::{NodeRegistration, canonical};
 
 /// Wire frame kind: the registered nodes that the sender knows.
 pub(crate) const REGISTRATIONS: u8 = 50;
@@ -49,9 +49,9 @@ pub(crate) fn decode_node(bytes: &[u8; NODE_BYTES]) -> Result<(Member, bool), Ma
 }
 
 /// Encodes a frame's body.
-pub(crate) fn encode(list: &[Introduction]) -> Vec<u8> {
+pub(crate) fn encode(list: &[NodeRegistration]) -> Vec<u8> {
     let mut out = Vec::with_capacity(list.len() * ENTRY_BYTES);
-    for Introduction { node, address, witness, version } in list {
+    for NodeRegistration { node, address, witness, version } in list {
         append_node(&mut out, Member { node: *node, address: *address }, *witness);
         out.extend_from_slice(&version.to_le_bytes());
     }
@@ -59,7 +59,7 @@ pub(crate) fn encode(list: &[Introduction]) -> Vec<u8> {
 }
 
 /// Decodes a frame's body. Each node must be valid, and the ids strictly increasing.
-pub(crate) fn decode(body: &[u8]) -> Result<Vec<Introduction>, Malformed> {
+pub(crate) fn decode(body: &[u8]) -> Result<Vec<NodeRegistration>, Malformed> {
     let (entries, rest) = body.as_chunks::<ENTRY_BYTES>();
     if !rest.is_empty() || entries.len() > INTRODUCED_MAX {
         return Err(Malformed("the length of a list of introductions"));
@@ -69,7 +69,7 @@ pub(crate) fn decode(body: &[u8]) -> Result<Vec<Introduction>, Malformed> {
         let (Member { node, address }, witness) = decode_node(node_bytes)?;
         let version = u64::from_le_bytes(version.try_into().expect("eight bytes"));
         let is_valid = node > 0 && version > 0 && address.port() > 0 && !address.ip().is_unspecified();
-        is_valid.then_some(Introduction { node, address, witness, version }).ok_or(Malformed("an introduction"))
+        is_valid.then_some(NodeRegistration { node, address, witness, version }).ok_or(Malformed("an introduction"))
     };
     let list = entries.iter().map(entry).collect::<Result<Vec<_>, _>>()?;
     if list.windows(2).any(|pair| pair[0].node >= pair[1].node) {
@@ -84,10 +84,10 @@ mod tests {
 
     use super::*;
 
-    fn list() -> Vec<Introduction> {
+    fn list() -> Vec<NodeRegistration> {
         let of = |node, address: &str, witness| {
             let address = address.parse().unwrap();
-            Introduction { node, address, witness, version: 10 + node }
+            NodeRegistration { node, address, witness, version: 10 + node }
         };
         vec![of(4, "127.0.0.1:258", false), of(5, "[fe80::2%3]:7", true), of(9, "[::1]:7009", false)]
     }

@@ -15,8 +15,8 @@ fn config() -> Config {
     Config::new(7, 1, "", vec![member(1, 7001), member(2, 7002), member(3, 7003)])
 }
 
-fn of(node: NodeId, port: u16, version: u64) -> Introduction {
-    Introduction { node, address: address(port), witness: false, version }
+fn of(node: NodeId, port: u16, version: u64) -> NodeRegistration {
+    NodeRegistration { node, address: address(port), witness: false, version }
 }
 
 #[test]
@@ -28,24 +28,24 @@ fn what_cannot_be_introduced_is_refused_by_name() {
         assert_eq!(known, before, "{error}");
         error
     };
-    assert_eq!(refused(member(0, 7004), false), IntroduceError::NoNumber);
-    assert_eq!(refused(member(1, 7004), false), IntroduceError::Itself(1));
-    assert_eq!(refused(member(4, 0), false), IntroduceError::NoAddress(address(0)));
+    assert_eq!(refused(member(0, 7004), false), RegisterError::NoNumber);
+    assert_eq!(refused(member(1, 7004), false), RegisterError::Itself(1));
+    assert_eq!(refused(member(4, 0), false), RegisterError::NoAddress(address(0)));
     let anywhere = SocketAddr::from(([0, 0, 0, 0], 7004));
-    assert_eq!(refused(Member { node: 4, address: anywhere }, false), IntroduceError::NoAddress(anywhere));
-    let configured = IntroduceError::Configured { node: 2, address: address(7002), witness: false };
+    assert_eq!(refused(Member { node: 4, address: anywhere }, false), RegisterError::NoAddress(anywhere));
+    let configured = RegisterError::Configured { node: 2, address: address(7002), witness: false };
     assert_eq!(refused(member(2, 7004), false), configured);
     assert_eq!(refused(member(2, 7002), true), configured, "another kind");
-    assert_eq!(refused(member(4, 7003), false), IntroduceError::AddressInUse { address: address(7003), node: 3 });
+    assert_eq!(refused(member(4, 7003), false), RegisterError::AddressInUse { address: address(7003), node: 3 });
     let mapped = Member { node: 4, address: "[::ffff:127.0.0.1]:7003".parse().unwrap() };
-    assert_eq!(refused(mapped, false), IntroduceError::AddressInUse { address: address(7003), node: 3 });
+    assert_eq!(refused(mapped, false), RegisterError::AddressInUse { address: address(7003), node: 3 });
     let far = SocketAddr::from(([10, 0, 0, 4], 7004));
-    assert_eq!(refused(Member { node: 4, address: far }, false), IntroduceError::Plaintext(far));
+    assert_eq!(refused(Member { node: 4, address: far }, false), RegisterError::Plaintext(far));
     let open = Config { allow_plaintext: true, ..config() };
     assert_eq!(known.introduce(&open, Member { node: 4, address: far }, false).map(|of| of.version), Ok(1));
     assert_eq!(
         known.introduce(&open, Member { node: 5, address: far }, false),
-        Err(IntroduceError::AddressInUse { address: far, node: 4 })
+        Err(RegisterError::AddressInUse { address: far, node: 4 })
     );
 }
 
@@ -53,7 +53,7 @@ fn what_cannot_be_introduced_is_refused_by_name() {
 fn a_tombstone_outranks_introductions_and_the_config() {
     let mut known = Introductions::default();
     known.merge(&[of(4, 7004, 9), of(5, 7005, 1)]);
-    known.merge(&[1, 3, 4].map(|node| Introduction::tombstone(member(node, 7000 + node as u16), false)));
+    known.merge(&[1, 3, 4].map(|node| NodeRegistration::tombstone(member(node, 7000 + node as u16), false)));
     known.merge(&[of(4, 7009, 10)]);
     let config = config();
     assert_eq!(known.members(&config).map(|of| of.node).collect::<Vec<_>>(), [1, 2, 5], "it stays its own member");
@@ -68,7 +68,7 @@ fn a_tombstone_outranks_introductions_and_the_config() {
 fn a_tombstone_has_an_address_that_every_release_reads() {
     let named = Member { node: 4, address: hosts::parse("never-looked-up.invalid:7000").unwrap() };
     for member in [member(4, 7004), member(4, 0), named] {
-        let list = [Introduction::tombstone(member, true)];
+        let list = [NodeRegistration::tombstone(member, true)];
         let bytes = crate::codec::wire::registrations::encode(&list);
         assert_eq!(crate::codec::wire::registrations::decode(&bytes).unwrap(), list);
         assert!(!hosts::is_name(list[0].address));
@@ -81,7 +81,7 @@ fn a_list_has_its_bound() {
     for node in 4..4 + INTRODUCED_MAX as u64 {
         assert_eq!(known.introduce(&config(), member(node, 7000 + node as u16), false).map(|of| of.version), Ok(1));
     }
-    assert_eq!(known.introduce(&config(), member(9000, 6100), false), Err(IntroduceError::TooMany));
+    assert_eq!(known.introduce(&config(), member(9000, 6100), false), Err(RegisterError::TooMany));
     assert_eq!(known.introduce(&config(), member(4, 6100), false), Ok(of(4, 6100, 2)), "who is in it may move");
     let before = known.clone();
     known.merge(&[of(9000, 6101, 9)]);
@@ -116,8 +116,8 @@ fn the_configuration_counts_more() {
     assert_eq!(known.introduce(&config(), member(5, 7012), false), Ok(of(5, 7012, 1)));
 }
 
-fn any_introduction() -> impl Strategy<Value = Introduction> {
-    (1u64..5, 7001u16..7004, any::<bool>(), 1u64..4).prop_map(|(node, port, witness, version)| Introduction {
+fn any_introduction() -> impl Strategy<Value = NodeRegistration> {
+    (1u64..5, 7001u16..7004, any::<bool>(), 1u64..4).prop_map(|(node, port, witness, version)| NodeRegistration {
         node,
         address: address(port),
         witness,

@@ -22,7 +22,7 @@ fn meta() -> MetaV8 {
     }
 }
 
-fn open(path: &Path) -> Result<(DataDir, DataDirLock), DirectoryError> {
+fn open(path: &Path) -> Result<(DataDir, DataDirLock), DataDirError> {
     DataDir::open(path, 5, 2, (4, 2, false))
 }
 
@@ -30,24 +30,24 @@ fn open(path: &Path) -> Result<(DataDir, DataDirLock), DirectoryError> {
 fn a_directory_is_one_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
-    assert!(matches!(open(&path), Err(DirectoryError::NotInitialised(_))));
+    assert!(matches!(open(&path), Err(DataDirError::NotInitialised(_))));
     DataDir::init(&path, &meta(), vec![1]).unwrap();
-    assert!(matches!(DataDir::init(&path, &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
+    assert!(matches!(DataDir::init(&path, &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
     let (first, lock) = open(&path).unwrap();
     assert_eq!((first.boot(), first.incarnation(), first.log_id(1)), (1, 9, 12));
     assert!(first.is_founder(0));
-    assert!(matches!(open(&path), Err(DirectoryError::InUse(_))));
+    assert!(matches!(open(&path), Err(DataDirError::InUse(_))));
     drop(lock);
-    assert!(matches!(DataDir::open(&path, 6, 2, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
-    assert!(matches!(DataDir::open(&path, 5, 3, (4, 2, false)), Err(DirectoryError::Foreign { .. })));
-    assert!(matches!(open_stopped(&path, (5, Some(2), 1), 4), Err(DirectoryError::Foreign { .. })));
+    assert!(matches!(DataDir::open(&path, 6, 2, (4, 2, false)), Err(DataDirError::Foreign { .. })));
+    assert!(matches!(DataDir::open(&path, 5, 3, (4, 2, false)), Err(DataDirError::Foreign { .. })));
+    assert!(matches!(open_stopped(&path, (5, Some(2), 1), 4), Err(DataDirError::Foreign { .. })));
     let other = DataDir::open(&path, 5, 2, (4, 0, false)).unwrap_err();
-    assert!(matches!(other, DirectoryError::Quorum { theirs: 2, ours: 0, .. }), "{other}");
+    assert!(matches!(other, DataDirError::Quorum { theirs: 2, ours: 0, .. }), "{other}");
     for groups in [3, 5] {
         let other = DataDir::open(&path, 5, 2, (groups, 2, false)).unwrap_err();
-        assert!(matches!(other, DirectoryError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
+        assert!(matches!(other, DataDirError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
         let other = open_stopped(&path, (5, Some(2), 2), groups).unwrap_err();
-        assert!(matches!(other, DirectoryError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
+        assert!(matches!(other, DataDirError::Groups { theirs: 4, ours, .. } if ours == groups), "{other}");
     }
     assert_eq!(open(&path).unwrap().0.boot(), 2);
 }
@@ -60,7 +60,7 @@ fn what_a_volume_brings_along_is_no_content() {
     }
     std::os::unix::fs::symlink("..2026_12_20_05_00_00.123", dir.path().join("..data")).unwrap();
     fs::write(dir.path().join("letter"), "of somebody else").unwrap();
-    assert!(matches!(DataDir::init(dir.path(), &meta(), vec![1]), Err(DirectoryError::NotEmpty(_))));
+    assert!(matches!(DataDir::init(dir.path(), &meta(), vec![1]), Err(DataDirError::NotEmpty(_))));
     fs::remove_file(dir.path().join("letter")).unwrap();
     DataDir::init(dir.path(), &meta(), vec![1]).unwrap();
     open(dir.path()).unwrap();
@@ -184,7 +184,7 @@ fn the_format_of_an_older_release_is_refused() {
     // The first format had zeros where the format's number is now.
     fs::write(dir.path().join(META), sealed::seal(MAGIC, 0, &[1; 64])).unwrap();
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, DirectoryError::Format(_)) && error.to_string().contains("release that wrote it"));
+    assert!(matches!(error, DataDirError::Format(_)) && error.to_string().contains("release that wrote it"));
 }
 
 proptest! {
@@ -209,8 +209,8 @@ fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     directory.marker().require(Format::new("synod.of-a-later-release", 1)).unwrap();
     drop(lock);
     let before = fs::read(path.join(META)).unwrap();
-    assert!(matches!(open(path), Err(DirectoryError::Format(_))));
-    assert!(matches!(open_stopped(path, (5, Some(2), 2), 4), Err(DirectoryError::Format(_))));
+    assert!(matches!(open(path), Err(DataDirError::Format(_))));
+    assert!(matches!(open_stopped(path, (5, Some(2), 2), 4), Err(DataDirError::Format(_))));
     assert_eq!(fs::read(path.join(META)).unwrap(), before);
 }
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::api::calls::CallError;
+use crate::api::calls::RpcError;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::NodeId;
 use crate::clock::now_ns;
 
-pub(crate) type CallOutcome = Result<Vec<u8>, CallError>;
+pub(crate) type CallOutcome = Result<Vec<u8>, RpcError>;
 
 #[derive(Default)]
 pub(super) struct InFlight {
@@ -72,7 +72,7 @@ impl InFlight {
                 }
                 None => {
                     drop(state);
-                    self.end(tag, Err(CallError::NoResponse));
+                    self.end(tag, Err(RpcError::NoResponse));
                     self.state()
                 }
             };

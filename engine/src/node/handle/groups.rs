@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use super::{Handle, Pending, nanoseconds, some};
-use crate::api::groups::{GroupChange, GroupError, GroupOutcome, MadeGroup};
+use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::shard::request::ShardRequest;
 
+/// # Groups
 impl Handle {
     /// Creates a dynamic group with a replica on every node. Its id must be above those of the static groups in the
-    /// config. Call this on the leader of the shard's catalog ([`directory_group`](crate::directory_group)): any other
+    /// config. Call this on the leader of the shard's catalog ([`catalog_group`](crate::admin::catalog_group)): any other
     /// node rejects the request and names that leader.
     pub fn create_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.create_group_with_quorum(group, 0, timeout)
@@ -39,8 +40,8 @@ impl Handle {
     ///
     /// Fails with [`GroupError::Busy`] for a group that is [placed on nodes](crate::placement), which stays on its
     /// default shard, and for any group while nodes have different shard counts.
-    #[doc(alias = "migrate_group")]
-    pub fn place_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
+    #[doc(alias = "place_group")]
+    pub fn migrate_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Migrate(group, shard), timeout)
     }
 
@@ -61,14 +62,14 @@ impl Handle {
     ///
     /// # Errors
     /// When the node is overloaded or stopping.
-    #[doc(alias = "dynamic_groups")]
-    pub fn made_groups(&self) -> Result<Vec<MadeGroup>, Rejection> {
+    #[doc(alias = "made_groups")]
+    pub fn dynamic_groups(&self) -> Result<Vec<DynamicGroup>, Rejection> {
         let mut groups = Vec::new();
         for shard in 0..self.senders.len() {
             let request = |reply| ShardRequest::Groups { after: None, reply: some(reply).into() };
             groups.extend(self.request(Target::Shard(shard), None, request)?.wait().ok_or(Rejection::Stopping)?);
         }
-        groups.sort_unstable_by_key(|made: &MadeGroup| made.group);
+        groups.sort_unstable_by_key(|made: &DynamicGroup| made.group);
         Ok(groups)
     }
 }

@@ -8,6 +8,7 @@ use crate::api::shard_map::Target;
 use crate::client::protocol::{GroupInfoV1, ReplyV1};
 use crate::shard::request::{Callback, ShardRequest};
 
+/// # Leaders
 impl Handle {
     /// The group's leader, as far as this node knows.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
@@ -51,7 +52,7 @@ impl Handle {
         info.filter(|info| info.leader != self.node || info.epoch > 0).and_then(leader_in)
     }
 
-    /// This node's view of a group or a catalog ([`directory_group`](crate::directory_group)); `None` if the node has
+    /// This node's view of a group or a catalog ([`catalog_group`](crate::admin::catalog_group)); `None` if the node has
     /// no such group or is stopping.
     pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
         self.info_async(group).wait()
@@ -72,8 +73,13 @@ impl Handle {
     /// held for at most 5 s; when it has taken over, they are rejected with
     /// [`Rejection::NotLeader`](crate::Rejection::NotLeader). The target leads until another node is elected, or until
     /// the group's preferred leader restarts and takes the group back.
-    #[doc(alias = "transfer_leadership")]
-    pub fn transfer(&self, group: GroupId, to: NodeId, timeout: Duration) -> Pending<Result<(), TransferError>> {
+    #[doc(alias = "transfer")]
+    pub fn transfer_leadership(
+        &self,
+        group: GroupId,
+        to: NodeId,
+        timeout: Duration,
+    ) -> Pending<Result<(), TransferError>> {
         let timeout_ns = nanoseconds(timeout);
         self.request_or(group, Err(TransferError::Stopping), |reply| ShardRequest::Transfer {
             to,
@@ -85,8 +91,8 @@ impl Handle {
 
     /// Steps down as a group's leader. The voters elect a new one, which may be this node again. Resolves to false if
     /// this node is not the leader.
-    #[doc(alias = "step_down")]
-    pub fn resign(&self, group: GroupId) -> Pending<bool> {
+    #[doc(alias = "resign")]
+    pub fn step_down(&self, group: GroupId) -> Pending<bool> {
         self.request_or(group, false, |reply| ShardRequest::Resign { reply })
     }
 }

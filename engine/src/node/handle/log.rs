@@ -21,6 +21,7 @@ use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 static WRITERS: LazyLock<Arc<Background>> =
     LazyLock::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
 
+/// # A database's write-ahead log
 impl Handle {
     /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing. This node need not
     /// lead the group or have a replica. Calls retry for 30 s. The process's first log starts a thread for all writers.

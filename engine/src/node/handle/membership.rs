@@ -7,18 +7,19 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError, Memb
 use crate::api::outcome::{GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::config::Member;
-use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
+use crate::config::introductions::{NodeRegistration, RegisterError, RegisterOutcome};
 use crate::shard::request::ShardRequest;
 
+/// # Members
 impl Handle {
-    /// The voters of a group or a catalog ([`directory_group`](crate::directory_group)), as far as this node knows;
+    /// The voters of a group or a catalog ([`catalog_group`](crate::admin::catalog_group)), as far as this node knows;
     /// `None` if the node has no such group or is stopping.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
         let lost = Err(Rejection::Stopping);
         self.request_or(group, lost, |reply| ShardRequest::Membership { reply: reply.into() }).wait().ok()
     }
 
-    /// Changes the voters of a group or a catalog ([`directory_group`](crate::directory_group)) that this node leads,
+    /// Changes the voters of a group or a catalog ([`catalog_group`](crate::admin::catalog_group)) that this node leads,
     /// if its configuration is still at `version`. An added node must catch up first; `timeout` covers both the
     /// catch-up and the change.
     pub fn change_membership(
@@ -44,28 +45,28 @@ impl Handle {
     /// connect.
     ///
     /// Registering a node again, on any node, is harmless. To change a node's address, register the new one on a node
-    /// that knows the earlier registration ([`Handle::introductions`]), or on all nodes. Otherwise both registrations
+    /// that knows the earlier registration ([`Handle::registered_nodes`]), or on all nodes. Otherwise both registrations
     /// may get the same version, and then the greater address wins.
-    #[doc(alias = "register_node")]
-    pub fn introduce(&self, member: Member) -> Pending<IntroduceOutcome> {
+    #[doc(alias = "introduce")]
+    pub fn register_node(&self, member: Member) -> Pending<RegisterOutcome> {
         self.register(member, false)
     }
 
-    /// Like [`Handle::introduce`], for a node that is configured as a witness.
-    #[doc(alias = "register_witness")]
-    pub fn introduce_witness(&self, member: Member) -> Pending<IntroduceOutcome> {
+    /// Like [`Handle::register_node`], for a node that is configured as a witness.
+    #[doc(alias = "introduce_witness")]
+    pub fn register_witness(&self, member: Member) -> Pending<RegisterOutcome> {
         self.register(member, true)
     }
 
-    fn register(&self, member: Member, witness: bool) -> Pending<IntroduceOutcome> {
+    fn register(&self, member: Member, witness: bool) -> Pending<RegisterOutcome> {
         let request = |reply| ShardRequest::Introduce { member, witness, reply };
-        self.request_or_reject(Target::Shard(0), IntroduceError::Unknown, request)
+        self.request_or_reject(Target::Shard(0), RegisterError::Unknown, request)
     }
 
     /// The registered nodes known to this node, sorted by id; `None` if it is stopping. A node's entry in the config
     /// takes precedence over its entry in this list.
-    #[doc(alias = "registered_nodes")]
-    pub fn introductions(&self) -> Option<Vec<Introduction>> {
+    #[doc(alias = "introductions")]
+    pub fn registered_nodes(&self) -> Option<Vec<NodeRegistration>> {
         self.request(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() })
             .ok()?
             .wait()

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use super::{Handle, Pending, nanoseconds};
 use crate::api::outcome::{GroupId, Rejection};
-use crate::api::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome};
+use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::Target;
 use crate::shard::request::ShardRequest;
 
+/// # Placement
 impl Handle {
     /// Runs a placement command: creates a group on a subset of the nodes, moves its replicas, or drains a node. See
     /// [`placement`](crate::placement). `Ok` means that the command is committed; the cluster then carries it out. Call
     /// it on the leader of the group's catalog.
-    #[doc(alias = "place_replicas")]
-    pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
+    #[doc(alias = "place")]
+    pub fn place_replicas(&self, order: PlacementCommand, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Catalog(order.key()), nanoseconds(timeout));
         self.request_or_reject(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
             .or_after(timeout, || Err(PlacementError::Unknown))

@@ -14,6 +14,7 @@ use crate::shard::request::ShardRequest;
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
 
+/// # Writing at the leader
 impl Handle {
     /// Proposes one entry of at most 64 MiB. `Ok` means that the entry is committed, and applied on this node.
     pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {

@@ -19,6 +19,7 @@ use crate::shard::request::{Callback, ShardRequest};
 /// A read's `wait` is for new entries, and may be zero. Reading existing entries from a busy disk takes longer.
 const READ_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
+/// # Reading
 impl Handle {
     /// Reads the entries that this node has applied, from `from_index` on: up to about 1 MiB, or a single larger entry.
     /// If there are none yet, it long-polls for up to `wait`, then returns an empty result. If the shard does not

@@ -2,24 +2,45 @@
 
 use std::time::Duration;
 
-use super::{Handle, Pending, nanoseconds, pending, read_error};
-use crate::api::keep::Keep;
-use crate::api::outcome::{GroupId, Outcome};
+use super::{Handle, Pending, answered, nanoseconds, pending, read_error};
+use crate::api::error::{Error, ErrorKind};
+use crate::api::keep::Retention;
+use crate::api::outcome::{GroupId, Outcome, Rejection};
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
+use crate::client::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
 use crate::data_dir::pins::{CursorUpdate, StoredPin};
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::storage::pins::CursorStep;
 use crate::shard::writes::sessions::SessionRequest;
 
-const REJECTED: &str = "the node is stopping, or overloaded";
+/// [`Error`], or the `String` with which the methods' old names fail.
+pub(super) trait Failure: Clone + Send + 'static {
+    fn of(error: Error) -> Self;
+}
 
+impl Failure for Error {
+    fn of(error: Error) -> Self {
+        error
+    }
+}
+
+/// The error of a request that a stopping node has dropped.
+fn interrupted() -> Error {
+    Error::from(Rejection::Stopping).with_effect(true)
+}
+
+/// # Checkpoints and retention
 impl Handle {
     /// Checkpoints the group's state machine now. Resolves to the index that the newest checkpoint covers once it is
     /// durable, or to the reason why there is none.
-    pub fn checkpoint(&self, group: GroupId) -> Pending<Result<u64, String>> {
-        self.request_or(group, Err(REJECTED.into()), |reply| ShardRequest::Checkpoint { reply })
+    #[doc(alias = "checkpoint")]
+    pub fn take_checkpoint(&self, group: GroupId) -> Pending<Result<u64, Error>> {
+        self.request_checkpoint(group)
+    }
+
+    pub(super) fn request_checkpoint<E: Failure>(&self, group: GroupId) -> Pending<Result<u64, E>> {
+        self.request_fallible(group, |reply| ShardRequest::Checkpoint { reply })
     }
 
     /// Retains this node's log of a group from `index` on for the named reader, for at most `age` unless the pin is
@@ -29,32 +50,39 @@ impl Handle {
     /// # Errors
     /// When the log starts after `index`, it has too many pins, or the pin cannot be persisted; in the last case the
     /// pin holds until the node stops.
-    pub fn pin(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), String> {
+    #[doc(alias = "pin")]
+    pub fn pin_log(&self, group: GroupId, name: &str, index: u64, age: Duration) -> Result<(), Error> {
         let (age_ns, index) = (nanoseconds(age), index.max(1));
         let noted = StoredPin { group, name: name.to_owned(), index, age_ns };
         let name = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
-        self.pins
-            .persist(noted)
-            .map_err(|error| format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
+        self.pins.persist(noted).map_err(|error| {
+            Error::new(ErrorKind::Io, format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
+                .with_effect(true)
+        })
     }
 
-    /// Removes a reader's [pin](Handle::pin), so that it no longer blocks trimming.
+    /// Removes a reader's [pin](Handle::pin_log), so that it no longer blocks trimming.
     ///
     /// # Errors
     /// When there is no such group, the node is stopping, or the change cannot be persisted; in the last case the pin
     /// returns after a restart.
-    pub fn unpin(&self, group: GroupId, name: &str) -> Result<(), String> {
+    #[doc(alias = "unpin")]
+    pub fn unpin_log(&self, group: GroupId, name: &str) -> Result<(), Error> {
         let reader = name.to_owned();
         self.request_blocking(group, |reply| ShardRequest::Pin { name: reader, index: None, reply })?;
-        self.pins
-            .forget(group, name)
-            .map_err(|error| format!("cannot persist the removal, so the pin returns after a restart: {error}"))
+        self.pins.forget(group, name).map_err(|error| {
+            Error::new(
+                ErrorKind::Io,
+                format!("cannot persist the removal, so the pin returns after a restart: {error}"),
+            )
+            .with_effect(true)
+        })
     }
 
     /// Sets a group's log retention policy on all nodes. This node must lead the group. Idempotent.
-    #[doc(alias = "set_retention")]
-    pub fn keep_log(&self, group: GroupId, keep: Keep) -> Pending<Outcome> {
+    #[doc(alias = "keep_log")]
+    pub fn set_retention(&self, group: GroupId, keep: Retention) -> Pending<Outcome> {
         self.session_request(group, SessionRequest::Keep(keep), |committed| committed)
     }
 
@@ -69,12 +97,12 @@ impl Handle {
         }
     }
 
-    /// The group's reader cursors that this node stores: see [`Handle::place_reader`].
+    /// The group's reader cursors that this node stores: see [`Handle::set_cursor`].
     ///
     /// # Errors
     /// The same as for [`Handle::log`].
-    #[doc(alias = "cursors")]
-    pub fn readers(&self, group: GroupId) -> Result<Vec<ReaderPlace>, ReadError> {
+    #[doc(alias = "readers")]
+    pub fn cursors(&self, group: GroupId) -> Result<Vec<Cursor>, ReadError> {
         match self.log_request(LogRequest::Readers { group, after: 0 })? {
             LogReply::Readers { readers } => Ok(readers),
             reply => unreachable!("the response does not match the request: {reply:?}"),
@@ -88,25 +116,30 @@ impl Handle {
     }
 
     /// Stores a reader's cursor: `index` is the first entry that it has not read. This node retains its log from there
-    /// on, across restarts, until the cursor is moved or dropped: unlike a pin ([`Handle::pin`]), it never expires.
+    /// on, across restarts, until the cursor is moved or dropped: unlike a pin ([`Handle::pin_log`]), it never expires.
     /// Resolves to `Ok` once the cursor is durable, which takes up to half a second under frequent updates.
     ///
     /// Fails if the name is invalid (it must have 1 to 256 bytes and no control characters), the log has too many
     /// readers, the group is dropped meanwhile, or the cursor cannot be persisted.
-    #[doc(alias = "set_cursor")]
-    pub fn place_reader(&self, group: GroupId, name: &str, index: u64) -> Pending<Result<(), String>> {
+    #[doc(alias = "place_reader")]
+    pub fn set_cursor(&self, group: GroupId, name: &str, index: u64) -> Pending<Result<(), Error>> {
         self.queue_cursor_update(group, name, Some(index))
     }
 
     /// Deletes a reader's cursor, if it has one.
-    #[doc(alias = "drop_cursor")]
-    pub fn drop_reader(&self, group: GroupId, name: &str) -> Pending<Result<(), String>> {
+    #[doc(alias = "drop_reader")]
+    pub fn drop_cursor(&self, group: GroupId, name: &str) -> Pending<Result<(), Error>> {
         self.queue_cursor_update(group, name, None)
     }
 
-    fn queue_cursor_update(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), String>> {
-        let (completer, pending) = pending(Err("the node is stopping".into()));
-        let reply = Box::new(|answer| completer.complete(answer));
+    pub(super) fn queue_cursor_update<E: Failure>(
+        &self,
+        group: GroupId,
+        name: &str,
+        index: Option<u64>,
+    ) -> Pending<Result<(), E>> {
+        let (completer, pending) = pending(Err(E::of(interrupted())));
+        let reply = Box::new(|stored: Result<_, _>| completer.complete(stored.map_err(E::of)));
         self.pins.queue_update(CursorUpdate { group, binding: self.bind(group), name: name.to_owned(), index, reply });
         pending
     }
@@ -123,8 +156,9 @@ impl Handle {
                 }
             }
             let places = held.iter().map(|(uid, of)| (of.group, *uid, &*of.name, of.index));
-            let noted =
-                self.pins.persist_cursors(places).map_err(|error| format!("cannot persist the cursor: {error}"));
+            let noted = self.pins.persist_cursors(places).map_err(|error| {
+                Error::new(ErrorKind::Io, format!("cannot persist the cursor: {error}")).with_effect(true)
+            });
             for (_, placing) in held {
                 let done = match placing.index {
                     Some(index) if noted.is_ok() => self.step_cursor(&placing, CursorStep::Advance(index)).map(drop),
@@ -135,7 +169,7 @@ impl Handle {
         }
     }
 
-    fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, String> {
+    fn step_cursor(&self, of: &CursorUpdate, step: CursorStep) -> Result<u128, Error> {
         let (group, binding, name) = (of.group, of.binding.clone(), of.name.clone());
         self.request_blocking(group, |reply| ShardRequest::PlaceReader { binding, name, step, reply })
     }
@@ -159,29 +193,48 @@ impl Handle {
     /// # Errors
     /// When a reader has pinned earlier entries, trimming is paused, the log ends before that entry, or the trim is
     /// still blocked after `timeout`. Partial progress is kept.
-    pub fn trim(&self, group: GroupId, before: u64, timeout: Duration) -> Pending<Result<u64, String>> {
+    #[doc(alias = "trim")]
+    pub fn trim_log(&self, group: GroupId, before: u64, timeout: Duration) -> Pending<Result<u64, Error>> {
+        self.request_trim(group, before, timeout)
+    }
+
+    pub(super) fn request_trim<E: Failure>(
+        &self,
+        group: GroupId,
+        before: u64,
+        timeout: Duration,
+    ) -> Pending<Result<u64, E>> {
+        const OVERDUE: &str = "the group's shard did not respond in time: the log may still be trimmed";
         let wait_ns = nanoseconds(timeout);
-        self.request_or(group, Err(REJECTED.into()), |reply| ShardRequest::Trim {
-            before,
-            wait_ns,
-            reply: reply.into(),
-        })
-        .or_after(timeout, || Err("the group's shard did not respond in time: the log may still be trimmed".into()))
+        self.request_fallible(group, |reply| ShardRequest::Trim { before, wait_ns, reply: reply.into() })
+            .or_after(timeout, || Err(E::of(Error::new(ErrorKind::OutcomeUnknown, OVERDUE).with_effect(true))))
     }
 
     /// Pauses or resumes trimming of this node's log of a group.
     ///
     /// # Errors
     /// When there is no such group, or the node is stopping.
-    pub fn pause_trimming(&self, group: GroupId, paused: bool) -> Result<(), String> {
+    #[doc(alias = "pause_trimming")]
+    pub fn set_trimming_paused(&self, group: GroupId, paused: bool) -> Result<(), Error> {
         self.request_blocking(group, |reply| ShardRequest::PauseTrimming { paused, reply })
     }
 
     fn request_blocking<T: Clone + Send + 'static>(
         &self,
         group: GroupId,
-        request: impl FnOnce(Callback<Result<T, String>>) -> ShardRequest,
-    ) -> Result<T, String> {
-        self.request_or(group, Err(REJECTED.into()), request).wait()
+        request: impl FnOnce(Callback<Result<T, Error>>) -> ShardRequest,
+    ) -> Result<T, Error> {
+        self.request_fallible(group, request).wait()
+    }
+
+    fn request_fallible<T: Send + 'static, E: Failure>(
+        &self,
+        group: GroupId,
+        request: impl FnOnce(Callback<Result<T, Error>>) -> ShardRequest,
+    ) -> Pending<Result<T, E>> {
+        self.request(Target::Group(group), Err(E::of(interrupted())), |reply| {
+            request(Box::new(|result| reply(result.map_err(E::of))))
+        })
+        .unwrap_or_else(|rejection| answered(Err(E::of(rejection.into()))))
     }
 }

@@ -28,6 +28,17 @@ use crate::state::sessions::NUMBER_MAX;
 /// ones. If it is the newest batch and no attempt can have taken effect, the session discards it and reuses its
 /// sequence numbers. If later batches were proposed, [`Session::take_back`] returns them all. If an attempt may have
 /// taken effect, close the session, check the log, and open a new session.
+///
+/// ```no_run
+/// # fn pay(leader: synod::Handle) -> Result<(), synod::Error> {
+/// let mut session = leader.open_session(1).wait()?;
+/// let mut outcome = session.propose(synod::Entries::one(b"pay 5")?).wait();
+/// while outcome == Err(synod::error::ProposeError::Unknown) {
+///     outcome = session.retry().remove(0).wait();
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub struct Session {
     handle: Handle,
     group: GroupId,
@@ -212,6 +223,7 @@ fn lock(unacked: &Mutex<Unacked>) -> MutexGuard<'_, Unacked> {
     unacked.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// # Sessions
 impl Handle {
     /// Opens a session in a group that this node leads, through a log entry. After [`ProposeError::Unknown`], open
     /// another one: an unused session expires.

@@ -13,6 +13,7 @@ use crate::clock::now_ns;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
+/// # Writing
 impl Handle {
     /// Commits one entry of at most 64 MiB, whichever node leads the group, and resolves to its position and the state
     /// machine's [response](crate::CommittedBatch::answer). The entry takes effect at most once, even across leader

@@ -15,6 +15,7 @@ use crate::shard::request::ShardRequest;
 /// The long-poll timeout of a subscription stream's reads. A dropped stream leaves its read on the shard this long.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
+/// # Following the log
 impl Handle {
     /// Tails a group's log: yields every committed entry from `from_index` on, in order, until the log is
     /// [sealed](crate::log::Log::seal). It works at any node, like [`Handle::read`].

@@ -4,6 +4,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Driver;
 use crate::api::binding::Binding;
+use crate::api::error::Error;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
@@ -94,8 +95,8 @@ impl Driver {
     fn store_reader(&self, group: GroupId, uid: Option<u128>, name: String, index: Option<u64>, reply: LogCallback) {
         let binding = uid.map_or_else(Binding::on_first_use, Binding::to);
         self.on_request(Target::Group(group), ShardRequest::Bind(binding.clone()));
-        let reply = Box::new(|stored: Result<(), String>| {
-            reply(Ok(stored.map_or_else(|text| LogReply::Failed { text }, |()| LogReply::Done)));
+        let reply = Box::new(|stored: Result<(), Error>| {
+            reply(Ok(stored.map_or_else(|error| LogReply::Failed { text: error.to_string() }, |()| LogReply::Done)));
         });
         self.pins.queue_update(CursorUpdate { group, binding, name, index, reply });
     }

@@ -23,7 +23,7 @@ use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
 
 use super::Catalog;
 use super::receipts::Receipts;
-use crate::api::groups::{GroupChange, GroupError, GroupOutcome, MadeGroup};
+use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::{WIDE_WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
@@ -398,13 +398,13 @@ impl Catalog {
 }
 
 /// If a drop command names a group's uid but another group now has the id, returns that group. Leader only.
-pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<MadeGroup> {
+pub(super) fn mismatched_group(change: GroupChange, cx: &Context, groups: &Groups) -> Option<DynamicGroup> {
     let GroupChange::Drop(id, Some(uid)) = change else { return None };
     let (_, catalog) = groups.catalog_of(id).filter(|(idx, _)| groups[*idx].epoch().is_some())?;
     let slot = catalog.find(id).map(|(slot, _)| slot).or(catalog.assignment(id).map(|_| Slot::ZERO))?;
     Some(describe_group(id, slot, catalog.is_dropping(id), cx)).filter(|found| found.uid != uid)
 }
 
-pub(super) fn describe_group(id: GroupId, slot: Slot, ending: bool, cx: &Context) -> MadeGroup {
-    MadeGroup { group: id, uid: cx.config.uid_of_group(id, slot), ending }
+pub(super) fn describe_group(id: GroupId, slot: Slot, ending: bool, cx: &Context) -> DynamicGroup {
+    DynamicGroup { group: id, uid: cx.config.uid_of_group(id, slot), ending }
 }

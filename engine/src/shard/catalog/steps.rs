@@ -10,7 +10,7 @@ use super::Catalog;
 use super::dynamic_groups::{FINISH_DROP_RETRY_NS, PendingGroupCommand, describe_group, mismatched_group};
 use super::migration::DropStatus;
 use super::receipts::token_entries;
-use crate::api::groups::{CATALOG_IDS_START, GroupChange, GroupError, GroupOutcome, MadeGroup};
+use crate::api::groups::{CATALOG_IDS_START, DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::GROUP_ORDERS_MAX;
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Outcome, Overload, Rejection, TransferError};
@@ -396,7 +396,7 @@ impl Shard {
     }
 
     /// The dynamic groups in this shard's catalogs, as applied on this node.
-    pub(crate) fn dynamic_groups(&self) -> Vec<MadeGroup> {
+    pub(crate) fn dynamic_groups(&self) -> Vec<DynamicGroup> {
         let describe = |idx: GroupIdx| {
             let catalog = &self.groups[idx].apply.catalog;
             catalog.iter().map(|(slot, group)| describe_group(group.id, slot, group.dropping, &self.cx))

@@ -15,6 +15,7 @@ use super::fetch::{CheckpointFetch, CheckpointTransfers};
 use super::limit::RateLimit;
 use super::on_demand::{may_checkpoint_ahead, offer_demanded_checkpoint};
 use super::streams::GroupStreams;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::limits::MIB;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
@@ -50,7 +51,7 @@ const SWEEP_NS: u64 = 1_000_000_000;
 const WAITERS_MAX: usize = 64;
 
 /// Receives the last index that a requested checkpoint covers, or an error.
-pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, String>) + Send>;
+pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, Error>) + Send>;
 
 /// Checkpoint thresholds and transfer limits.
 #[derive(Clone, Copy, Debug)]
@@ -291,13 +292,21 @@ impl CatchUp {
         cx: &Context,
         groups: &mut Groups,
     ) {
-        let Some(idx) = groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
+        let Some(idx) = groups.find(id) else {
+            return reply(Err(Error::new(ErrorKind::NotFound, format!("there is no group {id} on this node"))));
+        };
         let checkpoints = &mut groups[idx].checkpoints;
         if !checkpoints.supported {
-            return reply(Err(format!("the state machine of group {id} takes no checkpoints")));
+            return reply(Err(Error::new(
+                ErrorKind::Invalid,
+                format!("the state machine of group {id} takes no checkpoints"),
+            )));
         }
         if checkpoints.waiters.len() == WAITERS_MAX {
-            return reply(Err("too many checkpoint requests are pending for this group: retry later".into()));
+            return reply(Err(Error::new(
+                ErrorKind::Overloaded,
+                "too many checkpoint requests are pending for this group: retry later",
+            )));
         }
         checkpoints.waiters.push(reply);
         self.schedule_checkpoint(idx, cx, groups);
@@ -550,7 +559,10 @@ impl CatchUp {
     pub(crate) fn forget_checkpoints(&mut self, uid: u128, checkpoints: GroupCheckpoints) {
         self.delete_damaged_checkpoints(uid, Slot(u64::MAX));
         self.checkpoints.ops.extend(checkpoints.supported.then_some(StoreOp::RemoveGroup { uid }));
-        checkpoints.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
+        checkpoints
+            .waiters
+            .into_iter()
+            .for_each(|reply| reply(Err(Error::new(ErrorKind::Unavailable, "the group is no longer on this shard"))));
     }
 
     /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
@@ -566,7 +578,7 @@ pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
     mark(Mark::CheckpointFailed);
     group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
     tracing::error!(group = group.ids.id, reason, "checkpoint failed: the log grows until a retry succeeds");
-    let reason = format!("no checkpoint could be taken: {reason}");
+    let reason = Error::new(ErrorKind::Other, format!("no checkpoint could be taken: {reason}"));
     group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
 }
 

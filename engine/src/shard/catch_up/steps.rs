@@ -155,7 +155,7 @@ impl Shard {
                 && group.delivery.machine_next() > kept.index()
                 && group.replica.can_install(kept.slot())
                 && kept.state.backup().claim().is_none_or(|claim| claim.next_index > kept.index())
-                && group.cursors().all(|(_, index)| index > kept.index())
+                && group.pinned_below(kept.index() + 1).is_none()
             {
                 mark(Mark::CheckpointBeforeLog);
                 self.install_state(idx, kept.state.clone());

@@ -110,7 +110,7 @@ pub enum Event {
         /// Why the WAL cannot be trimmed, for humans.
         why: String,
     },
-    /// Entries left a group's retention [window](crate::Keep::Window) and were deleted without being read on this node.
+    /// Entries left a group's retention [window](crate::config::Retention::Window) and were deleted without being read on this node.
     /// Reported at most once an hour per group, covering all such entries since the last report.
     EntriesUnread {
         /// The group whose entries were deleted.

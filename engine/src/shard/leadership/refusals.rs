@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::codec::wire::condition::{REFUSES_OTHERS, REFUSES_UNTIL_TRIMMED};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -47,7 +47,7 @@ pub(crate) fn leader_refuses(group: &Group, cx: &Context, peers: &Peers) -> bool
 
 fn refusal_flag(group: &Group, cx: &Context) -> u8 {
     match retention_policy(group, cx) {
-        Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
+        Some(Retention::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
         _ => REFUSES_OTHERS,
     }
 }

@@ -13,7 +13,7 @@ use crate::api::outcome::NodeId;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::registrations::{self, REGISTRATIONS};
 use crate::config::Member;
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::shard::context::Context;
 use crate::shard::request::Notice;
 use fences::Fences;
@@ -24,7 +24,7 @@ pub(crate) struct NodeRegistry {
     /// The nodes in the config, including this one. Registrations do not override them.
     pub(super) configured: Vec<NodeId>,
     /// All node registrations that this node has persisted, including tombstones for removed nodes.
-    pub(super) list: Vec<Introduction>,
+    pub(super) list: Vec<NodeRegistration>,
     pub(super) fences: Fences,
 }
 
@@ -36,13 +36,13 @@ impl NodeRegistry {
 
 impl Peers {
     /// All node registrations, excluding permanently removed nodes.
-    pub(crate) fn registrations(&self) -> Vec<Introduction> {
+    pub(crate) fn registrations(&self) -> Vec<NodeRegistration> {
         self.registry.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
     }
 
     /// Adds a registered node as a member, or updates its address and role.
-    pub(super) fn register_node(&mut self, entry: Introduction, cx: &mut Context) {
-        let Introduction { node, address, witness, .. } = entry;
+    pub(super) fn register_node(&mut self, entry: NodeRegistration, cx: &mut Context) {
+        let NodeRegistration { node, address, witness, .. } = entry;
         let config = &mut cx.config;
         config.witnesses.retain(|other| *other != node);
         if witness {
@@ -68,7 +68,7 @@ impl Peers {
     /// Handles a peer's node registrations. They take effect only after this node has persisted them.
     pub(crate) fn on_registrations(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
         let received = registrations::decode(body)?;
-        let known = |entry: &Introduction| self.registry.list.contains(entry);
+        let known = |entry: &NodeRegistration| self.registry.list.contains(entry);
         if !received.iter().all(known) {
             cx.notices.push(Notice::Registrations(received));
         }

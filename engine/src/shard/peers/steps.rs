@@ -12,7 +12,7 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::client::log_requests::AdminReply;
 use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat};
-use crate::config::introductions::Introduction;
+use crate::config::introductions::NodeRegistration;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
@@ -58,9 +58,9 @@ impl Shard {
     }
 
     /// Applies the node's complete, persisted list of registered nodes.
-    pub(crate) fn set_registrations(&mut self, list: Vec<Introduction>) {
-        let configured = |entry: &&Introduction| self.peers.registry.configured.contains(&entry.node);
-        let others: Vec<Introduction> =
+    pub(crate) fn set_registrations(&mut self, list: Vec<NodeRegistration>) {
+        let configured = |entry: &&NodeRegistration| self.peers.registry.configured.contains(&entry.node);
+        let others: Vec<NodeRegistration> =
             list.iter().filter(|entry| !configured(entry) && !entry.is_tombstone()).copied().collect();
         self.peers.registry.list = list;
         let peers = self.peers.len();

@@ -3,9 +3,9 @@
 use synod_core::Slot;
 
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
-use crate::api::placement::{Order, PlacementError, Replicas};
+use crate::api::placement::{PlacementCommand, PlacementError, Replicas};
 use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
@@ -57,7 +57,7 @@ impl Shard {
                     Err(PlacementError::Refused(text)) => Err(text),
                 });
             });
-            let request = Order::Create { group, replicas, phase_2 };
+            let request = PlacementCommand::Create { group, replicas, phase_2 };
             return self.execute_placement_with(&request, Some(token), deadline_ns, reply);
         }
         let reply = Box::new(move |outcome: GroupOutcome| {
@@ -80,7 +80,7 @@ impl Shard {
     }
 
     /// Sets a group's log retention, unless another group has taken its id.
-    fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<AdminResult>) {
+    fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Retention, respond: Callback<AdminResult>) {
         let Some(idx) = self.groups.find(id) else {
             return respond(Ok(retry(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers))));
         };

@@ -11,7 +11,7 @@ use crate::api::groups::name_of;
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace, WITHOUT_ROOM};
+use crate::client::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::shard::Shard;
@@ -66,7 +66,7 @@ impl Shard {
                         break;
                     }
                     let log = self.log_info(idx, None);
-                    readers.extend(self.groups[idx].cursors().map(|(name, index)| ReaderPlace::new(&log, name, index)));
+                    readers.extend(self.groups[idx].cursors().map(|(name, index)| Cursor::new(&log, name, index)));
                 }
                 LogReply::Readers { readers }
             }

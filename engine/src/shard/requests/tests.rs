@@ -4,7 +4,7 @@ use synod_transport::Decoder;
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::binding::Binding;
-use crate::api::groups::directory_group;
+use crate::api::groups::catalog_group;
 use crate::api::limits::{GROUPS_TOLD_MAX, LOG_READS_MAX};
 use crate::api::outcome::{Committed, ExecutedBatch};
 use crate::api::reads::{Consistency, ReadError};
@@ -95,7 +95,7 @@ fn all_of_very_many_groups_are_told_of_page_by_page() {
 #[test]
 fn one_group_is_told_of_alone() {
     let mut shard = with_client(3);
-    for (group, expected) in [(2, vec![2]), (directory_group(0), vec![directory_group(0)]), (4, vec![])] {
+    for (group, expected) in [(2, vec![2]), (catalog_group(0), vec![catalog_group(0)]), (4, vec![])] {
         ask(&mut shard, 1, &Request::Info { group, behind: 0 });
         let [(1, ReplyV1::Info { groups, .. })] = &replies(&mut shard)[..] else { panic!("another answer") };
         assert_eq!(groups.iter().map(|info| info.group).collect::<Vec<_>>(), expected);

@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 
 use super::Storage;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
+use crate::api::reads::ReadError;
 use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
@@ -55,7 +57,7 @@ pub(crate) struct Pins {
 
 impl Group {
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
-    pub(super) fn set_pin(&mut self, name: String, pin: Option<(u64, u64)>, cx: &Context) -> Result<(), String> {
+    pub(super) fn set_pin(&mut self, name: String, pin: Option<(u64, u64)>, cx: &Context) -> Result<(), Error> {
         // A pin that is restored at startup may be older than the last truncation.
         let (id, first_index) =
             (self.ids.id, if cx.started { self.first_readable_index() } else { self.first_index() });
@@ -65,10 +67,16 @@ impl Group {
             return Ok(());
         };
         if index < first_index {
-            return Err(format!("the log of group {id} was trimmed: it begins at index {first_index}"));
+            return Err(Error::new(
+                ErrorKind::Trimmed,
+                format!("the log of group {id} was trimmed: it begins at index {first_index}"),
+            ));
         }
         if pins.get(&name).is_some_and(|pin| pin.until_ns.is_none()) {
-            return Err(format!("{name:?} is a reader with a permanent cursor: pin the log under another name"));
+            return Err(Error::new(
+                ErrorKind::Conflict,
+                format!("{name:?} is a reader with a permanent cursor: pin the log under another name"),
+            ));
         }
         if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
             return Err(too_many_pins());
@@ -79,17 +87,23 @@ impl Group {
     }
 
     /// Performs one step of updating a reader's cursor.
-    pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), String> {
+    pub(super) fn step_cursor(&mut self, name: String, step: CursorStep) -> Result<(), Error> {
         let truncated = self.first_readable_index().min(self.apply.control().first_index());
         let (id, pins) = (self.ids.id, &mut self.retention.pins.by_name);
         match (step, pins.get_mut(&name)) {
             (_, Some(Pin { until_ns: Some(_), .. })) => {
-                return Err(format!(
-                    "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
+                return Err(Error::new(
+                    ErrorKind::Conflict,
+                    format!(
+                        "a program has pinned the log of group {id} under the name {name:?}: choose another for a reader"
+                    ),
                 ));
             }
             (CursorStep::Hold(index), _) if index.max(1) < truncated => {
-                return Err(format!("the log of group {id} was truncated: it begins at index {truncated}"));
+                return Err(Error::new(
+                    ErrorKind::Trimmed,
+                    format!("the log of group {id} was truncated: it begins at index {truncated}"),
+                ));
             }
             (CursorStep::Drop, _) => drop(pins.remove(&name)),
             (CursorStep::Advance(index), Some(pin)) => (pin.index, pin.is_durable) = (index, true),
@@ -97,7 +111,7 @@ impl Group {
             (CursorStep::Advance(_), None) => {}
             (CursorStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
             (CursorStep::Hold(index), None) => {
-                check_reader_name(&name)?;
+                check_reader_name(&name).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
                 if pins.len() == PINS_MAX {
                     return Err(too_many_pins());
                 }
@@ -226,8 +240,8 @@ impl Storage {
 }
 
 /// Pauses the trimming of a group's log, or resumes it.
-pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> Result<(), String> {
-    let idx = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> Result<(), Error> {
+    let idx = groups.find(id).ok_or(ReadError::UnknownGroup(id))?;
     groups[idx].retention.pins.trimming_paused = paused;
     Ok(())
 }
@@ -240,10 +254,13 @@ pub(crate) fn pin_stats(group: &Group, cx: &Context) -> (u64, u64, u64) {
     (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
 }
 
-fn too_many_pins() -> String {
-    format!(
-        "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
+fn too_many_pins() -> Error {
+    Error::new(
+        ErrorKind::Invalid,
+        format!(
+            "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
          that is no longer used"
+        ),
     )
 }
 
@@ -255,7 +272,7 @@ mod tests {
     use crate::state::group_idx::GroupIdx;
 
     fn update(shard: &mut Shard, name: &str, step: CursorStep) -> Result<u128, String> {
-        shard.update_cursor(1, &Default::default(), name.into(), step)
+        shard.update_cursor(1, &Default::default(), name.into(), step).map_err(|error| error.to_string())
     }
 
     fn cursors(shard: &Shard) -> Vec<(&str, u64)> {
@@ -315,13 +332,14 @@ mod tests {
             assert!(update(&mut shard, "pinned", step).unwrap_err().contains("choose another"));
         }
         update(&mut shard, "reader", CursorStep::Hold(5)).unwrap();
-        assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().contains("another name"));
+        assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().to_string().contains("another name"));
         assert_eq!(cursors(&shard), [("reader", 5)]);
         assert!(update(&mut shard, "two\nlines", CursorStep::Hold(5)).unwrap_err().contains("line breaks"));
         assert!(
             shard
                 .update_cursor(2, &Default::default(), "reader".into(), CursorStep::Hold(5))
                 .unwrap_err()
+                .to_string()
                 .contains("no group 2")
         );
         for number in 2..PINS_MAX {

@@ -15,7 +15,7 @@ use synod_core::planted::{Bug, is};
 use super::Storage;
 use super::archive::ArchiveLag;
 use super::pins::Pins;
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
 use crate::config::Config;
@@ -61,7 +61,7 @@ pub(super) enum TrimBlocker {
 
 impl TrimBlocker {
     /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
-    fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
+    fn text(self, is_periodic: bool, keep: Option<Retention>) -> &'static str {
         match self {
             Self::Voter => "an unreachable voter still needs the oldest segment: restart or replace it",
             Self::Unchosen => "the oldest segment holds uncommitted values: a quorum of voters must be up",
@@ -70,7 +70,7 @@ impl TrimBlocker {
                 "the state machine exists only in the log: it must take checkpoints or report a durable index"
             }
             Self::Reader => "a reader has pinned it, or its trimming is paused",
-            Self::Retention if keep == Some(Keep::Window) => {
+            Self::Retention if keep == Some(Retention::Window) => {
                 "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
             }
             Self::Retention => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
@@ -211,7 +211,7 @@ impl Group {
     }
 }
 
-/// The minimum retention of a group with `Keep::Window`: its newest `bytes` or `slots`, whichever is less.
+/// The minimum retention of a group with `Retention::Window`: its newest `bytes` or `slots`, whichever is less.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetentionWindow {
     pub(super) bytes: u64,
@@ -236,7 +236,7 @@ pub(super) struct LastScan {
 
 /// The WAL's retention budget.
 #[derive(Debug)]
-pub(crate) struct Retention {
+pub(crate) struct RetentionState {
     /// The target WAL size, unless retention policies require more.
     bytes: u64,
     pub(super) index_bytes_max: usize,
@@ -249,7 +249,7 @@ pub(crate) struct Retention {
     log_full_again_ns: u64,
 }
 
-impl Retention {
+impl RetentionState {
     pub(crate) fn new(bytes: u64, index_bytes_max: usize, config: &Config) -> Self {
         Self {
             bytes,
@@ -362,7 +362,7 @@ impl Storage {
         groups.iter().all(|group| self.segment_blocker(group, generation, window, cx).is_none())
     }
 
-    /// How much log each group with `Keep::Window` retains on this shard.
+    /// How much log each group with `Retention::Window` retains on this shard.
     pub(super) fn retention_window(&self, groups: &Groups) -> RetentionWindow {
         let count = groups.user_groups().count().max(1) as u64;
         // The same estimate as in `index_bytes`.
@@ -508,9 +508,11 @@ impl Storage {
         let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
         match retention_policy(group, cx) {
             None => false,
-            Some(Keep::UntilTrimmed) => true,
-            Some(Keep::Window) if is(Bug::WindowsCountNeighbours) => self.writer.bytes_live() <= self.retention.bytes,
-            Some(Keep::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
+            Some(Retention::UntilTrimmed) => true,
+            Some(Retention::Window) if is(Bug::WindowsCountNeighbours) => {
+                self.writer.bytes_live() <= self.retention.bytes
+            }
+            Some(Retention::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
         }
     }
 
@@ -594,7 +596,7 @@ impl Storage {
 }
 
 /// A group's retention policy; `None` if the replica need not retain entries.
-pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Keep> {
+pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention> {
     let retains = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
     retains.then(|| group.apply.keep.unwrap_or(cx.config.keep))
 }
@@ -606,7 +608,7 @@ pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
 fn report_unread(group: &mut Group, first_before: u64, cx: &Context) {
-    let is_window = retention_policy(group, cx) == Some(Keep::Window);
+    let is_window = retention_policy(group, cx) == Some(Retention::Window);
     let (first, end) = (first_before.max(group.retention.unread.next).max(group.released_index()), group.first_index());
     if first < end && is_window && !group.has_machine() {
         let lost = &mut group.retention.unread.lost;

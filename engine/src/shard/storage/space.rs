@@ -10,7 +10,7 @@ use synod_wal::recover::SegmentInfo;
 use super::Storage;
 use super::retention::{RetentionWindow, retention_policy};
 use super::summaries::summaries_bytes;
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
@@ -162,10 +162,10 @@ impl Storage {
         let (mut kept, mut others) = (0, 0);
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
-                Some(Keep::UntilTrimmed) => {
+                Some(Retention::UntilTrimmed) => {
                     kept += group.live_bytes(|anchor| anchor.next_index <= group.released_index())
                 }
-                Some(Keep::Window) | None => others += 1,
+                Some(Retention::Window) | None => others += 1,
             }
         }
         let compaction = if others > 0 { self.writer.bytes_max() / COMPACTION_DIVISOR } else { 0 };
@@ -189,7 +189,7 @@ impl Storage {
     /// last measurement, possibly several segments, are charged to them.
     fn is_out_of_space(&self, group: &Group, queued_bytes: usize, cx: &Context) -> bool {
         let since = self.writer.bytes_live().saturating_sub(self.space.log_bytes) + queued_bytes as u64;
-        since >= self.space.until_trimmed_left && retention_policy(group, cx) == Some(Keep::UntilTrimmed)
+        since >= self.space.until_trimmed_left && retention_policy(group, cx) == Some(Retention::UntilTrimmed)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.

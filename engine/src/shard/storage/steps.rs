@@ -14,6 +14,7 @@ use super::retention::TrimBlocker;
 use super::spare_segments::RETRY_PREALLOCATION_NS;
 use super::trim_requests::{TRIM_REQUESTS_MAX, TrimRequest};
 use crate::api::binding::Binding;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::codec::wire::{append_record, kind};
@@ -42,8 +43,8 @@ impl Shard {
     }
 
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
-    pub(crate) fn pin(&mut self, id: GroupId, name: String, pin: Option<(u64, u64)>) -> Result<(), String> {
-        let idx = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+    pub(crate) fn pin(&mut self, id: GroupId, name: String, pin: Option<(u64, u64)>) -> Result<(), Error> {
+        let idx = self.groups.find(id).ok_or(ReadError::UnknownGroup(id))?;
         self.groups[idx].set_pin(name, pin, &self.cx)
     }
 
@@ -54,18 +55,21 @@ impl Shard {
         binding: &Binding,
         name: String,
         step: CursorStep,
-    ) -> Result<u128, String> {
+    ) -> Result<u128, Error> {
         let Self { cx, groups, peers, catalog, .. } = self;
         // The reader cursors of a group that has moved to other nodes must remain deletable.
         if step == CursorStep::Drop && groups.find(id).is_none() && redirect(id, cx, groups, peers).is_some() {
             return Ok(0);
         }
-        let idx = groups.find(id).ok_or_else(|| catalog.absent_read_error(id, cx, groups, peers).to_string())?;
+        let idx = groups.find(id).ok_or_else(|| catalog.absent_read_error(id, cx, groups, peers))?;
         if cx.is_witness() {
-            return Err(ReadError::Witness.to_string());
+            return Err(ReadError::Witness.into());
         }
         if !binding.bind(groups[idx].ids.uid) {
-            return Err(format!("{} any more: a new group has its id", ReadError::UnknownGroup(id)));
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                format!("{} any more: a new group has its id", ReadError::UnknownGroup(id)),
+            ));
         }
         groups[idx].step_cursor(name, step).map(|()| groups[idx].ids.uid)
     }
@@ -85,7 +89,7 @@ impl Shard {
             // The reader may have advanced the pin after it was persisted.
             let index = pin.index.max(group.first_index());
             if let Err(reason) = group.set_pin(pin.name, Some((index, pin.age_ns)), &self.cx) {
-                tracing::error!(group = pin.group, reason, "failed to restore a reader's pin after the restart");
+                tracing::error!(group = pin.group, %reason, "failed to restore a reader's pin after the restart");
             }
         }
     }
@@ -214,7 +218,7 @@ impl Shard {
 
     /// Trims a group's log before an index, and responds with the new first index. On timeout it responds with the
     /// blocking reason; partial progress is kept.
-    pub(crate) fn trim(&mut self, id: GroupId, before: u64, until_ns: u64, reply: ReplyTo<Result<u64, String>>) {
+    pub(crate) fn trim(&mut self, id: GroupId, before: u64, until_ns: u64, reply: ReplyTo<Result<u64, Error>>) {
         match self.storage.check_trim(id, before, &self.groups) {
             Err(reason) => self.clients.send_response(reply, Err(reason), &mut self.cx),
             Ok(idx) => {

@@ -9,7 +9,9 @@ use synod_core::Slot;
 
 use super::Storage;
 use super::retention::TrimBlocker;
+use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
+use crate::api::reads::ReadError;
 use crate::client::protocol::ReplyV1;
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
@@ -28,7 +30,7 @@ pub(super) struct TrimRequest {
     /// The first index to keep.
     pub(super) before: u64,
     pub(super) until_ns: u64,
-    pub(super) reply: ReplyTo<Result<u64, String>>,
+    pub(super) reply: ReplyTo<Result<u64, Error>>,
 }
 
 impl Group {
@@ -44,20 +46,23 @@ impl Group {
 
 impl Storage {
     /// Validates a trim request, and returns its group.
-    pub(super) fn check_trim(&self, id: GroupId, before: u64, groups: &Groups) -> Result<GroupIdx, String> {
-        let idx = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+    pub(super) fn check_trim(&self, id: GroupId, before: u64, groups: &Groups) -> Result<GroupIdx, Error> {
+        let idx = groups.find(id).ok_or(ReadError::UnknownGroup(id))?;
         let group = &groups[idx];
         if before > group.apply.next_index {
-            return Err(format!(
-                "the log of group {id} ends before index {}: it cannot be trimmed up to {before}",
-                group.apply.next_index
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!(
+                    "the log of group {id} ends before index {}: it cannot be trimmed up to {before}",
+                    group.apply.next_index
+                ),
             ));
         }
         if let Some(reason) = group.pinned_below(before) {
-            return Err(reason);
+            return Err(Error::new(ErrorKind::Pinned, reason));
         }
         if self.trim_requests.len() == TRIM_REQUESTS_MAX {
-            return Err("too many trim requests are in progress: try again later".into());
+            return Err(Error::new(ErrorKind::Overloaded, "too many trim requests are in progress: try again later"));
         }
         Ok(idx)
     }
@@ -92,7 +97,7 @@ impl Storage {
     }
 
     /// The response to a trim request; `None` while it must wait.
-    fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
+    fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, Error>> {
         let group = &groups[request.idx];
         assert!(!group.is_vacant(), "trim requests end with their group");
         let first_index = group.visible_first_index();
@@ -107,7 +112,8 @@ impl Storage {
                 Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
                 None => "trimming the rest timed out".into(),
             };
-            Err(format!("the log now begins at index {first_index}; {reason}"))
+            Err(Error::new(ErrorKind::Unavailable, format!("the log now begins at index {first_index}; {reason}"))
+                .with_effect(true))
         })
     }
 
@@ -116,23 +122,31 @@ impl Storage {
         let (failed, rest): (Vec<_>, Vec<_>) = self.trim_requests.drain(..).partition(|request| request.idx == idx);
         self.trim_requests = rest;
         for request in failed {
-            clients.send_response(request.reply, Err("the group is no longer on this shard".into()), cx);
+            clients.send_response(
+                request.reply,
+                Err(Error::new(ErrorKind::Unavailable, "the group is no longer on this shard").with_effect(true)),
+                cx,
+            );
         }
     }
 
     /// Fails all trim requests at shutdown.
     pub(crate) fn fail_trims(&mut self, cx: &mut Context, clients: &mut Clients) {
         for request in std::mem::take(&mut self.trim_requests) {
-            clients.send_response(request.reply, Err("the node is stopping".into()), cx);
+            clients.send_response(
+                request.reply,
+                Err(Error::new(ErrorKind::Stopping, "the node is stopping").with_effect(true)),
+                cx,
+            );
         }
     }
 }
 
-impl From<Result<u64, String>> for ReplyV1 {
-    fn from(response: Result<u64, String>) -> Self {
+impl From<Result<u64, Error>> for ReplyV1 {
+    fn from(response: Result<u64, Error>) -> Self {
         match response {
             Ok(first_index) => Self::Trimmed { first_index },
-            Err(text) => Self::Failed { text },
+            Err(error) => Self::Failed { text: error.to_string() },
         }
     }
 }

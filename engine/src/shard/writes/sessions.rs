@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use synod_core::Slot;
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 use crate::config::Config;
 use crate::state::group_idx::GroupIdx;
 
@@ -23,7 +23,7 @@ pub(crate) enum SessionRequest {
     Open,
     Close(u64),
     /// Sets the log's retention.
-    Keep(Keep),
+    Keep(Retention),
 }
 
 /// The applied slot when a group's expiry timer started, and when the timer fires.

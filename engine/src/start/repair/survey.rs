@@ -16,7 +16,7 @@ use synod_wal::segment_name;
 
 use super::RepairError;
 use super::plan::ReplicaState;
-use crate::api::groups::{catalog_number, directory_group, name_of};
+use crate::api::groups::{catalog_group, catalog_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::checkpoint::files::SystemFiles;
@@ -28,7 +28,7 @@ use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
-use crate::state::catalog::{CatalogState, DynamicGroup, InitialConfig};
+use crate::state::catalog::{CatalogState, InitialConfig, ListedGroup};
 use crate::state::payload::{Payload, PayloadLocation};
 use crate::state::placements::replica_in;
 
@@ -72,7 +72,7 @@ impl SourceGroup {
         Self { id, made: None, ending: false }
     }
 
-    fn made(slot: Slot, made: &DynamicGroup) -> Self {
+    fn made(slot: Slot, made: &ListedGroup) -> Self {
         Self { id: made.id, made: Some((slot, made.initial.clone())), ending: made.dropping }
     }
 
@@ -325,7 +325,7 @@ pub(crate) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairErro
 /// The groups in a shard's WAL, except those listed in its catalogs.
 fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<SourceGroup> {
     let shard_map = config.shard_map();
-    let directories = shard_map.catalogs(shard).map(|number| SourceGroup::of(directory_group(number)));
+    let directories = shard_map.catalogs(shard).map(|number| SourceGroup::of(catalog_group(number)));
     let configured = meta.groups_of(config, shard).into_iter().map(SourceGroup::of);
     let guests = meta::migrated_dynamic_groups(&meta.moved, shard_map, shard)
         .map(|(moved, slot, birth)| SourceGroup { made: Some((slot, birth.clone())), ..SourceGroup::of(moved.group) });

@@ -229,7 +229,7 @@ fn a_repair_that_is_broken_off_is_done_or_not() {
             let Err(error) = DataDir::open(&room.into.dir, NEW_CLUSTER, 2, (GROUPS, 0, false)) else {
                 panic!("it is no node's yet")
             };
-            assert!(matches!(error, DirectoryError::NotInitialised(_)), "{error}");
+            assert!(matches!(error, DataDirError::NotInitialised(_)), "{error}");
             assert_eq!(room.bytes(), before);
         }
         // The old one is closed last, so until then the repair can be repeated.
@@ -489,5 +489,5 @@ fn a_node_without_a_vote_is_only_taken_when_told_to() {
     assert_eq!(repair.findings()[1].new_version, 5);
     repair.carry_out(&room.into, &note()).unwrap();
     let survivor = Survivor::read(&room.into, &room.into.dir, Some(2), false);
-    assert!(matches!(survivor, Err(RepairError::Directory(DirectoryError::NeverStarted(_)))));
+    assert!(matches!(survivor, Err(RepairError::Directory(DataDirError::NeverStarted(_)))));
 }

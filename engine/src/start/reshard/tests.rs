@@ -174,7 +174,7 @@ impl Open {
         fs::write(directory.join("checkpoints/half.part"), b"half").unwrap();
     }
 
-    fn reshard(&self, steps: usize) -> Result<(), RehomeError> {
+    fn reshard(&self, steps: usize) -> Result<(), ReshardError> {
         reshard_on(&DiskBackend::Blocking, steps, &self.config, &self.directory, &self.peers)
     }
 

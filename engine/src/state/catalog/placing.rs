@@ -6,7 +6,7 @@ use synod_core::Slot;
 use synod_core::planted::{Bug, is};
 use synod_wal::frame::FRAME_BYTES_MAX;
 
-use super::{CatalogState, DynamicGroup, InitialConfig};
+use super::{CatalogState, InitialConfig, ListedGroup};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::state::compact;
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
@@ -63,7 +63,7 @@ impl CatalogState {
                 let Some(initial) = self.new_config(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else {
                     return;
                 };
-                self.insert(slot, DynamicGroup { id, dropping: false, initial, placed: None });
+                self.insert(slot, ListedGroup { id, dropping: false, initial, placed: None });
                 let wanted = nodes.into_iter().map(|node| Holder { node, incarnation: 0 }).collect();
                 let first = Assignment { version: slot.0, policy, stage: Stage::Settled, wanted, leaving: Vec::new() };
                 self.all().groups.insert(id, first);

@@ -2,7 +2,7 @@
 
 use synod_core::Slot;
 
-use crate::api::keep::Keep;
+use crate::api::keep::Retention;
 
 const OPEN: u64 = u64::MAX;
 const CLOSE: u64 = u64::MAX - 1;
@@ -23,7 +23,7 @@ pub(crate) enum Command {
     /// Ends all sessions that were not used after this slot.
     Expire { unused_since: Slot },
     /// Sets the group's log retention. Nodes that do not know this command ignore it.
-    Keep(Keep),
+    Keep(Retention),
     /// Expires the request ids that took effect up to this slot.
     ForgetRequests { through: Slot },
 }
@@ -46,7 +46,7 @@ impl Command {
             OPEN => Some(Self::Open { sessions_max: sequence }),
             CLOSE => Some(Self::Close { session: sequence }),
             EXPIRE => Some(Self::Expire { unused_since: Slot(sequence) }),
-            KEEP => Keep::of_number(sequence).map(Self::Keep),
+            KEEP => Retention::of_number(sequence).map(Self::Keep),
             FORGET_REQUESTS => Some(Self::ForgetRequests { through: Slot(sequence) }),
             _ => None,
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 use synod::{CommittedBatch, Consistency, MachineError, StateMachine};
 
 use super::*;
@@ -44,9 +44,9 @@ fn a_group_collected_without_its_state_says_so_and_serves_once_the_state_is_copi
     let mut cluster = Cluster::prepare(4, |config| (config.segment_mib, config.retain_mib) = (4, 4));
     let storages: [Arc<AtomicU64>; 4] = Default::default();
     (1..).zip(&storages).for_each(|(node, storage)| cluster.start_with(node, options(storage)));
-    let create = Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![2]), phase_2: 0 };
+    let create = PlacementCommand::Create { group: GROUP, replicas: Replicas::Nodes(vec![2]), phase_2: 0 };
     wait_until("the group", || {
-        (1..=4).for_each(|node| drop(cluster.node(node).place(create.clone(), PATIENCE).wait()));
+        (1..=4).for_each(|node| drop(cluster.node(node).place_replicas(create.clone(), PATIENCE).wait()));
         cluster.node(2).info(GROUP).is_some()
     });
     wait_until("a trimmed log", || {

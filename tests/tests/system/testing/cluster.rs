@@ -35,7 +35,7 @@ fn entries_survive_kills_partitions_and_restarts() {
 
     let killed = cluster.wait_leader(1, PATIENCE).unwrap();
     let stale = cluster.handle(killed);
-    stale.checkpoint(1).wait().unwrap();
+    stale.take_checkpoint(1).wait().unwrap();
     cluster.kill(killed);
     assert_eq!(stale.propose(1, &[9]).wait(), Err(Rejection::Stopping.into()));
     put(&cluster, killed % 3 + 1, 2);

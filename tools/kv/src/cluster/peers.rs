@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use synod::{CallError, NodeId};
+use synod::NodeId;
+use synod::rpc::RpcError;
 
 use super::Cluster;
 use super::clock::keeper::Reading;
@@ -77,7 +78,7 @@ async fn send_heartbeats(cluster: Arc<Cluster>, node: NodeId) {
         let (taken, before_us) = (Instant::now(), monotonic_us());
         let heartbeat = match requests::call::<Heartbeat>(&cluster, node, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await
         {
-            Err(CallError::NeedsUpgrade) => cluster.legacy.heartbeat(node).await,
+            Err(RpcError::NeedsUpgrade) => cluster.legacy.heartbeat(node).await,
             response => response.ok().and_then(Result::ok),
         };
         let reading = heartbeat.as_ref().map(|heartbeat| Reading {

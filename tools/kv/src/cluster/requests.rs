@@ -10,7 +10,8 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use synod::{CallError, Consistency, GroupId, NodeId};
+use synod::rpc::RpcError;
+use synod::{Consistency, GroupId, NodeId};
 use tokio::sync::oneshot::channel;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -230,7 +231,7 @@ pub(super) fn call<T: DeserializeOwned>(
     node: NodeId,
     request: &Request,
     timeout: Duration,
-) -> impl Future<Output = Result<Result<T, Error>, CallError>> + Send + use<T> {
+) -> impl Future<Output = Result<Result<T, Error>, RpcError>> + Send + use<T> {
     let response = match node == cluster.handle.node() {
         true => respond(cluster, request.clone()).map(Ok).left_future(),
         false => cluster.handle.call(node, encode(request), timeout).right_future(),

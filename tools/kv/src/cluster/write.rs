@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use synod::{CallError, Entries, ExecutedBatch, GroupId, NodeId, Overload, ProposeError, Rejection, SubmitError};
+use synod::rpc::RpcError;
+use synod::{Entries, ExecutedBatch, GroupId, NodeId, Overload, ProposeError, Rejection, SubmitError};
 
 use super::requests::{self, Query, Request, lacks_group};
 use super::runtime::until;
@@ -179,8 +180,8 @@ async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry:
     match requests::call(cluster, node, &Request::Group(group, Query::Propose(entry.to_vec())), 2 * TIMEOUT).await {
         Ok(Ok(result)) => result,
         Ok(Err(error)) => Err(Failure::Unknown(error.0.into_owned())),
-        Err(CallError::NeedsUpgrade) => cluster.legacy.execute(&cluster.runtime, node, group, entry).await,
-        Err(error @ CallError::NoResponse) => Err(Failure::Unknown(format!("node {node}: {error}"))),
+        Err(RpcError::NeedsUpgrade) => cluster.legacy.execute(&cluster.runtime, node, group, entry).await,
+        Err(error @ RpcError::NoResponse) => Err(Failure::Unknown(format!("node {node}: {error}"))),
         Err(error) => {
             Err(Failure::Rejected(Error::coded("CLUSTERDOWN", format_args!("node {node}, which leads: {error}"))))
         }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use synod::placement::{Order, Replicas};
+use synod::placement::{PlacementCommand, Replicas};
 use synod::{Config, Handle, Member, Node, Options, StateMachine};
 use synod_kv::{Machine, MemoryLimit, Server, Settings};
 use synod_sim::free_addresses;
@@ -110,9 +110,11 @@ impl Cluster {
 
     /// Moves a group to these nodes, of which the first leads.
     pub(crate) fn place(&self, group: u64, nodes: &[u64]) {
-        let order = Order::Place { group, replicas: Replicas::Nodes(nodes.into()), force: false };
+        let order = PlacementCommand::Place { group, replicas: Replicas::Nodes(nodes.into()), force: false };
         let handles = || self.running.values().map(|(_, node)| node.handle());
-        wait_until("the order", || handles().any(|handle| handle.place(order.clone(), PATIENCE).wait().is_ok()));
+        wait_until("the order", || {
+            handles().any(|handle| handle.place_replicas(order.clone(), PATIENCE).wait().is_ok())
+        });
         let has_moved = |handle: Handle| {
             handle.info(group).is_some() == nodes.contains(&handle.node())
                 && handle.locate(group).unwrap().is_some_and(|of| !of.moving)
@@ -152,7 +154,7 @@ impl Cluster {
     pub(crate) fn lead(&self, to: u64) {
         let handle = self.running[&1].1.handle();
         if let Some((_, leader)) = handle.leader(1).and_then(|leader| self.running.get(&leader)) {
-            let _ = leader.handle().transfer(1, to, Duration::from_secs(5)).wait();
+            let _ = leader.handle().transfer_leadership(1, to, Duration::from_secs(5)).wait();
         }
     }
 

@@ -34,7 +34,7 @@ fn pretend(node: &Node, offset: Arc<AtomicI64>) {
 fn lead(node: &Node, group: u64, all: &[&Node]) {
     let to = node.handle().node();
     wait_until("the transfer", || {
-        all.iter().for_each(|of| _ = of.handle().transfer(group, to, Duration::from_secs(5)).wait());
+        all.iter().for_each(|of| _ = of.handle().transfer_leadership(group, to, Duration::from_secs(5)).wait());
         node.handle().leader(group) == Some(to)
     });
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::status::LogStatus;
 use crate::status::tests::{cluster, info};
 
-const DIRECTORY: GroupId = directory_group(0);
+const DIRECTORY: GroupId = catalog_group(0);
 
 /// Three nodes that vote in two groups and a directory.
 fn healthy() -> Snapshot {

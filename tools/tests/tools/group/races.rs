@@ -1,9 +1,11 @@
 //! Admin commands that race with each other, or that lose a response.
 
+use synod::admin::catalog_group;
 use synod::client::log_requests::{AdminRequest, LogRequest};
 use synod::client::protocol::Request;
-use synod::placement::Order;
-use synod::{GroupError, GroupId, Keep, NodeId, directory_group};
+use synod::config::Retention;
+use synod::placement::PlacementCommand;
+use synod::{GroupError, GroupId, NodeId};
 
 use super::interceptor::{Held, Step};
 use crate::cluster::TestCluster;
@@ -14,7 +16,7 @@ fn is_create(step: Step) -> bool {
         step,
         Step::First(Request::CreateGroup { .. })
             | Step::Later(
-                LogRequest::Place { order: Order::Create { .. }, .. }
+                LogRequest::Place { order: PlacementCommand::Create { .. }, .. }
                     | LogRequest::Admin { request: AdminRequest::Create { .. }, .. }
             )
     )
@@ -25,14 +27,20 @@ fn is_keep(step: Step) -> bool {
 }
 
 fn is_drain(step: Step) -> bool {
-    matches!(step, Step::Later(LogRequest::Place { order: Order::Drain { .. } | Order::DrainBeside { .. }, .. }))
+    matches!(
+        step,
+        Step::Later(LogRequest::Place {
+            order: PlacementCommand::Drain { .. } | PlacementCommand::DrainBeside { .. },
+            ..
+        })
+    )
 }
 
 fn is_move(step: Step) -> bool {
-    matches!(step, Step::Later(LogRequest::Place { order: Order::Move(_), .. }))
+    matches!(step, Step::Later(LogRequest::Place { order: PlacementCommand::Move(_), .. }))
 }
 
-fn keep_of(cluster: &TestCluster, group: GroupId) -> Option<Keep> {
+fn keep_of(cluster: &TestCluster, group: GroupId) -> Option<Retention> {
     let mut client = cluster.client();
     wait_for("the group's leader", || {
         let (leader, _) = client.leader(group).ok()?;
@@ -63,7 +71,7 @@ fn of_two_creates_the_loser_fails_and_changes_nothing() {
         let lost = if is_cut { loser.cut() } else { loser.fail(GroupError::Unknown) };
         lost.check_failure(&[&format!("group {group} exists already")]);
         assert!(lost.stderr.ends_with("choose another number\n"), "the outcome is certain: {}", lost.stderr);
-        assert_eq!(keep_of(&cluster, group), Some(Keep::UntilTrimmed));
+        assert_eq!(keep_of(&cluster, group), Some(Retention::UntilTrimmed));
     }
 }
 
@@ -74,10 +82,10 @@ fn the_next_leader_knows_whose_create_took_effect() {
         let mut winner =
             Held::at(&cluster, &format!("group create --group {group} --keep until_trimmed{on}"), is_create);
         winner.deliver();
-        let (leader, _) = cluster.leader(directory_group(0));
+        let (leader, _) = cluster.leader(catalog_group(0));
         cluster.kill(leader);
         winner.cut().success();
-        assert_eq!(keep_of(&cluster, group), Some(Keep::UntilTrimmed));
+        assert_eq!(keep_of(&cluster, group), Some(Retention::UntilTrimmed));
         cluster.serve(leader);
         cluster.wait_whole();
         wait_for("all nodes", || cluster.client().current_layout().ok()?.nodes.iter().all(|of| of.up).then_some(()));
@@ -97,7 +105,7 @@ fn a_create_spares_what_was_done_to_its_number_since() {
     cluster.run("group drop --group 9").success();
     cluster.run("group create --group 9 --keep until_trimmed").success();
     first.release().check_failure(&["another group has its number"]);
-    assert_eq!(keep_of(&cluster, 9), Some(Keep::UntilTrimmed));
+    assert_eq!(keep_of(&cluster, 9), Some(Retention::UntilTrimmed));
 }
 
 #[test]
@@ -117,8 +125,9 @@ fn of_two_drains_that_exclude_each_other_one_succeeds() {
     cluster.run("balance --copies 3").success();
     let second = Held::at(&cluster, "balance --drain 2", is_drain);
     // It has marked its node in one directory of two.
-    let is_halfway =
-        |step| matches!(step, Step::Later(LogRequest::Place { order: Order::Drain { directory: 1, .. }, .. }));
+    let is_halfway = |step| {
+        matches!(step, Step::Later(LogRequest::Place { order: PlacementCommand::Drain { directory: 1, .. }, .. }))
+    };
     let first = Held::at(&cluster, "balance --drain 1", is_halfway);
     second.release().check_failure(&["cannot move"]);
     assert_eq!(drained(&cluster), [1]);
@@ -136,7 +145,7 @@ fn two_drains_that_are_possible_together_both_succeed() {
     cluster.run("balance --drain 2").success();
     first.release().success();
     assert_eq!(drained(&cluster), [1, 2]);
-    assert_eq!(cluster.client().membership(directory_group(0)).unwrap().voters, [3, 4]);
+    assert_eq!(cluster.client().membership(catalog_group(0)).unwrap().voters, [3, 4]);
 }
 
 #[test]
@@ -144,7 +153,7 @@ fn a_drain_that_fails_takes_its_marks_back() {
     let mut cluster = start(5, 2, 2);
     (1..=2).for_each(|group| drop(cluster.run(&format!("group place --group {group} --nodes 1,2,3")).success()));
     cluster.run("balance --drain 4").success();
-    let voters = |cluster: &TestCluster| cluster.client().membership(directory_group(1)).unwrap().voters;
+    let voters = |cluster: &TestCluster| cluster.client().membership(catalog_group(1)).unwrap().voters;
     let before = voters(&cluster);
     let swap = Held::at(&cluster, "balance --drain 3 --undrain 4", is_move);
     cluster.kill(4);

@@ -111,7 +111,7 @@ fn an_introduced_node_is_forgotten_once_it_is_drained() {
     assert_eq!(client.current_layout().unwrap().nodes.iter().map(|of| of.node).collect::<Vec<_>>(), [1, 2, 4, 5]);
     for node in [1, 2, 4, 5] {
         assert_eq!(client.forgotten(node, PATIENCE).unwrap(), [3]);
-        assert!(client.introductions(node, PATIENCE).unwrap().iter().all(|of| of.node != 3));
+        assert!(client.registered_nodes(node, PATIENCE).unwrap().iter().all(|of| of.node != 3));
     }
 }
 

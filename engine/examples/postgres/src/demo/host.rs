@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use synod::client::Connector;
-use synod::{Config, Member, Node, new_cluster_id};
+use synod::config::{Member, new_cluster_id};
+use synod::{Config, Node};
 use tempfile::TempDir;
 
 use crate::{Result, invalid};

@@ -13,7 +13,7 @@ use crate::api::groups::{CATALOG_IDS_START, GroupError};
 use crate::api::limits::DIRECTORY_BYTES_MAX;
 use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
-use crate::api::placement::{NodeLayout, Order, PlacementError, PlacementOutcome};
+use crate::api::placement::{NodeLayout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::ShardMap;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
@@ -200,7 +200,7 @@ impl Catalog {
 pub(super) fn check_releases(
     idx: GroupIdx,
     catalog: &CatalogState,
-    request: &Order,
+    request: &PlacementCommand,
     cx: &Context,
     groups: &Groups,
     peers: &Peers,
@@ -212,7 +212,9 @@ pub(super) fn check_releases(
         return Err(needs_all(cx.node));
     }
     let drains_dead_node = match request {
-        Order::Drain { node, drained: true, .. } | Order::DrainBeside { node, .. } => !peers.is_up(*node, cx),
+        PlacementCommand::Drain { node, drained: true, .. } | PlacementCommand::DrainBeside { node, .. } => {
+            !peers.is_up(*node, cx)
+        }
         _ => false,
     };
     for peer in peers.counterparts(&groups[idx]) {

@@ -16,7 +16,7 @@ use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, Rejection, TransferError};
 use crate::api::placement::choice::choose;
 use crate::api::placement::{
-    GroupLayout, Layout, Move, NodeLayout, Order, PlacementError, PlacementOutcome, Policy, Replicas,
+    GroupLayout, Layout, Move, NodeLayout, PlacementCommand, PlacementError, PlacementOutcome, Policy, Replicas,
 };
 use crate::api::reads::ReadError;
 use crate::client::texts::ALREADY_MOVING;
@@ -171,14 +171,19 @@ impl Shard {
     }
 
     /// Executes an admin command, if this node leads the responsible catalog.
-    pub(crate) fn execute_placement(&mut self, request: &Order, deadline_ns: u64, reply: Callback<PlacementOutcome>) {
+    pub(crate) fn execute_placement(
+        &mut self,
+        request: &PlacementCommand,
+        deadline_ns: u64,
+        reply: Callback<PlacementOutcome>,
+    ) {
         self.execute_placement_with(request, None, deadline_ns, reply);
     }
 
     /// Executes an admin command with a client's idempotency token.
     pub(crate) fn execute_placement_with(
         &mut self,
-        request: &Order,
+        request: &PlacementCommand,
         token: Option<u64>,
         deadline_ns: u64,
         reply: Callback<PlacementOutcome>,
@@ -192,7 +197,7 @@ impl Shard {
     /// Handles a group leader's message to the catalog's leader. The sender retries until it sees the effect.
     fn on_catalog_message(&mut self, message: PlacementMessage) {
         let validated = match message {
-            PlacementMessage::Wish(wish) => self.command_for(&Order::Move(wish), Some(Policy::Pinned)).ok(),
+            PlacementMessage::Wish(wish) => self.command_for(&PlacementCommand::Move(wish), Some(Policy::Pinned)).ok(),
             PlacementMessage::Settled { id, version } => self.led_catalog_idx(id).ok().and_then(|idx| {
                 let assignment = self.groups[idx].apply.catalog.assignment(id)?;
                 let is_needed = assignment.stage != Stage::Settled && !self.catalog.placing.has_command_for(id);
@@ -239,7 +244,11 @@ impl Shard {
     }
 
     /// Validates a placement request and chooses nodes for it. Returns the catalog's index and the command to propose.
-    fn command_for(&mut self, request: &Order, policy: Option<Policy>) -> Result<(GroupIdx, Command), PlacementError> {
+    fn command_for(
+        &mut self,
+        request: &PlacementCommand,
+        policy: Option<Policy>,
+    ) -> Result<(GroupIdx, Command), PlacementError> {
         let idx = self.led_catalog_idx(request.key())?;
         let is_awaited = |peer: &Peer| {
             peer.is_up() && peer.profile.is_none() && self.cx.now_ns < peer.profile_requested_ns + GREETING_NS
@@ -281,36 +290,40 @@ impl Shard {
         &self,
         idx: GroupIdx,
         nodes: &[NodeLayout],
-        request: &Order,
+        request: &PlacementCommand,
         policy: Option<Policy>,
     ) -> Result<Command, String> {
         let (id, catalog) = (request.key(), &self.groups[idx].apply.catalog);
         check_releases(idx, catalog, request, &self.cx, &self.groups, &self.peers)?;
         let is_unknown = |node| nodes.iter().all(|layout| layout.node != node);
         let replicas = match request {
-            Order::Drain { node, .. } | Order::DrainBeside { node, .. } if is_unknown(*node) => {
+            PlacementCommand::Drain { node, .. } | PlacementCommand::DrainBeside { node, .. } if is_unknown(*node) => {
                 return Err(format!("there is no node {node}: see `synod status --placement`"));
             }
-            &Order::Drain { node, drained, .. } => return Ok(Command::Drain { node, drained }),
-            Order::DrainBeside { node, drained, .. } => return self.catalog.check_drain(idx, nodes, *node, drained),
-            Order::Create { replicas, .. } | Order::Place { replicas, .. } => replicas,
-            Order::Move(Move { nodes, .. }) => &Replicas::Nodes(nodes.clone()),
+            &PlacementCommand::Drain { node, drained, .. } => return Ok(Command::Drain { node, drained }),
+            PlacementCommand::DrainBeside { node, drained, .. } => {
+                return self.catalog.check_drain(idx, nodes, *node, drained);
+            }
+            PlacementCommand::Create { replicas, .. } | PlacementCommand::Place { replicas, .. } => replicas,
+            PlacementCommand::Move(Move { nodes, .. }) => &Replicas::Nodes(nodes.clone()),
         };
         let usage = &self.catalog.placing.commands.usage[&idx];
-        let is_new = matches!(request, Order::Create { .. });
+        let is_new = matches!(request, PlacementCommand::Create { .. });
         self.catalog.check_group(catalog, usage, id, is_new, &self.cx, &self.peers)?;
         // Each catalog counts only its own groups, so each starts at different nodes to spread the load.
         let mut nodes = nodes.to_vec();
         let first = 3 * self.cx.shard_map.catalog(id) as usize % nodes.len();
         nodes.rotate_left(first);
-        if let Order::Create { phase_2, .. } = *request {
+        if let PlacementCommand::Create { phase_2, .. } = *request {
             let nodes = choose(&nodes, &usage.counts, (&[], phase_2), replicas)?;
             return Ok(Command::Create { id, phase_2, policy: replicas.policy(), nodes });
         }
         let current = group_layout(catalog, id, &self.cx, &self.groups, &self.peers);
         let (policy, replaces) = match request {
-            Order::Move(Move { version, .. }) if *version != current.version => return Err(version_conflict(id)),
-            Order::Place { force, .. } => (replicas.policy(), *force),
+            PlacementCommand::Move(Move { version, .. }) if *version != current.version => {
+                return Err(version_conflict(id));
+            }
+            PlacementCommand::Place { force, .. } => (replicas.policy(), *force),
             _ => {
                 let drains = nodes.iter().any(|layout| layout.drained && current.nodes.contains(&layout.node));
                 (policy.or(current.policy).unwrap_or(Policy::Free), drains)

@@ -5,7 +5,7 @@ use synod_core::planted::{Bug, is};
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
 use crate::client::log_requests::AdminReply;
-use crate::config::introductions::{IntroduceError, Introduction};
+use crate::config::introductions::{NodeRegistration, RegisterError};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::shard::request::{AdminResult, Notice, retry};
@@ -36,9 +36,9 @@ impl Peers {
         };
         let list = &self.registry.list;
         if list.len() >= INTRODUCED_MAX && list.iter().all(|entry| entry.node != node) {
-            return Err(format!("a forgotten node counts as introduced, and {}", IntroduceError::TooMany));
+            return Err(format!("a forgotten node counts as introduced, and {}", RegisterError::TooMany));
         }
-        cx.notices.push(Notice::Registrations(vec![Introduction::tombstone(*member, config.is_witness(node))]));
+        cx.notices.push(Notice::Registrations(vec![NodeRegistration::tombstone(*member, config.is_witness(node))]));
         Ok(retry(format!("node {} has not persisted the removal yet: see its log", cx.node)))
     }
 }

@@ -14,7 +14,7 @@ use synod_wal::recover::{RecoverError, Recovery, Salvaged, SegmentSource, find_s
 
 use super::history::{Gap, History};
 use super::{RecoveredGroup, Recoverer};
-use crate::api::groups::{directory_group, name_of};
+use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
@@ -146,7 +146,7 @@ impl Salvager {
         let mut catalogs = HashMap::new();
         for number in config.shard_map().catalogs(shard) {
             let uid = config.catalog_uid(number);
-            self.check_replica(recoverer, (directory_group(number), uid), 0, true)?;
+            self.check_replica(recoverer, (catalog_group(number), uid), 0, true)?;
             if let Some((now, then)) = recoverer.group(uid).zip(self.groups.get(&uid)) {
                 let dynamic = now.apply.catalog.iter().map(|(slot, made)| (made.id, slot));
                 groups.extend(dynamic.filter(|(id, _)| !is_away(*id)));
