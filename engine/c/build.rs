@@ -1,0 +1,9 @@
+//! Gives the shared library the name under which it is installed.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    if std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
+        // Some threads live as long as the process, so `dlclose` must not unmap their code.
+        println!("cargo::rustc-cdylib-link-arg=-Wl,-soname,libsynod.so.0,-z,nodelete");
+    }
+}

@@ -1,0 +1,164 @@
+//! Writes and reads of state machines.
+
+use std::ffi::c_void;
+
+use futures_util::TryFutureExt;
+use synod::{Consistency, RequestId};
+
+use self::synod_consistency::*;
+use crate::boundary::{bytes, choose, required, timeout};
+use crate::completion::synod_completion;
+use crate::error::{Fallible, synod_error};
+use crate::handle::{Target, synod_handle};
+use crate::machine::Machine;
+use crate::result::Value;
+
+/// Which writes a read sees.
+#[repr(C)]
+pub enum synod_consistency {
+    /// All that were acknowledged before the read began. The leader's lease relies on bounded clock drift.
+    SYNOD_LINEARIZABLE = 0,
+    /// The same without relying on clocks, for a round trip to a quorum.
+    SYNOD_QUORUM = 1,
+    /// Those that the replica has applied so far.
+    SYNOD_STALE = 2,
+}
+
+/// An idempotency key. This struct never grows.
+#[repr(C)]
+pub struct synod_request_id {
+    /// Unique among a group's clients, such as a UUID. A client has one request in flight per group.
+    client: [u8; 16],
+    /// Increases with each of the client's requests.
+    sequence: u32,
+}
+
+fn consistency_of(number: u32) -> Fallible<Consistency> {
+    let levels = [
+        (SYNOD_LINEARIZABLE as u32, Consistency::Linearizable),
+        (SYNOD_QUORUM as u32, Consistency::Quorum),
+        (SYNOD_STALE as u32, Consistency::Stale),
+    ];
+    choose(number, "synod_consistency", levels)
+}
+
+/// Commits an entry at most once, whichever node leads; sets `index` and `response`. Concurrent calls are batched, and
+/// take effect in any order.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_submit(
+    handle: Option<&synod_handle>,
+    group: u64,
+    data: *const c_void,
+    size: usize,
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> *mut synod_error {
+    // SAFETY: the caller lends the bytes.
+    completion.enter(|| submit(handle, group, None, unsafe { bytes(data, size) }?, timeout_ms, completion))
+}
+
+/// Like synod_submit, but all calls with the same id, at any node, have one effect and get the same result. A group
+/// remembers an id for "request_id_seconds".
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_submit_once(
+    handle: Option<&synod_handle>,
+    group: u64,
+    id: synod_request_id,
+    data: *const c_void,
+    size: usize,
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> *mut synod_error {
+    let id = RequestId { client: u128::from_be_bytes(id.client), sequence: id.sequence };
+    // SAFETY: the caller lends the bytes.
+    completion.enter(|| submit(handle, group, Some(id), unsafe { bytes(data, size) }?, timeout_ms, completion))
+}
+
+fn submit(
+    handle: Option<&synod_handle>,
+    group: u64,
+    id: Option<RequestId>,
+    entry: &[u8],
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> Fallible<Option<Value>> {
+    let (handle, timeout) = (required(handle, "handle")?, timeout(timeout_ms));
+    let permit = handle.executor.permit()?;
+    match &handle.target {
+        Target::Node(node) => {
+            let submitted = match id {
+                None => node.submit(group, entry, timeout),
+                Some(id) => node.submit_once(group, id, entry, timeout),
+            };
+            permit.run(completion, submitted.map_ok(Value::Executed).err_into())
+        }
+        Target::Client(client, _) => {
+            let (client, entry) = (client.with_timeout(timeout), entry.to_vec());
+            permit.run(completion, async move {
+                Ok(Value::Executed(match id {
+                    None => client.submit(group, &entry).await?,
+                    Some(id) => client.submit_once(group, id, &entry).await?,
+                }))
+            })
+        }
+    }
+}
+
+/// Passes a request to the `query` of this node's state machine, with a synod_consistency; sets `response`. Not for clients.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_query(
+    handle: Option<&synod_handle>,
+    group: u64,
+    consistency: u32,
+    data: *const c_void,
+    size: usize,
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> *mut synod_error {
+    completion.enter(|| {
+        // SAFETY: the caller lends the bytes.
+        let (handle, request) = (required(handle, "handle")?, unsafe { bytes(data, size) }?.to_vec());
+        let (permit, query) = (handle.executor.permit()?, move |machine: &Machine| machine.query(&request));
+        let response = handle.node()?.query(group, consistency_of(consistency)?, timeout(timeout_ms), query);
+        permit.run(completion, async { response.await?.map(Value::Response) })
+    })
+}
+
+/// Waits until a replica satisfies a synod_consistency; sets `index` to its last applied entry. A node waits for its
+/// own replica, so any thread may then read your storage directly.
+#[unsafe(no_mangle)]
+pub extern "C" fn synod_read_index(
+    handle: Option<&synod_handle>,
+    group: u64,
+    consistency: u32,
+    timeout_ms: u32,
+    completion: synod_completion,
+) -> *mut synod_error {
+    completion.enter(|| {
+        let (handle, consistency) = (required(handle, "handle")?, consistency_of(consistency)?);
+        let permit = handle.executor.permit()?;
+        match &handle.target {
+            Target::Node(node) => {
+                let read = node.read_index(group, consistency, timeout(timeout_ms));
+                permit.run(completion, async { Ok(Value::Index(read.await?.index)) })
+            }
+            Target::Client(client, _) => {
+                let client = client.with_timeout(timeout(timeout_ms));
+                permit.run(completion, async move { Ok(Value::Index(client.read_index(group, consistency).await?)) })
+            }
+        }
+    })
+}
+
+/// Takes a durable checkpoint of this node's state machine now; sets `index` to its last entry. Not for clients.
+#[unsafe(no_mangle)]
+pub extern "C" fn synod_take_checkpoint(
+    handle: Option<&synod_handle>,
+    group: u64,
+    completion: synod_completion,
+) -> *mut synod_error {
+    completion.enter(|| {
+        let handle = required(handle, "handle")?;
+        handle.executor.permit()?.run(completion, handle.node()?.take_checkpoint(group).map_ok(Value::Index).err_into())
+    })
+}

@@ -1,0 +1,107 @@
+//! Runs a handle's calls: on its callback thread, or on the thread of a caller that blocks.
+//!
+//! Invariant: a call is accepted only under a [`Permit`], so each accepted call ends before [`Executor::stop`] returns.
+
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use futures_util::future::{Either, select};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+
+use crate::boundary::lock;
+use crate::completion::{Callback, synod_completion};
+use crate::error::{Fallible, io_error, stopped};
+use crate::result::Value;
+
+/// The time for delivering outcomes that are known when the handle stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(crate) struct Executor {
+    runtime: Handle,
+    is_open: RwLock<bool>,
+    /// Each blocked caller has a receiver.
+    cancel: watch::Sender<()>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// The right to start a call. Its holder must not block.
+pub(crate) struct Permit<'a> {
+    executor: &'a Executor,
+    _is_open: RwLockReadGuard<'a, bool>,
+}
+
+impl Executor {
+    pub(crate) fn start() -> Fallible<Self> {
+        let runtime = Builder::new_current_thread().enable_time().build().map_err(io_error)?;
+        let (handle, (cancel, mut cancelled)) = (runtime.handle().clone(), watch::channel(()));
+        let callers = cancel.clone();
+        // Dropping the runtime runs the remaining callbacks.
+        let run = move || {
+            runtime.block_on(async {
+                let _ = cancelled.changed().await;
+                drop(cancelled);
+                // Blocked callers use the runtime's timers.
+                callers.closed().await;
+                let deadline = Instant::now() + DRAIN_TIMEOUT;
+                while runtime.metrics().num_alive_tasks() > 0 && Instant::now() < deadline {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            });
+        };
+        let thread = thread::Builder::new().name("synod-callbacks".into()).spawn(run).map_err(io_error)?;
+        Ok(Self { runtime: handle, is_open: true.into(), cancel, thread: Some(thread).into() })
+    }
+
+    pub(crate) fn permit(&self) -> Fallible<Permit<'_>> {
+        let is_open = self.is_open.read().unwrap_or_else(PoisonError::into_inner);
+        if *is_open { Ok(Permit { executor: self, _is_open: is_open }) } else { Err(stopped()) }
+    }
+
+    /// Rejects new calls, runs `shut_down`, and ends the remaining calls. Later stops only wait for the first.
+    pub(crate) fn stop(&self, shut_down: impl FnOnce()) {
+        let mut running = lock(&self.thread);
+        let Some(thread) = running.take() else { return };
+        *self.is_open.write().unwrap_or_else(PoisonError::into_inner) = false;
+        shut_down();
+        self.cancel.send_replace(());
+        // The runtime catches the panics of calls.
+        let _ = thread.join();
+    }
+}
+
+impl Drop for Executor {
+    fn drop(&mut self) {
+        self.stop(|| ());
+    }
+}
+
+impl Permit<'_> {
+    pub(crate) fn run(
+        self,
+        completion: synod_completion,
+        call: impl Future<Output = Fallible<Value>> + Send + 'static,
+    ) -> Fallible<Option<Value>> {
+        if completion.blocks() {
+            return self.block_on(call).map(Some);
+        }
+        let mut callback = Callback::new(completion);
+        self.spawn(futures_util::FutureExt::map(call, move |outcome| callback.run(outcome)));
+        Ok(None)
+    }
+
+    pub(crate) fn spawn(self, task: impl Future<Output = ()> + Send + 'static) {
+        self.executor.runtime.spawn(task);
+    }
+
+    pub(crate) fn block_on<T>(self, call: impl Future<Output = Fallible<T>>) -> Fallible<T> {
+        let (runtime, mut cancelled) = (&self.executor.runtime, self.executor.cancel.subscribe());
+        drop(self);
+        match runtime.block_on(select(pin!(call), pin!(cancelled.changed()))) {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right(_) => Err(stopped().with_effect(true)),
+        }
+    }
+}

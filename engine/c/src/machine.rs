@@ -1,0 +1,250 @@
+//! A state machine that is a table of callbacks.
+
+use std::ffi::{c_char, c_void};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use synod::machine::{CheckpointFiles, ReceivedFiles};
+use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
+
+use crate::boundary::{bytes, c_string, call_back, enter, lock, required};
+use crate::error::{Fallible, invalid, synod_error};
+use crate::result::synod_bytes;
+
+/// A group's state machine. Only `apply` is required.
+///
+/// One callback runs at a time, on changing threads. `apply`, `query` and `checkpoint` may wait for a disk only if the
+/// node has apply_threads; `restore` always may. The others run on a shard's thread. A callback that fails returns an
+/// error from synod_error_new.
+#[repr(C)]
+pub struct synod_machine {
+    struct_size: usize,
+    /// The first argument of each callback.
+    state: *mut c_void,
+    /// Applies committed entries, deterministically. An error is fatal to the node, so return one only for a local fault,
+    /// and skip an invalid entry.
+    apply: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            first_index: u64,
+            entries: *const synod_bytes,
+            count: usize,
+            responder: *mut synod_responder,
+        ) -> *mut synod_error,
+    >,
+    /// Serves synod_query, and changes nothing. An error goes to the caller.
+    query: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            request: synod_bytes,
+            responder: *mut synod_responder,
+        ) -> *mut synod_error,
+    >,
+    /// Frees `state`, as the last callback.
+    destroy: Option<unsafe extern "C" fn(state: *mut c_void)>,
+    /// For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
+    /// the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.
+    /// NULL for a state in memory, which restarts from periodic checkpoints.
+    durable_index: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
+    /// Creates `directory` with files that hold the whole state and never change, such as hard links. The library syncs
+    /// and owns the files. After an error it tries again later.
+    checkpoint: Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> *mut synod_error>,
+    /// Replaces the state with the checkpoint up to `index`; on disk, atomically and durably. Read the files or rename
+    /// `directory`, but do not write to the files. The library deletes the rest. An error is fatal to the node.
+    restore: Option<unsafe extern "C" fn(state: *mut c_void, index: u64, directory: *const c_char) -> *mut synod_error>,
+    /// Durably deletes the data on disk, because the group was dropped or has left this node. Also called on a new
+    /// group's first state machine, which is then replaced.
+    dropped: Option<unsafe extern "C" fn(state: *mut c_void)>,
+    /// Runs on the leader before an entry is proposed, and changes nothing. A response replaces the entry, for example
+    /// with one that has a timestamp. An error refuses the entry.
+    before_propose: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            entry: synod_bytes,
+            responder: *mut synod_responder,
+        ) -> *mut synod_error,
+    >,
+}
+
+/// Takes a callback's responses, on its thread and until it returns.
+pub struct synod_responder<'a> {
+    count: usize,
+    take: &'a mut dyn FnMut(usize, &[u8]),
+}
+
+/// Responds to `entries[position]` of `apply`. In the other callbacks, `position` is 0.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_respond(
+    responder: Option<&mut synod_responder>,
+    position: usize,
+    data: *const c_void,
+    size: usize,
+) -> *mut synod_error {
+    enter(|| {
+        let synod_responder { count, take } = required(responder, "responder")?;
+        if position >= *count {
+            return Err(invalid(format_args!("`position` is {position}, but must be below {count}")));
+        }
+        // SAFETY: the caller lends the bytes.
+        unsafe { bytes(data, size) }.map(|response| take(position, response))
+    })
+}
+
+/// The directory in which checkpoints pass between the state machines and the node.
+pub(crate) struct Staging {
+    root: PathBuf,
+    paths: Mutex<u64>,
+}
+
+impl Staging {
+    pub(crate) fn new(root: PathBuf) -> Self {
+        Self { root, paths: 0.into() }
+    }
+
+    /// Deletes the leftovers of a crash, once. The node must have locked its data directory.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        let mut paths = lock(&self.paths);
+        if *paths == 0 {
+            let cleared = if self.root.exists() { fs::remove_dir_all(&self.root) } else { Ok(()) };
+            cleared
+                .and_then(|()| fs::create_dir(&self.root))
+                .map_err(|error| io::Error::other(format!("{}: {error}", self.root.display())))?;
+            *paths = 1;
+        }
+        Ok(())
+    }
+
+    fn new_path(&self) -> PathBuf {
+        let mut paths = lock(&self.paths);
+        *paths += 1;
+        self.root.join(paths.to_string())
+    }
+}
+
+/// Invariant: the table's callbacks may be called with its `state` until this value is dropped.
+pub(crate) struct Machine {
+    table: synod_machine,
+    staging: Arc<Staging>,
+    /// A buffer for `apply`.
+    entries: Vec<synod_bytes>,
+}
+
+// SAFETY: the header says that callbacks run on changing threads. `entries` is used only within a call.
+unsafe impl Send for Machine {}
+
+impl Machine {
+    pub(crate) fn new(table: synod_machine, staging: &Arc<Staging>) -> Result<Self, MachineError> {
+        let machine = Self { table, staging: Arc::clone(staging), entries: Vec::new() };
+        if machine.table.apply.is_none() || machine.table.checkpoint.is_some() != machine.table.restore.is_some() {
+            return Err("a synod_machine needs `apply`, and both or neither of `checkpoint` and `restore`".into());
+        }
+        if machine.takes_checkpoints() {
+            staging.prepare()?;
+        }
+        Ok(machine)
+    }
+
+    pub(crate) fn query(&self, request: &[u8]) -> Fallible<Option<Vec<u8>>> {
+        self.request(required(self.table.query, "synod_machine.query")?, request)
+    }
+
+    fn request(
+        &self,
+        callback: unsafe extern "C" fn(*mut c_void, synod_bytes, *mut synod_responder) -> *mut synod_error,
+        request: &[u8],
+    ) -> Fallible<Option<Vec<u8>>> {
+        let mut response = None;
+        let mut responder = synod_responder { count: 1, take: &mut |_, bytes| response = Some(bytes.to_vec()) };
+        // SAFETY: see the invariant; the arguments outlive the call.
+        call_back(|| unsafe { synod_error::take(callback(self.table.state, request.into(), &mut responder)) })?;
+        Ok(response)
+    }
+
+    fn notify(&self, callback: Option<unsafe extern "C" fn(*mut c_void)>) {
+        // SAFETY: see the invariant.
+        call_back(|| callback.map(|callback| unsafe { callback(self.table.state) }));
+    }
+}
+
+pub(crate) fn machine_error(error: synod_error) -> MachineError {
+    error.to_string().into()
+}
+
+impl StateMachine for Machine {
+    fn durable_index(&self) -> u64 {
+        // SAFETY: see the invariant.
+        self.table.durable_index.map_or(0, |callback| call_back(|| unsafe { callback(self.table.state) }))
+    }
+
+    fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        self.apply_batches(std::slice::from_ref(batch))
+    }
+
+    fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
+        let (apply, Self { table, entries, .. }) = (self.table.apply.expect("checked by `new`"), self);
+        let first_index = batches[0].first_index;
+        entries.clear();
+        for batch in batches {
+            assert_eq!(batch.first_index, first_index + entries.len() as u64, "batches are consecutive");
+            entries.extend(batch.entries.iter().map(synod_bytes::from));
+        }
+        let take = &mut |position, bytes: &[u8]| {
+            let index = first_index + position as u64;
+            batches[batches.partition_point(|batch| batch.first_index <= index) - 1].answer(index, || bytes.to_vec());
+        };
+        let mut responder = synod_responder { count: entries.len(), take };
+        // SAFETY: see the invariant; the batches outlive the call.
+        call_back(|| unsafe {
+            synod_error::take(apply(table.state, first_index, entries.as_ptr(), entries.len(), &mut responder))
+        })
+        .map_err(machine_error)
+    }
+
+    fn prepares_proposals(&self) -> bool {
+        self.table.before_propose.is_some()
+    }
+
+    fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
+        self.table.before_propose.map_or(Ok(None), |callback| self.request(callback, entry).map_err(machine_error))
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        self.table.checkpoint.is_some()
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
+        self.takes_checkpoints() && self.table.durable_index.is_some()
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        let (checkpoint, path) =
+            (self.table.checkpoint.ok_or("the synod_machine has no `checkpoint`")?, self.staging.new_path());
+        let (name, files) = (c_string(path.as_os_str().as_bytes()), CheckpointFiles::new(path));
+        // SAFETY: see the invariant; the name outlives the call.
+        call_back(|| unsafe { synod_error::take(checkpoint(self.table.state, name.as_ptr())) })
+            .map_err(machine_error)?;
+        Ok(Box::new(files))
+    }
+
+    fn restore_files(&mut self, index: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
+        let (restore, path) =
+            (self.table.restore.ok_or("the synod_machine has no `restore`")?, self.staging.new_path());
+        let (name, _deletes_the_rest) = (c_string(path.as_os_str().as_bytes()), CheckpointFiles::new(&path));
+        files.install(&path)?;
+        // SAFETY: see the invariant; the name outlives the call.
+        call_back(|| unsafe { synod_error::take(restore(self.table.state, index, name.as_ptr())) })
+            .map_err(machine_error)
+    }
+
+    fn dropped(&mut self) {
+        self.notify(self.table.dropped);
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.notify(self.table.destroy);
+    }
+}

@@ -1,0 +1,127 @@
+//! The results of calls, and the Rust values that own their data.
+
+use std::ffi::{CString, c_char};
+
+use synod::admin::Membership;
+use synod::log::Bounds;
+use synod::{CommittedEntries, Executed};
+
+use crate::boundary::boxed;
+
+/// Borrowed bytes, without a NUL at their end. `data` is never NULL. This struct never grows.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct synod_bytes {
+    data: *const c_char,
+    size: usize,
+}
+
+impl From<&[u8]> for synod_bytes {
+    fn from(bytes: &[u8]) -> Self {
+        // An empty slice has a tiny address, on which Go's runtime aborts.
+        Self { data: if bytes.is_empty() { c"".as_ptr() } else { bytes.as_ptr().cast() }, size: bytes.len() }
+    }
+}
+
+impl Default for synod_bytes {
+    fn default() -> Self {
+        Self::from(&[][..])
+    }
+}
+
+/// The result of a call. Each function names the fields that it sets; the others are zero or empty. Only the library
+/// allocates a result, and its pointers live as long as it does.
+#[repr(C)]
+#[derive(Default)]
+pub struct synod_result {
+    /// The index of an entry, or of the first of `entries`.
+    index: u64,
+    /// The state machine's response.
+    response: synod_bytes,
+    /// Whether there is a response, even an empty one.
+    has_response: bool,
+    /// Consecutive entries of the log.
+    entries: *const synod_bytes,
+    entry_count: usize,
+    /// The log's bounds: the first index that can be read, and the index that the next entry gets.
+    first_index: u64,
+    next_index: u64,
+    /// The number of exclusive writers so far.
+    writer_epoch: u64,
+    /// Whether the log has ended for good.
+    is_sealed: bool,
+    /// A group's voters, and the version of that list.
+    voters: *const u64,
+    voter_count: usize,
+    version: u64,
+    /// A string, or NULL.
+    text: *const c_char,
+}
+
+/// The value of a successful call.
+pub(crate) enum Value {
+    Index(u64),
+    Executed(Executed),
+    Response(Option<Vec<u8>>),
+    Entries(Box<CommittedEntries>),
+    /// A sealed log has ended before this index.
+    End(u64),
+    Bounds(Box<Bounds>),
+    Members(Box<Membership>),
+    Text(CString),
+}
+
+/// A result, with the heap memory that it points to.
+#[repr(C)]
+pub(crate) struct OwnedResult {
+    pub(crate) view: synod_result,
+    entries: Vec<synod_bytes>,
+    value: Value,
+}
+
+pub(crate) fn array<T>(items: &[T]) -> (*const T, usize) {
+    (if items.is_empty() { std::ptr::null() } else { items.as_ptr() }, items.len())
+}
+
+impl OwnedResult {
+    pub(crate) fn new(value: Value) -> Self {
+        let (mut view, mut entries) = (synod_result::default(), Vec::new());
+        if let Value::Executed(Executed { answer: Some(bytes), .. }) | Value::Response(Some(bytes)) = &value {
+            (view.response, view.has_response) = (bytes[..].into(), true);
+        }
+        match &value {
+            Value::Index(index) => view.index = *index,
+            Value::Executed(executed) => view.index = executed.committed.first_index,
+            Value::Response(_) => {}
+            Value::Entries(read) => {
+                entries.extend(read.entries.iter().map(synod_bytes::from));
+                (view.index, (view.entries, view.entry_count)) = (read.first_index, array(&entries));
+            }
+            Value::End(index) => (view.index, view.is_sealed) = (*index, true),
+            Value::Bounds(bounds) => {
+                (view.first_index, view.next_index) = (bounds.first_index, bounds.next_index);
+                (view.writer_epoch, view.is_sealed) = (bounds.writer_epoch, bounds.is_sealed);
+            }
+            Value::Members(members) => {
+                (view.version, (view.voters, view.voter_count)) = (members.version, array(&members.voters))
+            }
+            Value::Text(text) => view.text = text.as_ptr(),
+        }
+        Self { view, entries, value }
+    }
+}
+
+impl Value {
+    pub(crate) fn into_raw(self) -> *mut synod_result {
+        boxed(OwnedResult::new(self)).cast()
+    }
+}
+
+/// Frees the result of a blocking call, or ignores NULL.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn synod_result_free(result: *mut synod_result) {
+    if !result.is_null() {
+        // SAFETY: the result is from `Value::into_raw`.
+        drop(unsafe { Box::from_raw(result.cast::<OwnedResult>()) });
+    }
+}

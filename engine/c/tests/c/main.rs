@@ -1,0 +1,81 @@
+//! Uses libsynod as its users do: installed under a prefix, from programs outside the checkout.
+
+mod package;
+mod service;
+
+use std::path::Path;
+
+use package::Package;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+#[test]
+fn the_header_is_generated_from_the_code() {
+    let (root, mut generated) = (Path::new(ROOT), Vec::new());
+    let config = cbindgen::Config::from_file(root.join("cbindgen.toml")).unwrap();
+    cbindgen::Builder::new()
+        .with_config(config)
+        .with_src(root.join("src/lib.rs"))
+        .generate()
+        .unwrap()
+        .write(&mut generated);
+    let header = root.join("include/synod.h");
+    if std::env::var_os("WRITE_HEADER").is_some() {
+        std::fs::write(&header, &generated).unwrap();
+    }
+    assert!(std::fs::read(header).unwrap() == generated, "synod.h is outdated: run this test with WRITE_HEADER=1");
+}
+
+#[test]
+fn c_programs_get_errors_for_bad_input_and_each_callback_once() {
+    let Some(package) = Package::install("pkg-config --version && echo 'int main(){}' | cc $CFLAGS -x c -") else {
+        return;
+    };
+    package.run("cc -std=c11 $CFLAGS \"$SOURCE/tests/calls.c\" $(pkg-config --cflags --libs synod) && ./a.out $HOST");
+    package.run("cc -std=c11 $CFLAGS -fsyntax-only \"$SOURCE/bench/load.c\" $(pkg-config --cflags synod)");
+}
+
+#[test]
+fn cpp_programs_get_errors_for_their_exceptions() {
+    let Some(package) = Package::install("cmake --version && echo 'int main(){}' | c++ $CFLAGS -x c++ -") else {
+        return;
+    };
+    package.run("cmake -S \"$SOURCE/tests/cpp\" -B build && cmake --build build && build/wrapper $HOST");
+}
+
+#[test]
+fn the_programs_of_the_manual_compile() {
+    let Some(package) = Package::install("c++ --version") else { return };
+    for (language, compiler) in [("c", "cc -std=c99"), ("cpp", "c++ -std=c++17")] {
+        let mut blocks = include_str!("../../../../docs/c.md").split("```");
+        let program = blocks.find_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).unwrap();
+        std::fs::write(package.path(&format!("main.{language}")), program).unwrap();
+        package.run(&format!("{compiler} $CFLAGS -fsyntax-only -I prefix/include main.{language}"));
+    }
+}
+
+#[test]
+fn a_go_program_takes_over_a_log() {
+    let Some(package) = Package::install("pkg-config --version && go version") else { return };
+    let config = synod::Config::from_settings(
+        None,
+        &[
+            ("cluster", &"a".repeat(32)),
+            ("node", "1"),
+            ("members", &format!("1={}", package.address(7001))),
+            ("dir", package.path("node").to_str().unwrap()),
+        ],
+    )
+    .unwrap();
+    let cluster =
+        format!("cluster = '{}'\n[[members]]\nnode = 1\naddress = '{}'", config.cluster, package.address(7001));
+    std::fs::write(package.path("cluster.toml"), cluster).unwrap();
+    synod::Node::init(&config).unwrap();
+    let node = synod::Node::start(config, synod::Options::default()).unwrap();
+    // Go's cache does not notice where pkg-config points, but it does notice a package's directory.
+    package.run("cp -r \"$SOURCE/examples/go\" . && cd go && test -z \"$(gofmt -l .)\" && go build -o ../append");
+    assert_eq!(package.run("seq 5000 | ./append cluster.toml"), "epoch 1 begins at index 1\ncommitted 5000 entries\n");
+    assert_eq!(package.run("echo | ./append cluster.toml"), "epoch 2 begins at index 5001\ncommitted 1 entries\n");
+    let read = node.handle().read(1, 1, std::time::Duration::ZERO).wait().unwrap();
+    assert!(read.entries.iter().eq((1..=5000).map(|line| line.to_string().into_bytes()).chain([Vec::new()])));
+}
