@@ -90,7 +90,7 @@ fn submit(
                 None => node.submit(group, entry, timeout),
                 Some(id) => node.submit_once(group, id, entry, timeout),
             };
-            permit.run(completion, submitted.map_ok(Value::Executed).err_into())
+            permit.run_submission(completion, submitted)
         }
         Target::Client(client, _) => {
             let (client, entry) = (client.with_timeout(timeout), entry.to_vec());

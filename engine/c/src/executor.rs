@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
@@ -15,12 +16,14 @@ use crate::boundary::lock;
 use crate::completion::{Callback, synod_completion};
 use crate::error::{Fallible, io_error, stopped};
 use crate::result::Value;
+use crate::submissions::{Inbox, Submissions, Submitted};
 
 /// The time for delivering outcomes that are known when the handle stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct Executor {
     runtime: Handle,
+    submissions: Inbox,
     is_open: RwLock<bool>,
     /// Each blocked caller has a receiver.
     cancel: watch::Sender<()>,
@@ -37,12 +40,14 @@ impl Executor {
     pub(crate) fn start() -> Fallible<Self> {
         let runtime = Builder::new_current_thread().enable_time().build().map_err(io_error)?;
         let (handle, (cancel, mut cancelled)) = (runtime.handle().clone(), watch::channel(()));
-        let callers = cancel.clone();
+        let (callers, task) = (cancel.clone(), Submissions::default());
+        let (submissions, task) = (task.inbox(), runtime.spawn(task));
         // Dropping the runtime runs the remaining callbacks.
         let run = move || {
             runtime.block_on(async {
                 let _ = cancelled.changed().await;
                 drop(cancelled);
+                task.abort();
                 // Blocked callers use the runtime's timers.
                 callers.closed().await;
                 let deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -52,7 +57,7 @@ impl Executor {
             });
         };
         let thread = thread::Builder::new().name("synod-callbacks".into()).spawn(run).map_err(io_error)?;
-        Ok(Self { runtime: handle, is_open: true.into(), cancel, thread: Some(thread).into() })
+        Ok(Self { runtime: handle, submissions, is_open: true.into(), cancel, thread: Some(thread).into() })
     }
 
     pub(crate) fn permit(&self) -> Fallible<Permit<'_>> {
@@ -88,7 +93,16 @@ impl Permit<'_> {
             return self.block_on(call).map(Some);
         }
         let mut callback = Callback::new(completion);
-        self.spawn(futures_util::FutureExt::map(call, move |outcome| callback.run(outcome)));
+        self.spawn(call.map(move |outcome| callback.run(outcome)));
+        Ok(None)
+    }
+
+    /// Like [`Self::run`], but cheaper.
+    pub(crate) fn run_submission(self, completion: synod_completion, submitted: Submitted) -> Fallible<Option<Value>> {
+        if completion.blocks() {
+            return self.block_on(submitted.map_ok(Value::Executed).err_into()).map(Some);
+        }
+        self.executor.submissions.add(submitted, Callback::new(completion));
         Ok(None)
     }
 

@@ -24,6 +24,7 @@ pub mod logging;
 
 mod boundary;
 mod executor;
+mod submissions;
 
 #[cfg(feature = "mimalloc")]
 #[global_allocator]

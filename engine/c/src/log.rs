@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use synod::log::{Commit, Log, LogError, Writer};
 use tokio::sync::{Notify, mpsc};
 
@@ -66,9 +67,7 @@ impl synod_writer {
                 Poll::Pending => {
                     drop(writer);
                     may_block().map_err(|_| synod_error::new(SYNOD_ERROR_OVERLOADED, "the writer's queue is full"))?;
-                    permit
-                        .block_on(futures_util::FutureExt::map(progress, Ok))
-                        .map_err(|error| error.with_effect(false))?;
+                    permit.block_on(progress.map(Ok)).map_err(|error| error.with_effect(false))?;
                 }
             }
         }
