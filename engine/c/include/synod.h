@@ -225,7 +225,7 @@ typedef struct synod_machine {
                                  struct synod_responder *responder);
     // Serves synod_query, and changes nothing. An error goes to the caller.
     struct synod_error *(*query)(void *state, struct synod_bytes request, struct synod_responder *responder);
-    // Frees `state`, as the last callback.
+    // Frees `state`, as the last callback, on any thread; after a fatal error, even inside one of your calls.
     void (*destroy)(void *state);
     // For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
     // the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.
@@ -256,7 +256,7 @@ typedef struct synod_event {
     const char *text;
 } synod_event;
 
-// A node's callbacks; each may be NULL. They run on the shards' threads, several at a time, until synod_stop returns.
+// A node's callbacks; each may be NULL. They run on the node's threads, several at a time, until synod_stop returns.
 typedef struct synod_options {
     size_t struct_size;
     // The first argument of each callback.
@@ -268,7 +268,8 @@ typedef struct synod_options {
     size_t apply_threads;
     // Receives events, in order for each group. It must return quickly.
     void (*on_event)(void *context, const struct synod_event *event);
-    // The node has failed: exit, or stop the node from another thread. Without this callback, the process exits.
+    // The node has failed: exit, or have another thread stop the node, without waiting for that. It runs at most
+    // once. Without this callback, the process exits.
     void (*on_fatal)(void *context, const char *reason);
     // An existing directory on the state machines' file system, below which `checkpoint` and `restore` get their
     // directories. NULL means the node's "dir".
@@ -334,9 +335,11 @@ struct synod_error *synod_node_start(const struct synod_config *config,
 // Opens a client. It connects on demand, finds the leaders, and fails over. Blocks briefly.
 struct synod_error *synod_client_open(const struct synod_config *config, struct synod_handle **out);
 
-// Stops a handle; a node first transfers its leadership. Blocks until the callbacks of all calls have run and the state
-// machines are destroyed. Calls that are cut short, and later ones, fail with SYNOD_ERROR_STOPPED. A state machine that
-// is stuck for 10 s is left behind, and is destroyed when it returns. Idempotent.
+// Stops a handle; a node first transfers its leadership. Calls in flight end, perhaps with an error, except for a
+// client's calls about groups and members. Later calls fail with SYNOD_ERROR_STOPPED. Idempotent.
+//
+// Blocks until all callbacks have returned and the state machines are destroyed. Only a state machine that is stuck
+// for 10 s is left behind, and is destroyed when it returns.
 struct synod_error *synod_stop(const struct synod_handle *handle);
 
 // Stops and frees a handle, or ignores NULL. Its writers and subscriptions may be freed before or afterwards. Blocks;

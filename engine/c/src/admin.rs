@@ -109,7 +109,10 @@ pub extern "C" fn synod_wait_leader(
     leader: Option<&mut MaybeUninit<u64>>,
 ) -> *mut synod_error {
     let none = || synod_error::new(SYNOD_ERROR_UNAVAILABLE, format_args!("this node knows no leader of group {group}"));
-    let at_node = |node: &Handle, timeout| node.wait_leader(group, timeout).ok_or_else(none);
+    let at_node = |node: &Handle, timeout| {
+        let permit = required(handle, "handle")?.executor.permit()?;
+        permit.block_on(async { node.wait_leader_async(group, timeout).await.ok_or_else(none) })
+    };
     enter(|| {
         required(leader, "leader")?.write(run(handle, timeout_ms, at_node, |client, _| Ok(client.leader(group)?.0))?);
         Ok(())

@@ -1,15 +1,15 @@
 //! Runs a handle's calls: on its callback thread, or on the thread of a caller that blocks.
 //!
-//! Invariant: a call is accepted only under a [`Permit`], so each accepted call ends before [`Executor::stop`] returns.
+//! Invariant: a call is accepted only under a [`Permit`], so its callback runs before [`Executor::stop`] returns.
 
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{LazyLock, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use futures_util::{FutureExt, TryFutureExt};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 
 use crate::boundary::lock;
@@ -20,6 +20,12 @@ use crate::submissions::{Inbox, Submissions, Submitted};
 
 /// The time for delivering outcomes that are known when the handle stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The timers of callers that block. A callback thread may itself be waiting for such a caller.
+static TIMERS: LazyLock<Runtime> = LazyLock::new(|| {
+    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("synod-timers").enable_time().build();
+    runtime.expect("the system starts a thread")
+});
 
 pub(crate) struct Executor {
     runtime: Handle,
@@ -40,16 +46,13 @@ impl Executor {
     pub(crate) fn start() -> Fallible<Self> {
         let runtime = Builder::new_current_thread().enable_time().build().map_err(io_error)?;
         let (handle, (cancel, mut cancelled)) = (runtime.handle().clone(), watch::channel(()));
-        let (callers, task) = (cancel.clone(), Submissions::default());
+        let task = Submissions::default();
         let (submissions, task) = (task.inbox(), runtime.spawn(task));
         // Dropping the runtime runs the remaining callbacks.
         let run = move || {
             runtime.block_on(async {
                 let _ = cancelled.changed().await;
-                drop(cancelled);
                 task.abort();
-                // Blocked callers use the runtime's timers.
-                callers.closed().await;
                 let deadline = Instant::now() + DRAIN_TIMEOUT;
                 while runtime.metrics().num_alive_tasks() > 0 && Instant::now() < deadline {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -111,9 +114,9 @@ impl Permit<'_> {
     }
 
     pub(crate) fn block_on<T>(self, call: impl Future<Output = Fallible<T>>) -> Fallible<T> {
-        let (runtime, mut cancelled) = (&self.executor.runtime, self.executor.cancel.subscribe());
+        let mut cancelled = self.executor.cancel.subscribe();
         drop(self);
-        match runtime.block_on(select(pin!(call), pin!(cancelled.changed()))) {
+        match TIMERS.block_on(select(pin!(call), pin!(cancelled.changed()))) {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => Err(stopped().with_effect(true)),
         }

@@ -126,9 +126,11 @@ pub extern "C" fn synod_client_open(
     create(out, || without_sigpipe(open).map(boxed))
 }
 
-/// Stops a handle; a node first transfers its leadership. Blocks until the callbacks of all calls have run and the state
-/// machines are destroyed. Calls that are cut short, and later ones, fail with SYNOD_ERROR_STOPPED. A state machine that
-/// is stuck for 10 s is left behind, and is destroyed when it returns. Idempotent.
+/// Stops a handle; a node first transfers its leadership. Calls in flight end, perhaps with an error, except for a
+/// client's calls about groups and members. Later calls fail with SYNOD_ERROR_STOPPED. Idempotent.
+///
+/// Blocks until all callbacks have returned and the state machines are destroyed. Only a state machine that is stuck
+/// for 10 s is left behind, and is destroyed when it returns.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_stop(handle: Option<&synod_handle>) -> *mut synod_error {
     enter(|| required(handle, "handle")?.stop())

@@ -42,7 +42,7 @@ pub struct synod_machine {
             responder: *mut synod_responder,
         ) -> *mut synod_error,
     >,
-    /// Frees `state`, as the last callback.
+    /// Frees `state`, as the last callback, on any thread; after a fatal error, even inside one of your calls.
     destroy: Option<unsafe extern "C" fn(state: *mut c_void)>,
     /// For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
     /// the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.

@@ -2,7 +2,7 @@
 
 use std::ffi::{c_char, c_void};
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Once, PoisonError, RwLock};
 
 use synod::{Config, Event, GroupId, MachineError, Options, StateMachine};
 
@@ -48,7 +48,7 @@ pub struct synod_event {
     text: *const c_char,
 }
 
-/// A node's callbacks; each may be NULL. They run on the shards' threads, several at a time, until synod_stop returns.
+/// A node's callbacks; each may be NULL. They run on the node's threads, several at a time, until synod_stop returns.
 #[repr(C)]
 #[derive(Default)]
 pub struct synod_options {
@@ -64,7 +64,8 @@ pub struct synod_options {
     apply_threads: usize,
     /// Receives events, in order for each group. It must return quickly.
     on_event: Option<unsafe extern "C" fn(context: *mut c_void, event: *const synod_event)>,
-    /// The node has failed: exit, or stop the node from another thread. Without this callback, the process exits.
+    /// The node has failed: exit, or have another thread stop the node, without waiting for that. It runs at most
+    /// once. Without this callback, the process exits.
     on_fatal: Option<unsafe extern "C" fn(context: *mut c_void, reason: *const c_char)>,
     /// An existing directory on the state machines' file system, below which `checkpoint` and `restore` get their
     /// directories. NULL means the node's "dir".
@@ -75,6 +76,7 @@ pub(crate) struct Hooks {
     options: synod_options,
     /// Whether the context is still valid. A stuck shard may outlive its node.
     is_open: RwLock<bool>,
+    fatal: Once,
     staging: Arc<Staging>,
 }
 
@@ -91,15 +93,17 @@ impl Hooks {
         // SAFETY: the caller lends a string.
         let parent = unsafe { optional_text(options.staging_dir, "staging_dir") }?.map_or(&*config.dir, Path::new);
         let staging = Staging::new(parent.join(format!("staging-{}-{}", config.cluster, config.node))).into();
-        Ok(Self { options, is_open: true.into(), staging })
+        Ok(Self { options, is_open: true.into(), fatal: Once::new(), staging })
     }
 
     pub(crate) fn options(self: &Arc<Self>) -> Options {
-        let ([machines, events, fatal], set) = (std::array::from_fn(|_| Arc::clone(self)), &self.options);
+        let ([machines, events, hooks], set) = (std::array::from_fn(|_| Arc::clone(self)), &self.options);
         Options {
             machines: set.open_machine.map(|_| Arc::new(move |group| machines.open_machine(group)) as _),
             events: set.on_event.map(|_| Arc::new(move |event: &Event| events.on_event(event)) as _),
-            on_fatal: set.on_fatal.map(|_| Arc::new(move |reason: &str| fatal.on_fatal(reason)) as _),
+            on_fatal: set
+                .on_fatal
+                .map(|_| Arc::new(move |reason: &str| hooks.fatal.call_once(|| hooks.on_fatal(reason))) as _),
             apply_threads: set.apply_threads,
             ..Options::default()
         }

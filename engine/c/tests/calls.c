@@ -216,6 +216,23 @@ static void tries_to_block(void *handle, const synod_error *error, const synod_r
     OK(synod_submit(handle, 1, "third", 5, 0, synod_then(NULL, NULL)));
 }
 
+static void is_stuck(void *step, const synod_error *error, const synod_result *outcome) {
+    *(atomic_int *)step = !error && outcome;
+    UNTIL(*(atomic_int *)step == 2);
+}
+
+static void timeouts_need_no_callback_thread(synod_handle *node) {
+    static atomic_int step;
+    synod_subscription *idle;
+    OK(synod_read_index(node, 1, SYNOD_STALE, 0, synod_then(is_stuck, &step)));
+    UNTIL(step == 1);
+    OK(synod_subscribe(node, 1, 100, &idle));
+    OK(synod_subscription_next(idle, 10, WAIT));
+    assert(result->index == 100 && result->entry_count == 0 && !result->is_sealed);
+    synod_subscription_free(idle);
+    step = 2;
+}
+
 static void state_machines(void) {
     synod_handle *node = start(config_of(2, 1, 1), SYNOD_ORIGIN_NEW), *client = open_client(config_of(2, 1, 1));
     synod_request_id id = {{7}, 1};
@@ -232,6 +249,7 @@ static void state_machines(void) {
     FAILS(REFUSED, "no such query", synod_query(node, 1, SYNOD_STALE, "?", 1, 0, WAIT));
     FAILS(INVALID, "not a client's", synod_query(client, 1, SYNOD_STALE, "", 0, 0, WAIT));
     FAILS(INVALID, "synod_consistency", synod_read_index(node, 1, 9, 0, WAIT));
+    timeouts_need_no_callback_thread(node);
     OK(synod_metrics(node, new_result()));
     assert(strstr(result->text, synod_version()));
     OK(synod_take_checkpoint(node, 1, WAIT));

@@ -79,6 +79,16 @@ public:
         open();
     }
 
+    // The rename makes the deletion atomic. A failure ends the process, since a later group must not find the data.
+    void dropped() noexcept override {
+        db_.reset();
+        auto trash = path_.string() + ".dropped";
+        fs::remove_all(trash);
+        fs::rename(path_, trash);
+        open();
+        fs::remove_all(trash);
+    }
+
 private:
     void open() {
         rocksdb::Options options;

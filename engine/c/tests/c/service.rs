@@ -127,7 +127,7 @@ fn the_rocksdb_service_survives_kills_and_a_replaced_node() {
             service.admin().log(node, 1, TIMEOUT).ok()?.filter(|log| log.first_index > 1).map(drop)
         })
     });
-    let version = service.admin().membership(1).unwrap().version;
+    let versions = [1, synod::admin::catalog_group(0)].map(|id| (id, service.admin().membership(id).unwrap().version));
     service.kill(3);
     fs::remove_dir_all(service.package.path("data/3")).unwrap();
     service.start(3);
@@ -138,9 +138,11 @@ fn the_rocksdb_service_survives_kills_and_a_replaced_node() {
     });
     service.check(3);
     assert!(service.log(3).contains("CheckpointInstalled"));
-    wait_for("the new node's vote", || {
-        service.admin().membership(1).ok().filter(|now| now.version > version && now.voters.len() == 3)
-    });
+    for (id, version) in versions {
+        wait_for("the new node's vote", || {
+            service.admin().membership(id).ok().filter(|now| now.version > version && now.voters.len() == 3)
+        });
+    }
     service.kill(1);
     service.put(3, 10);
 
