@@ -67,9 +67,12 @@ mod tests {
                     std::thread::park();
                 }
             }
-            tx.send((startup.attempt, startup.take())).expect("the test waits");
+            // On a busy host, several threads get here.
+            if let (attempt, Some(load)) = (startup.attempt, startup.take()) {
+                tx.send((attempt, load)).expect("the test waits");
+            }
         });
-        assert!(matches!(rx.recv(), Ok((2.., Some(7)))));
+        assert!(matches!(rx.recv(), Ok((2.., 7))));
         thread.join().expect("the thread that took it has ended");
     }
 
@@ -84,9 +87,10 @@ mod tests {
 
     #[test]
     fn a_thread_that_ends_before_it_begins_is_not_replaced() {
-        let load = Arc::new(());
-        let thread = start("test", Arc::clone(&load), Duration::from_millis(10), drop);
+        let (load, ready) = mpsc::channel::<()>();
+        let thread = start("test", load, Duration::from_millis(10), drop);
         thread.join().expect("it has ended");
-        assert_eq!(Arc::strong_count(&load), 1, "nobody has it any more");
+        // On a busy host, an earlier attempt may still hold the load for a moment.
+        assert_eq!(ready.recv_timeout(Duration::from_secs(60)), Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }

@@ -56,7 +56,12 @@ fn every_node_serves_a_group_as_soon_as_its_creation_is_acknowledged() {
         let mut indexes = writes.map(|write| write.wait().unwrap().committed.first_index);
         indexes.sort_unstable();
         assert_eq!(indexes, [1, 2, 3]);
-        recreate(&mut client);
+        client.drop_group(9).unwrap();
+        // A node that has not even heard of the drop must take a submission as meant for the old group.
+        synod_sim::wait_until("all nodes know of the drop", || {
+            (1..=3).all(|node| cluster.node(node).dynamic_groups().unwrap().iter().all(|group| group.ending))
+        });
+        client.create_group(9, 0).unwrap();
     }
 }
 

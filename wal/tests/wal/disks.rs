@@ -105,19 +105,19 @@ impl RealLog {
     fn read(&mut self, places: Vec<RecordPlace>) -> Vec<Result<Vec<u8>, DiskError>> {
         self.disk.submit(DiskOp::Read { request: 5, places });
         loop {
-            let mut done = Vec::new();
+            let (mut done, mut read) = (Vec::new(), None);
             self.disk.wait(&mut done);
             for done in done {
                 match done {
-                    DiskDone::Read { request, result } => {
-                        assert_eq!(request, 5);
-                        return result;
-                    }
+                    DiskDone::Read { request: 5, result } => read = Some(result),
                     other => {
-                        let mut events = Vec::new();
-                        self.with_ops(|writer, ops| writer.on_done(other, ops, &mut events)).expect("no failure");
+                        self.with_ops(|writer, ops| writer.on_done(other, ops, &mut Vec::new())).expect("no failure")
                     }
                 }
+            }
+            // Only now: the writer also needs the completions that came after the read.
+            if let Some(result) = read {
+                return result;
             }
         }
     }
