@@ -323,6 +323,32 @@ fn a_drop_waits_until_the_group_is_archived() {
     }
 }
 
+#[test]
+fn a_drop_waits_for_the_checkpoint_that_a_restore_needs() {
+    let (old, new, archive) = (start(1, |_| ()), start(1, |_| ()), TestArchive::default());
+    admin(&old).create_group(5, 0).unwrap();
+    assert_eq!([b"a", b"b"].map(|entry| submit(&old, 5, entry)), [1, 2]);
+    archive.runtime.block_on(log(&old, 5).truncate(2)).unwrap();
+    // The run ends after its first round, before any manifest has the checkpoint.
+    archive.runtime.block_on(async {
+        let (cluster, options, rounds) =
+            (old.configs[0].cluster().into(), Default::default(), tokio::sync::Notify::new());
+        let run = archive.archive.run(&cluster, &options, |round| {
+            if round.groups == 2 {
+                rounds.notify_one();
+            }
+        });
+        futures_util::future::select(Box::pin(run), Box::pin(rounds.notified())).await;
+    });
+    wait_until("the drop has begun", || {
+        old.node(1).drop_group(5, Duration::from_millis(300)).wait().unwrap_err() == synod::error::GroupError::Ending
+    });
+    archive.start(&old.configs[0], |_| ()).wait(|round| round.groups == 1).unwrap();
+    let (group, time) = archive.runtime.block_on(archive.archive.list()).unwrap().dropped[0];
+    archive.restore(&new.configs[0], |options| (options.groups, options.time) = (vec![group], Some(time))).unwrap();
+    assert_eq!(state(&new, 1, 5), [b"a!", b"b!"]);
+}
+
 fn create_on(cluster: &Cluster, group: GroupId, nodes: Vec<u64>) {
     admin(cluster)
         .place_replicas(&PlacementCommand::Create { group, replicas: Replicas::Nodes(nodes), phase_2: 0 })

@@ -67,7 +67,8 @@ impl Survey {
         let failure = layout.map_or_else(
             |error| Some(error.into()),
             |layout| {
-                let missing = layout.groups.iter().find(|of| !of.is_dropped() && !groups.contains(&of.group))?;
+                let missing =
+                    layout.groups.iter().find(|of| (!of.is_dropped() || of.moving) && !groups.contains(&of.group))?;
                 Some(Error::new(ErrorKind::Cluster, "no replica responds").in_group(missing.group))
             },
         );

@@ -29,7 +29,10 @@ impl Log {
     /// # Errors
     /// As for [`Log::bounds`]; or [`LogError::Conflict`] if the group takes no checkpoints.
     pub async fn fetch_checkpoint(&self) -> Result<Download, LogError> {
-        let call = BackupCall::Checkpoint { index: self.bounds().await?.next_index - 1 };
+        // Unlike the bounds, the state is served while a drop waits for the archive. The bounds wait for a restore.
+        let state = self.state(u64::MAX).await?;
+        let bounds = if state.is_restoring { self.bounds().await? } else { state.bounds };
+        let call = BackupCall::Checkpoint { index: bounds.next_index - 1 };
         let offer_in = |outcome: &LogOutcome| match *outcome {
             LogOutcome::Checkpoint { slot, id, bytes } => Some((slot, id, bytes)),
             _ => None,

@@ -221,7 +221,10 @@ impl Shard {
             missing_states: Vec::new(),
             directory_catching_up: self.groups.user_groups().any(blocks_successor)
                 && !is(Bug::BlockedSuccessorsAreReady),
-            archive_lag: Duration::ZERO,
+            // Also of the groups whose drops wait for the archive.
+            archive_lag: Duration::from_nanos(
+                self.groups.user_groups().map(|group| group.archive_lag_ns(&self.cx)).fold(0, u64::max),
+            ),
             checkpoint_age: Duration::ZERO,
             saturated_links: connected
                 .clone()
@@ -259,7 +262,6 @@ impl Shard {
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
             metrics.groups_refusing_writes +=
                 u64::from(lacks_room.is_some() || leader_refuses(group, &self.cx, &self.peers));
-            metrics.archive_lag = metrics.archive_lag.max(Duration::from_nanos(group.archive_lag_ns(&self.cx)));
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.cx.now_ns.saturating_sub(since_ns.max(self.cx.counters.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));

@@ -100,7 +100,7 @@ async fn store(due: Vec<(Key, Option<Checkpoint>)>, client: AsyncClient, bucket:
         let stored = async {
             let source = Source::new(client, id, uid);
             // A group without a leader must not take the long timeout.
-            source.log().with_timeout(RETRY_PAUSE).bounds().await?;
+            Source::new(&client.with_timeout(RETRY_PAUSE), id, uid).state(u64::MAX).await?;
             checkpoint::store(source.log().fetch_checkpoint().await?, follows, bucket, packer).await
         };
         (key, stored.await.map(|checkpoint| Change::Checkpoint { checkpoint, follows }))

@@ -257,10 +257,10 @@ impl Archiver {
 
     async fn advance_claims(&mut self, round: &mut Round) {
         self.claimed
-            .retain(|(id, uid), index| self.state.group(*id, *uid).is_some_and(|group| group.entries.end == *index));
+            .retain(|(id, uid), index| self.state.group(*id, *uid).is_some_and(|group| claim_index(group) == *index));
         let advance = |key @ (id, uid): Key| {
             let group = self.state.group(id, uid).filter(|_| !self.claimed.contains_key(&key))?;
-            Some((key, Source::new(&self.client, id, uid), self.claim(group.entries.end)))
+            Some((key, Source::new(&self.client, id, uid), self.claim(claim_index(group))))
         };
         let mut claims = stream::iter(Vec::from_iter(self.settled.keys().copied().filter_map(advance)))
             .map(|(key, source, claim)| async move { (key, source.claim(claim).await.map(|()| claim.next_index)) })
@@ -273,6 +273,11 @@ impl Archiver {
             }
         }
     }
+}
+
+/// A group that cannot be restored without a checkpoint counts as one entry behind, so that a drop waits for that too.
+fn claim_index(group: &Group) -> u64 {
+    group.entries.end - u64::from(group.state.takes_checkpoints && group.restore_index().is_none())
 }
 
 fn is_unchanged(log: &LogInfo, group: &Group) -> bool {
