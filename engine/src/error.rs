@@ -206,13 +206,12 @@ impl CallError {
 
 impl ClientError {
     /// See [`Error::may_have_taken_effect`]. The blocking client reports only its last attempt, so this is true unless
-    /// the cluster has refused the call itself.
+    /// any attempt would have been refused.
     pub fn may_have_taken_effect(&self) -> bool {
-        use ErrorKind::{AlreadyMoving, Denied, Exists, NeedsUpgrade, Superseded, TooLarge, Trimmed, Witness};
+        use ErrorKind::{Denied, TooLarge, Trimmed, Witness};
         match self {
             Self::SessionExpired { perhaps_committed, .. } => *perhaps_committed,
-            _ => ![AlreadyMoving, Denied, Exists, NeedsUpgrade, Superseded, TooLarge, Trimmed, Witness]
-                .contains(&self.kind()),
+            _ => ![Denied, TooLarge, Trimmed, Witness].contains(&self.kind()),
         }
     }
 }

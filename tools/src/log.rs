@@ -15,8 +15,8 @@ Examples:
   synod log fence    --cluster demo/cluster.toml --group 1
   synod log seal     --cluster demo/cluster.toml --group 1
 
-`truncate` removes exactly the entries before an index, on all replicas. Their space is reclaimed in the background. It \
-fails if a named reader has not read them. (`synod trim` frees whole segments on one node instead.)
+`truncate` removes exactly the entries before an index, on all replicas. Their space is reused once the WAL exceeds \
+`retain_mib`. It fails if a named reader has not read them. (`synod trim` frees whole segments on one node instead.)
 
 `fence` deposes the log's exclusive writer, such as a database's primary. From then on only a new exclusive writer can \
 append: `synod append` and the key-value store cannot.

@@ -221,6 +221,7 @@ async fn a_writer_waits_under_backpressure_and_learns_its_prefix_after_a_timeout
     let errors = futures_util::future::join_all(commits).await;
     let in_doubt = errors.iter().take_while(|error| matches!(error, Err(LogError::OutcomeUnknown(_)))).count();
     assert!(errors[in_doubt..].iter().all(|error| matches!(error, Err(LogError::Unavailable(_)))), "{errors:?}");
+    assert_eq!(writer.flush().await.unwrap_err().may_have_taken_effect(), in_doubt > 0);
     relay.stand_still(false);
     let settled = async { while writer.settle().await.is_err() {} };
     tokio::time::timeout(PATIENCE, settled).await.unwrap();

@@ -140,6 +140,16 @@ impl Pipeline {
         self.failure.as_ref()
     }
 
+    /// Like [`Self::failure`], but an unknown outcome while an append may still take effect.
+    pub(super) fn flush_failure(&self) -> Option<LogError> {
+        let failure = self.failure.as_ref()?;
+        self.doubt.clone().or_else(|| self.doubt_after(failure)).or_else(|| Some(failure.clone()))
+    }
+
+    fn doubt_after(&self, error: &LogError) -> Option<LogError> {
+        self.sent.front().filter(|oldest| oldest.open_attempts > 0).map(|_| LogError::OutcomeUnknown(error.to_string()))
+    }
+
     /// Once no append is outstanding: how many of them are in the log.
     pub(crate) fn settled(&self) -> Option<Result<u64, LogError>> {
         (self.queued.is_empty() && self.sent.is_empty()).then(|| self.doubt.clone().map_or(Ok(self.committed), Err))
@@ -326,8 +336,7 @@ impl Pipeline {
 
     /// Rejects further appends, and resolves all commits. Returns the error of the batches that may still take effect.
     fn stop(&mut self, error: LogError) -> Option<LogError> {
-        let in_doubt = self.sent.front().is_some_and(|oldest| oldest.open_attempts > 0);
-        let doubt = in_doubt.then(|| LogError::OutcomeUnknown(error.to_string()));
+        let doubt = self.doubt_after(&error);
         for batch in &self.sent {
             batch.receipt.resolve(Err(doubt.as_ref().unwrap_or(&error).clone()), &mut self.wakers);
         }

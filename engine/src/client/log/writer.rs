@@ -82,9 +82,9 @@ impl Writer {
     /// Waits until all appends so far are committed.
     ///
     /// # Errors
-    /// The reason why the writer has stopped. Some of the appends may be in the log: see [`Writer::settle`].
+    /// That of the first append that is not committed. The earlier ones are in the log: see [`Writer::settle`].
     pub async fn flush(&mut self) -> Result<(), LogError> {
-        self.wait_for(|Shared { pipeline, .. }| pipeline.failure().cloned().map(Err).or_else(|| pipeline.settled()))
+        self.wait_for(|Shared { pipeline, .. }| pipeline.flush_failure().map(Err).or_else(|| pipeline.settled()))
             .await
             .map(drop)
     }

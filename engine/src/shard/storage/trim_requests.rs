@@ -144,9 +144,15 @@ impl Storage {
 
 impl From<Result<u64, Error>> for ReplyV1 {
     fn from(response: Result<u64, Error>) -> Self {
+        response.map_err(|error| error.to_string()).into()
+    }
+}
+
+impl From<Result<u64, String>> for ReplyV1 {
+    fn from(response: Result<u64, String>) -> Self {
         match response {
             Ok(first_index) => Self::Trimmed { first_index },
-            Err(error) => Self::Failed { text: error.to_string() },
+            Err(text) => Self::Failed { text },
         }
     }
 }
