@@ -76,6 +76,12 @@ fn a_go_program_takes_over_a_log() {
     package.run("cp -r \"$SOURCE/examples/go\" . && cd go && test -z \"$(gofmt -l .)\" && go build -o ../append");
     assert_eq!(package.run("seq 5000 | ./append cluster.toml"), "epoch 1 begins at index 1\ncommitted 5000 entries\n");
     assert_eq!(package.run("echo | ./append cluster.toml"), "epoch 2 begins at index 5001\ncommitted 1 entries\n");
-    let read = node.handle().read(1, 1, std::time::Duration::ZERO).wait().unwrap();
-    assert!(read.entries.iter().eq((1..=5000).map(|line| line.to_string().into_bytes()).chain([Vec::new()])));
+    // One read may return only a prefix.
+    let (mut tail, mut lines) = (node.handle().subscribe(1, 1), Vec::new());
+    while tail.next_index() <= 5001 {
+        let read = tail.next(std::time::Duration::from_secs(60)).unwrap();
+        assert!(!read.entries.is_empty(), "the log ends before index {}", tail.next_index());
+        lines.extend(read.entries.iter().map(|line| String::from_utf8_lossy(line).into_owned()));
+    }
+    assert_eq!(lines, Vec::from_iter((1..=5000).map(|line| line.to_string()).chain([String::new()])));
 }
