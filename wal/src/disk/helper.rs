@@ -28,7 +28,7 @@ use crate::disk::zeros::FrameSizes;
 use crate::{
     disk::{
         files::{SegmentFiles, sync_directory},
-        runs::{DIRECT_BYTES_MIN, RUN_BYTES_MAX, first_run, is_legal},
+        runs::{DIRECT_BYTES_MIN, RUN_BYTES_MAX, RUNS_IN_FLIGHT, is_legal, runs},
         signal::Signal,
         smooth::PIECE_BYTES,
     },
@@ -250,13 +250,20 @@ impl Worker {
 
     fn serve_read(&mut self, request: u64, places: &[RecordPlace]) {
         let mut result = Vec::with_capacity(places.len());
-        while result.len() < places.len() {
-            let rest = &places[result.len()..];
-            let (count, pages) = first_run(rest);
-            let run = &rest[..count];
-            match self.read_direct(run, pages) {
-                Some(records) => result.extend(records),
-                None => result.extend(run.iter().map(|place| self.read(place))),
+        for window in Vec::from_iter(runs(places)).chunks(RUNS_IN_FLIGHT) {
+            // Beside other groups' records, each run is short, and would wait for the WAL's writes in its turn.
+            for (run, pages) in window.iter().filter(|_| window.len() > 1) {
+                if let bytes @ 1..DIRECT_BYTES_MIN = pages.end - pages.start
+                    && let Ok(file) = self.open(run[0].generation)
+                {
+                    platform::prefetch(file, pages.start, bytes);
+                }
+            }
+            for (run, pages) in window {
+                match self.read_direct(run, pages.clone()) {
+                    Some(records) => result.extend(records),
+                    None => result.extend(run.iter().map(|place| self.read(place))),
+                }
             }
         }
         self.complete(DiskDone::Read { request, result });

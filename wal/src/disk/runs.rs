@@ -1,7 +1,8 @@
 //! Groups the locations of a read into *runs*: records that lie close together in one segment.
 //!
 //! A long run is read with one direct read. That is faster than filling the page cache, and a reader of old log does
-//! not evict other data. Short runs use the page cache, whose read-ahead serves the following reads too.
+//! not evict other data. Short runs use the page cache, which fetches many of them at once, and reads ahead after a
+//! single one.
 
 use std::ops::Range;
 
@@ -13,6 +14,8 @@ use crate::record::{RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, re
 pub(super) const DIRECT_BYTES_MIN: u64 = 256 << 10;
 /// The longest run, in whole pages.
 pub(super) const RUN_BYTES_MAX: usize = 2 << 20;
+/// This many short runs are requested at once. More would delay the writes behind them.
+pub(super) const RUNS_IN_FLIGHT: usize = 32;
 
 const _: () = assert!(record_bytes(RECORD_BODY_BYTES_MAX) + 2 * PAGE_BYTES <= RUN_BYTES_MAX);
 
@@ -24,12 +27,20 @@ pub(super) fn is_legal(place: &RecordPlace) -> bool {
         && (PAGE_BYTES as u64..=u64::MAX - RUN_BYTES_MAX as u64).contains(&place.offset)
 }
 
+/// Each run's locations, and its pages in the file.
+pub(super) fn runs(mut places: &[RecordPlace]) -> impl Iterator<Item = (&[RecordPlace], Range<u64>)> {
+    std::iter::from_fn(move || {
+        let (count, pages) = places.first().map(|_| first_run(places))?;
+        Some((places.split_off(..count)?, pages))
+    })
+}
+
 /// The number of locations in the first run, at least one, and the run's pages in the file. An illegal location is a
 /// run of its own, without pages.
 ///
 /// # Panics
 /// If `places` is empty.
-pub(super) fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
+fn first_run(places: &[RecordPlace]) -> (usize, Range<u64>) {
     let (first, page) = (places[0], PAGE_BYTES as u64);
     if !is_legal(&first) {
         return (1, 0..0);

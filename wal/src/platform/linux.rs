@@ -95,3 +95,8 @@ pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
     // Blocking on purpose: io_uring fails a read of a non-blocking eventfd immediately with EAGAIN.
     Ok((eventfd(0, EventfdFlags::CLOEXEC)?, None))
 }
+
+/// Starts to read a range into the page cache. A failure shows in the read that follows.
+pub(crate) fn prefetch(file: &File, offset: u64, bytes: u64) {
+    let _ = rustix::fs::fadvise(file, offset, std::num::NonZeroU64::new(bytes.max(1)), rustix::fs::Advice::WillNeed);
+}

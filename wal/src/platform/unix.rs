@@ -38,6 +38,8 @@ pub(crate) fn write_back(_: &File, _: u64, _: usize) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn prefetch(_: &File, _: u64, _: u64) {}
+
 pub(crate) fn advise_huge_pages(_: &MmapMut) {}
 
 /// Does nothing: outside Linux, `setpriority` would slow down the whole process.
