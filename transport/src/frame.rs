@@ -120,7 +120,7 @@ impl FrameHeader {
     /// When the body is longer than [`FRAME_BODY_BYTES_MAX`].
     #[must_use]
     pub fn of_body(kind: u8, tag: u64, body: &[u8]) -> Self {
-        Self { kind, flags: 0, body_len: checked_body_len(body.len()), body_crc: crc32c::crc32c(body), tag }
+        Self { kind, flags: 0, body_len: checked_body_len(body.len()), body_crc: body_crc(body), tag }
     }
 
     /// The header of a body of `body_len` bytes that carries its own checksums, and so needs no second one.
@@ -215,7 +215,7 @@ impl FrameHeader {
         assert!(body_and_padding.len() == padded_len(self.body_len as usize));
         let (body, padding) = body_and_padding.split_at(self.body_len as usize);
         if !self.is_self_checked() {
-            let computed = crc32c::crc32c(body);
+            let computed = body_crc(body);
             if computed != self.body_crc {
                 return Err(FrameError::BodyCrc { found: self.body_crc, computed });
             }
@@ -262,6 +262,11 @@ pub fn append_frame_with(out: &mut Vec<u8>, kind: u8, tag: u64, fill: impl FnOnc
     let header = FrameHeader::of_body(kind, tag, &out[body_at..]);
     out[header_at..body_at].copy_from_slice(&header.encode());
     out.resize(header_at + header.frame_bytes(), 0);
+}
+
+/// Vector instructions make up for their setup only on a long body.
+fn body_crc(body: &[u8]) -> u32 {
+    if body.len() < 8 << 10 { crc32c::crc32c(body) } else { crc_fast::crc32_iscsi(body) }
 }
 
 fn checked_body_len(len: usize) -> u32 {

@@ -102,3 +102,11 @@ proptest! {
         prop_assert!(checked.is_err());
     }
 }
+
+#[test]
+fn short_and_long_bodies_have_the_same_kind_of_checksum() {
+    let bytes = Vec::from_iter((0..70_000_u32).map(|at| (at * 31 / 7) as u8));
+    for body in [0..0, 1..8192, 0..8192, 3..70_000].map(|range| &bytes[range]) {
+        assert_eq!(FrameHeader::of_body(1, 0, body).body_crc, crc32c::crc32c(body));
+    }
+}
