@@ -804,10 +804,14 @@ impl ReplyV1 {
     /// # Errors
     /// If the response is malformed.
     pub fn decode(body: &[u8]) -> Result<Self, MalformedRequest> {
-        // The receive buffer is not aligned for an archive.
-        let mut aligned = AlignedVec::<16>::with_capacity(body.len());
-        aligned.extend_from_slice(body);
-        let archived = rkyv::access::<ArchivedReplyV1, Failure>(&aligned).map_err(|_| MalformedRequest("the reply"))?;
+        let mut copy = AlignedVec::<16>::new();
+        let aligned = if body.as_ptr().addr().is_multiple_of(16) {
+            body
+        } else {
+            copy.extend_from_slice(body);
+            &copy
+        };
+        let archived = rkyv::access::<ArchivedReplyV1, Failure>(aligned).map_err(|_| MalformedRequest("the reply"))?;
         rkyv::deserialize::<Self, Failure>(archived).map_err(|_| MalformedRequest("the reply"))
     }
 }

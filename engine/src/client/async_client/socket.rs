@@ -1,10 +1,12 @@
 //! A client's TCP connection on tokio, with or without TLS.
 
 use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use synod_transport::Socket;
 use synod_transport::tls::{Inbox, Session};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::client::polled_client::split_socket;
@@ -24,12 +26,12 @@ impl AsyncSocket {
 
     /// Reads some bytes; returns 0 at end of stream.
     pub(super) fn poll_read(&mut self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        let Some((session, inbox)) = self.tls.as_deref_mut() else { return poll_read(&self.tcp, context, buf) };
+        let Some((session, inbox)) = self.tls.as_deref_mut() else { return poll_read(&mut self.tcp, context, buf) };
         loop {
             if let Some(bytes) = session.decrypt(inbox, buf)? {
                 return Poll::Ready(Ok(bytes));
             }
-            match ready!(poll_read(&self.tcp, context, inbox.space()))? {
+            match ready!(poll_read(&mut self.tcp, context, inbox.space()))? {
                 0 => return Poll::Ready(Ok(0)),
                 bytes => inbox.filled(bytes),
             }
@@ -54,14 +56,10 @@ impl AsyncSocket {
     }
 }
 
-fn poll_read(tcp: &TcpStream, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-    loop {
-        ready!(tcp.poll_read_ready(context))?;
-        match tcp.try_read(buf) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            read => return Poll::Ready(read),
-        }
-    }
+/// Unlike `try_read`, this takes a short read for an empty socket, which saves a system call per response.
+fn poll_read(tcp: &mut TcpStream, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+    let mut buf = ReadBuf::new(buf);
+    Pin::new(tcp).poll_read(context, &mut buf).map_ok(|()| buf.filled().len())
 }
 
 /// Maps `WouldBlock` to a write of 0 bytes, as a TLS [`Session`] expects.

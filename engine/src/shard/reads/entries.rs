@@ -4,6 +4,7 @@
 //! - Slots above the log's floor are read from memory, because they may not be on disk yet.
 //! - `WaitingReads::waiters` counts the waiting reads of all groups, and is at most `LOG_READS_MAX`.
 
+use smallvec::SmallVec;
 use synod_core::{Body, Slot};
 use synod_wal::ops::DiskError;
 
@@ -99,14 +100,22 @@ pub(crate) fn on_part_read(
 /// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
 /// fit.
 pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> Result<CommittedEntries, ReadError> {
-    let mut entries = Entries::new();
-    for (slot, first) in group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1) {
+    let slots = group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1);
+    let (mut batches, mut bytes) = (SmallVec::<[_; 4]>::new(), 0);
+    for (slot, first) in slots {
         let Some(entry) = group.replica.log().get(*slot) else { break };
         let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
-        if !entries.is_empty() && entries.body_bytes() + payload.with_body(compression::plain_bytes) > request.bytes_max
-        {
+        let more = payload.with_body(compression::plain_bytes);
+        if !batches.is_empty() && bytes + more > request.bytes_max {
             break;
         }
+        batches.push((payload, first));
+        bytes += more;
+    }
+    // A buffer that grows batch by batch would copy the entries twice.
+    let mut entries = Entries::new();
+    entries.bytes.reserve_exact(bytes);
+    for (payload, first) in batches {
         let skip = request.from_index.saturating_sub(*first) as usize;
         payload.with_body(|body| append_stored(&mut entries, body, skip))?;
     }
