@@ -1,5 +1,7 @@
 //! The errors of specific calls. Each has a `kind()` and `may_have_taken_effect()`, and converts into [`Error`].
 
+use synod_transport::tls::TlsError;
+
 use crate::api::batch::{MalformedBatch, TooLarge};
 use crate::api::calls::RpcError;
 use crate::api::error::{Error, ErrorKind};
@@ -218,3 +220,9 @@ impl ClientError {
 
 converts!(CallError);
 converts!(ClientError);
+
+impl From<TlsError> for Error {
+    fn from(error: TlsError) -> Self {
+        Self::new(ErrorKind::Invalid, &error)
+    }
+}

@@ -52,6 +52,11 @@ static synod_config *config_of(int cluster, int node, int nodes) {
     return config;
 }
 
+static bool blocks_sigpipe(void) {
+    sigset_t mask;
+    return !pthread_sigmask(SIG_BLOCK, NULL, &mask) && sigismember(&mask, SIGPIPE);
+}
+
 // Counts entries, and responds with the entry itself.
 typedef struct {
     synod_machine table;
@@ -60,7 +65,7 @@ typedef struct {
 
 static synod_error *apply(void *state, uint64_t first, const synod_bytes *entries, size_t count, synod_responder *to) {
     counter *self = state;
-    assert(first == self->count + 1ul);
+    assert(first == self->count + 1ul && blocks_sigpipe());
     self->count += count;
     for (size_t i = 0; i < count; i++) OK(synod_respond(to, i, entries[i].data, entries[i].size));
     FAILS(INVALID, "position", synod_respond(to, count, "", 0));
@@ -277,7 +282,7 @@ static atomic_ulong tailed;
 static atomic_bool has_ended;
 
 static void tail(void *subscription, const synod_error *error, const synod_result *outcome) {
-    assert(!error && outcome->index == tailed + 1);
+    assert(!error && outcome->index == tailed + 1 && blocks_sigpipe());
     tailed += outcome->entry_count;
     if (outcome->is_sealed) {
         synod_subscription_free(subscription);
@@ -431,7 +436,7 @@ int main(int argc, char **argv) {
     configs_and_other_headers();
     state_machines();
     a_cluster();
-    assert(machines == 0 && messages > 0);
+    assert(machines == 0 && messages > 0 && !blocks_sigpipe());
     for (int number = 1; number < NSIG; number++)
         assert(sigaction(number, NULL, &after) || after.sa_handler == before[number].sa_handler);
 }
