@@ -109,7 +109,8 @@ pub(crate) fn set_up_process() -> Result<(), ToolError> {
     // On failure, the node admits fewer clients.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let wanted = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty());
-    let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or("info"))
+    // `object_store` would log every retry of an outage.
+    let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or("info,object_store=warn"))
         .map_err(|error| ToolError::Usage(format!("the environment variable RUST_LOG is malformed: {error}")))?;
     let colours = std::io::stderr().is_terminal();
     output::detach().map_err(|error| ToolError::Io { what: "cannot start a thread".into(), error })?;

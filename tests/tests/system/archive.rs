@@ -15,7 +15,9 @@ use synod::{
     Checkpoint, CheckpointFiles, CommittedBatch, Config, Consistency, GroupId, MachineError, Options, ReadError,
     ReceivedFiles, RequestId, StateMachine, SubmitError,
 };
-use synod_archive::{Error, ErrorKind, Round};
+use synod_archive::object_store::memory::InMemory;
+use synod_archive::object_store::throttle::{ThrottleConfig, ThrottledStore};
+use synod_archive::{Archive, Error, ErrorKind, Round};
 use synod_sim::disk::Dice;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
@@ -271,6 +273,37 @@ fn rival_archivers_and_pruning_keep_every_offered_point() {
             .unwrap();
         assert!(state(&new, 1, 1) == all[..index], "{index} {by_time}");
     }
+}
+
+#[test]
+fn busy_groups_reach_a_slow_store_whole_beside_a_rival_and_a_pruning() {
+    let cluster =
+        Cluster::start(1, |config| (config.groups, config.cache_mib, config.keep) = (2, 1, Retention::UntilTrimmed));
+    let mut archive = TestArchive::default();
+    let slow = ThrottleConfig { wait_put_per_call: Duration::from_millis(300), ..ThrottleConfig::default() };
+    archive.archive = Archive::in_store(Arc::new(ThrottledStore::new(InMemory::new(), slow)));
+    let archiver = archive.start(&cluster.configs[0], |_| ());
+    archiver.catch_up();
+    let entries = Vec::from_iter((1..=120).map(|index| noise(index, if index == 100 { 2 << 20 } else { 100_000 })));
+    let (mut rival, mut midway) = (None, SystemTime::now());
+    for (index, entry) in (1..).zip(&entries) {
+        assert_eq!([1, 2].map(|group| submit(&cluster, group, entry)), [index; 2]);
+        match index {
+            50 => drop(archive.runtime.block_on(archive.archive.prune(SystemTime::now())).unwrap()),
+            60 => rival = Some(archive.start(&cluster.configs[0], |_| ())),
+            90 => midway = SystemTime::now(),
+            _ => {}
+        }
+        // The load must last for several rounds.
+        std::thread::sleep(Duration::from_millis(25));
+    }
+    drop(rival);
+    archiver.catch_up();
+    archive.runtime.block_on(archive.archive.verify(|_| ())).unwrap();
+    assert!([1, 2].into_iter().all(|group| archived(&archive, group, 1).unwrap() == entries));
+    let new = Cluster::start(1, |_| ());
+    archive.restore(&new.configs[0], |options| options.time = Some(midway)).unwrap();
+    assert!(submit(&new, 1, b"next") <= 91, "no later commit is restored");
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod copy;
 mod groups;
 mod lag;
 mod rounds;
+mod tailer;
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ pub(crate) use self::groups::check_claim;
 use self::rounds::Archiver;
 use crate::Archive;
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Change, Record};
 use crate::survey::{Survey, connect};
 
 const COMMANDS_IN_FLIGHT: usize = 256;
@@ -127,6 +129,14 @@ pub async fn release(cluster: &Connector) -> Result<usize> {
     let released =
         all.buffer_unordered(COMMANDS_IN_FLIGHT).try_fold(0, |sum, one| async move { Ok(sum + one) }).await?;
     doubts.failure.map_or(Ok(released), Err)
+}
+
+/// The next index of each group whose state is among the records.
+fn log_ends(records: &[Record]) -> impl Iterator<Item = (Key, u64)> {
+    records.iter().filter_map(|Record { group, uid, change }| match change {
+        Change::State { state, .. } => Some(((*group, *uid), state.bounds.next_index)),
+        _ => None,
+    })
 }
 
 fn is_fatal(error: &Error) -> bool {

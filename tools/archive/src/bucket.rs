@@ -14,6 +14,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig};
 use serde::de::DeserializeOwned;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{self, DataId, Name, Piece};
@@ -21,15 +22,23 @@ use crate::format::{self, DataId, Name, Piece};
 /// The store's own retries end after this time, so that a failure is reported soon.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Of all packers together, which bounds their memory when the store is slow.
+const UPLOADS_MAX: usize = 5;
+
 #[derive(Clone)]
 pub(crate) struct Bucket {
     url: Arc<str>,
     store: Arc<dyn ObjectStore>,
+    uploads: Arc<Semaphore>,
 }
 
 impl Bucket {
     pub(crate) fn new(url: String, store: Arc<dyn ObjectStore>) -> Self {
-        Self { url: url.into(), store }
+        Self { url: url.into(), store, uploads: Semaphore::new(UPLOADS_MAX).into() }
+    }
+
+    pub(crate) async fn upload_turn(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.uploads).acquire_owned().await.expect("it is never closed")
     }
 
     pub(crate) fn open(url: &str) -> Result<Self> {

@@ -23,11 +23,11 @@ const BATCH_OBJECTS: usize = 32;
 pub(crate) type Wanted = BTreeMap<GroupId, (u128, Range<u64>)>;
 
 pub(crate) fn encode(entries: &Entries, count: usize) -> Vec<u8> {
-    let (mut plain, mut bytes) = (Vec::with_capacity(4 * count + entries.concatenated().len()), 0);
-    for entry in entries.iter().take(count) {
-        plain.extend_from_slice(&(entry.len() as u32).to_le_bytes());
-        bytes += entry.len();
-    }
+    let lengths = || entries.iter().take(count).map(<[u8]>::len);
+    let bytes = lengths().sum();
+    // With spare capacity, the packer would copy the piece again.
+    let mut plain = Vec::with_capacity(4 * count + bytes);
+    lengths().for_each(|length| plain.extend_from_slice(&(length as u32).to_le_bytes()));
     plain.extend_from_slice(&entries.concatenated()[..bytes]);
     plain
 }

@@ -42,33 +42,48 @@ impl Packer {
 
     /// The piece is durable after [`Self::finish`].
     pub(crate) async fn add(&self, plain: Vec<u8>) -> Result<Piece> {
+        self.add_as(plain, false).await
+    }
+
+    /// The piece of a group that `is_busy` counts as bulk, whatever its size.
+    pub(crate) async fn add_as(&self, plain: Vec<u8>, is_busy: bool) -> Result<Piece> {
         let mut uploads = self.uploads.lock().await;
         let (plain_bytes, stored) = (plain.len(), compress(plain).into_boxed_slice());
-        let open = &mut uploads.open[usize::from(plain_bytes >= BULK_BYTES)];
+        let class = usize::from(is_busy || plain_bytes >= BULK_BYTES);
         let id = || DataId { sequence: self.sequence, random: format::random() };
-        let object = open.get_or_insert_with(|| Object { id: id(), parts: Vec::new(), bytes: 0 });
+        let object = uploads.open[class].get_or_insert_with(|| Object { id: id(), parts: Vec::new(), bytes: 0 });
         let (stored_bytes, crc) = (stored.len() as u32, crc32c::crc32c(&stored));
         let piece =
             Piece { object: object.id, offset: object.bytes, stored_bytes, plain_bytes: plain_bytes as u32, crc };
         object.bytes += stored_bytes;
         object.parts.push(stored.into());
-        if let Some(full) = open.take_if(|object| object.bytes >= OBJECT_BYTES) {
-            uploads.start(&self.bucket, full);
+        if object.bytes >= OBJECT_BYTES {
+            uploads.start(&self.bucket, class).await;
         }
         uploads.wait_for(if stored_bytes > OBJECT_BYTES { 0 } else { UPLOADS_IN_FLIGHT }).await.map(|()| piece)
     }
 
     pub(crate) async fn finish(&self) -> Result<()> {
         let mut uploads = self.uploads.lock().await;
-        std::mem::take(&mut uploads.open).into_iter().flatten().for_each(|object| uploads.start(&self.bucket, object));
+        for class in 0..uploads.open.len() {
+            uploads.start(&self.bucket, class).await;
+        }
         uploads.wait_for(0).await
     }
 }
 
 impl Uploads {
-    fn start(&mut self, bucket: &Bucket, Object { id, parts, .. }: Object) {
-        let bucket = bucket.clone();
-        self.tasks.spawn(async move { bucket.put(Name::Data(id), parts.into_iter().collect()).await });
+    /// Uploads an open object. The object stays open if the call is cancelled, since it has other callers' pieces.
+    async fn start(&mut self, bucket: &Bucket, class: usize) {
+        if self.open[class].is_none() {
+            return;
+        }
+        let (bucket, turn) = (bucket.clone(), bucket.upload_turn().await);
+        let Object { id, parts, .. } = self.open[class].take().expect("the object is open");
+        self.tasks.spawn(async move {
+            let _turn = turn;
+            bucket.put(Name::Data(id), parts.into_iter().collect()).await
+        });
     }
 
     async fn wait_for(&mut self, in_flight: usize) -> Result<()> {
@@ -79,14 +94,31 @@ impl Uploads {
     }
 }
 
-/// Returns the smaller of both forms. A large piece stays plain if samples of it do not shrink.
+/// Returns the smaller of both forms. A large piece stays plain if samples of it do not shrink by a quarter.
 fn compress(plain: Vec<u8>) -> Vec<u8> {
     const SAMPLE_BYTES: usize = 16 << 10;
     const STRIDE: usize = 16;
-    let shrinks = |sample: &[u8]| lz4_flex::block::compress(sample).len() < sample.len() - sample.len() / 16;
-    if plain.len() >= STRIDE * SAMPLE_BYTES && !plain.chunks(SAMPLE_BYTES).step_by(STRIDE).any(shrinks) {
+    // A piece begins with the lengths of its entries, which always shrink.
+    let samples = || plain.chunks_exact(SAMPLE_BYTES).skip(BULK_BYTES / SAMPLE_BYTES / 2).step_by(STRIDE);
+    let compressed_bytes = || samples().map(|sample| lz4_flex::block::compress(sample).len()).sum::<usize>();
+    if plain.len() >= BULK_BYTES && compressed_bytes() > samples().len() * SAMPLE_BYTES / 4 * 3 {
         return plain;
     }
     let compressed = lz4_flex::block::compress(&plain);
     std::cmp::min_by_key(plain, compressed, Vec::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_entries_and_not_their_lengths_decide_whether_a_large_piece_is_compressed() {
+        let noise = (0..8192_u32).map(|seed| ring::digest::digest(&ring::digest::SHA256, &seed.to_le_bytes()));
+        let noise = Vec::from_iter(noise.flat_map(|hash| hash.as_ref().to_vec()));
+        for (entries, shrinks) in [(noise, false), (b"a row".repeat(50_000), true)] {
+            let plain = [32_u32.to_le_bytes().repeat(8192), entries].concat();
+            assert_eq!(compress(plain.clone()).len() < plain.len(), shrinks);
+        }
+    }
 }

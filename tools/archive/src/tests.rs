@@ -12,14 +12,14 @@ use crate::state::State;
 use crate::{Archive, ErrorKind, chunks};
 
 /// An archiver of one bare log, which keeps its last ten entries. Each entry is its index.
-struct Writer(State, History);
+pub(crate) struct Writer(pub(crate) State, History);
 
 fn record(change: Change) -> Record {
     Record { group: 1, uid: 7, change }
 }
 
 impl Writer {
-    async fn new(archive: &Archive) -> Self {
+    pub(crate) async fn new(archive: &Archive) -> Self {
         let (state, history) = History::open_for(&archive.bucket, "a").await.unwrap();
         Self(state, history)
     }
@@ -30,7 +30,7 @@ impl Writer {
         packer.finish().await.map(|()| piece).unwrap()
     }
 
-    async fn copy(&self, index: u64) -> [Record; 2] {
+    pub(crate) async fn copy(&self, index: u64) -> [Record; 2] {
         let mut state: Box<GroupState> = postcard::from_bytes(&[0; 32]).unwrap();
         (state.bounds.first_index, state.bounds.next_index) = (index.max(10) - 9, index + 1);
         let piece = self.upload(chunks::encode(&synod::Entries::one(&index.to_le_bytes()).unwrap(), 1)).await;
@@ -43,7 +43,7 @@ impl Writer {
     }
 
     /// Returns the times of the points.
-    async fn archive(&mut self, indexes: std::ops::RangeInclusive<u64>) -> Vec<Time> {
+    pub(crate) async fn archive(&mut self, indexes: std::ops::RangeInclusive<u64>) -> Vec<Time> {
         let mut times = Vec::new();
         for index in indexes {
             let records = self.copy(index).await;
@@ -53,7 +53,7 @@ impl Writer {
     }
 }
 
-fn in_memory() -> Archive {
+pub(crate) fn in_memory() -> Archive {
     Archive::in_store(Arc::new(InMemory::new()))
 }
 

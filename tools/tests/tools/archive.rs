@@ -1,6 +1,6 @@
 //! `synod archive` and `synod tail --archive`, on a directory and on a real S3 server.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -153,6 +153,38 @@ fn no_secret_reaches_a_message() {
         assert!(!refused.stderr.contains(SECRET), "{refused:?}");
     }
     check(&["archive", "list", "gs://backups"], &["s3://BUCKET/PREFIX"]);
+}
+
+/// An S3 server for the first summary alone, which every write replaces.
+fn overwrite_always(listener: &TcpListener) {
+    let mut summary = Vec::new();
+    for client in listener.incoming() {
+        let mut client = BufReader::new(client.unwrap());
+        let head = Vec::from_iter((&mut client).lines().map(Result::unwrap).take_while(|line| !line.is_empty()));
+        let body = if head[0].starts_with("PUT") {
+            summary =
+                vec![0; head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap()];
+            client.read_exact(&mut summary).map(|()| Vec::new()).unwrap()
+        } else if head[0].contains("list-type") {
+            let listed = "<Contents><Key>summaries/0000000000000000</Key><Size>1</Size>\
+                          <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>";
+            let listed = if head[0].contains("summaries") && !summary.is_empty() { listed } else { "" };
+            format!("<ListBucketResult>{listed}</ListBucketResult>").into()
+        } else {
+            summary.clone()
+        };
+        let head = format!("HTTP/1.1 200 OK\r\netag: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
+        client.get_mut().write_all(&[head.as_bytes(), &body].concat()).unwrap();
+    }
+}
+
+#[test]
+fn a_store_without_conditional_writes_is_refused() {
+    let (listener, cluster) = (TcpListener::bind("127.0.0.1:0").unwrap(), TestCluster::start(1, 1, 1));
+    let store = Store::new("s3://backups", listener.local_addr().unwrap());
+    std::thread::spawn(move || overwrite_always(&listener));
+    let refused = store.start("archive run --to URL --once", Some(&cluster)).finish();
+    refused.check_failure(&["s3://backups ignores conditional writes"]);
 }
 
 #[test]

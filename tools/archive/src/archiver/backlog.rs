@@ -16,7 +16,7 @@ use super::copy::Copier;
 use crate::bucket::Bucket;
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Change, Record};
-use crate::state::State;
+use crate::state::{Group, State};
 
 const COPIES_IN_FLIGHT: usize = 16;
 /// A task starts no read after this time, so that its records reach a manifest.
@@ -87,15 +87,17 @@ impl Backlog {
         Ok(self.waiting.len() > before)
     }
 
-    /// The records that continue the archive; of a group that it lacks, all.
-    pub(super) fn ready(&self, state: &State) -> Vec<Record> {
+    /// The records that continue the archive; of a group that it lacks, all. None goes beyond its group's state, in the
+    /// archive or with one of the round's `ends`: the point would lack the requests of those entries.
+    pub(super) fn ready(&self, state: &State, ends: &BTreeMap<Key, u64>) -> Vec<Record> {
         let (mut ready, mut reached) = (Vec::new(), ((0, 0), 0, 0));
         for ((key, start), record) in &self.waiting {
             if reached.0 != *key {
                 reached = (*key, state.group(key.0, key.1).map_or(u64::MAX, |group| group.entries.end), 0);
             }
             let (_, end, age) = &mut reached;
-            if *start <= *end {
+            let archived = state.group(key.0, key.1).map(|group| &group.state.bounds.next_index);
+            if *start <= *end && Some(&indexes(record).end) <= ends.get(key).max(archived) {
                 *end = indexes(record).end.max(*end);
                 if let Change::Entries { piece, .. } = record.change {
                     *age = piece.object.sequence.max(*age);
@@ -110,8 +112,13 @@ impl Backlog {
 
     /// Call after [`Self::ready`]'s records were offered. Those that were not taken are copied again.
     pub(super) fn start_due(&mut self, state: &State, bucket: &Bucket) {
-        self.waiting
-            .retain(|((id, uid), start), _| state.group(*id, *uid).is_some_and(|group| *start > group.entries.end));
+        self.waiting.retain(|((id, uid), start), record| {
+            let is_pruned =
+                matches!(record.change, Change::Entries { piece, .. } if piece.object.sequence < state.position.floor);
+            let is_early =
+                |group: &Group| *start > group.entries.end || indexes(record).end > group.state.bounds.next_index;
+            !is_pruned && state.group(*id, *uid).is_some_and(is_early)
+        });
         if !self.task.is_empty() {
             return;
         }
@@ -142,8 +149,8 @@ async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
         // Only one large entry is in memory.
         let _turn = if has_large_entries { Some(large_read.lock().await) } else { None };
         let deadline = Instant::now() + if has_large_entries { LARGE_READ_TIMEOUT } else { READ_TIMEOUT };
-        for range in ranges {
-            if shared.copy(key, range, until, deadline).await.map_err(|error| error.in_group(key.0))? {
+        for mut range in ranges {
+            if shared.copy(key, &mut range, until, deadline).await.map_err(|error| error.in_group(key.0))? {
                 return Err(Error::new(ErrorKind::Cluster, "no replica has sent the entries in time").in_group(key.0));
             } else if Instant::now() > until {
                 break;
@@ -160,4 +167,26 @@ async fn fill(due: Vec<Holes>, copier: Copier) -> Outcome {
     });
     let results: Vec<_> = stream::iter(started).buffer_unordered(COPIES_IN_FLIGHT).collect().await;
     Outcome { records: copier.finish().await, last, failure: results.into_iter().find_map(Result::err) }
+}
+
+#[cfg(test)]
+mod tests {
+    use synod::config::Member;
+
+    use super::*;
+    use crate::tests::{Writer, in_memory};
+
+    #[tokio::test]
+    async fn entries_wait_for_a_state_that_covers_them() {
+        // The client is never used.
+        let members = vec![Member { node: 1, address: ([127, 0, 0, 1], 0).into() }];
+        let client = AsyncClient::on_tokio(synod::Config::new(1, 1, "", members).cluster()).unwrap();
+        let (archive, mut backlog) = (in_memory(), Backlog::new(&client));
+        let mut writer = Writer::new(&archive).await;
+        writer.archive(1..=1).await;
+        backlog.add(writer.copy(2).await[1..].into());
+        assert!(backlog.ready(&writer.0, &BTreeMap::new()).is_empty());
+        backlog.start_due(&writer.0, &archive.bucket);
+        assert_eq!(backlog.ready(&writer.0, &[((1, 7), 3)].into()).len(), 1);
+    }
 }

@@ -12,10 +12,11 @@ use synod::log::LogError;
 
 use super::backlog::Backlog;
 use super::checkpoints::Checkpoints;
-use super::copy::Copier;
+use super::copy::{COPIES_IN_FLIGHT, Copier};
 use super::groups::{check_claim, claimed_state};
 use super::lag::Lag;
-use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal};
+use super::tailer::Tailer;
+use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal, log_ends};
 use crate::bucket::Bucket;
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Change, Record, Time};
@@ -25,16 +26,14 @@ use crate::survey::{Logs, Survey, connect};
 
 /// Short, so that a group without a leader does not hold up the others.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Each may hold a few MiB.
-const COPIES_IN_FLIGHT: usize = 32;
 /// A round ends early after so many groups have failed.
 const FAILURES_MAX: usize = 64;
-/// The time for a group's new entries, besides a few round trips. Slower reads are probably not from the cache.
-const COPY_TIMEOUT: Duration = Duration::from_millis(250);
 /// After this time, a round leaves all entries to the backlog.
 const ROUND_MAX: Duration = Duration::from_secs(2);
-/// A round starts early once the logs have grown by this much, while the entries are still cached.
+/// A round starts early once the logs that the [`Tailer`] lacks have grown by this much, while the entries are cached.
 const ROUND_BYTES: u64 = 4 << 20;
+/// The longest interval with busy groups, whose claims would otherwise fill the WALs.
+const BUSY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The shortest time between two surveys for that growth.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,6 +51,7 @@ pub(super) struct Archiver {
     failed: BTreeMap<Key, Instant>,
     checkpoints: Checkpoints,
     backlog: Backlog,
+    tailer: Tailer,
     lag: Lag,
     /// The last survey.
     logs: Logs,
@@ -71,6 +71,7 @@ impl Archiver {
             failed: BTreeMap::new(),
             checkpoints: Checkpoints::new(options.checkpoint_interval),
             backlog: Backlog::new(&connect(cluster)?),
+            tailer: Tailer::default(),
             lag: Lag::default(),
             logs: Logs::new(),
         })
@@ -93,6 +94,7 @@ impl Archiver {
 
     /// Waits until the next round is due.
     pub(super) async fn pause(&mut self, started: Instant, interval: Duration) -> Result<()> {
+        let interval = if self.tailer.groups().is_empty() { interval } else { interval.min(BUSY_INTERVAL_MAX) };
         // Thousands of groups make a survey expensive.
         let spacing = POLL_INTERVAL.max(Duration::from_micros(100) * self.logs.len() as u32);
         let (mut grown, mut due) = (0, spacing);
@@ -102,7 +104,8 @@ impl Archiver {
             due = started.elapsed() + spacing;
             let Ok(logs) = self.survey.logs().await else { continue };
             let before = |key| self.logs.get(key).map_or(0, |log: &LogInfo| log.bytes);
-            grown += logs.iter().map(|(key, log)| log.bytes.saturating_sub(before(key))).sum::<u64>();
+            let untailed = logs.iter().filter(|(key, _)| !self.tailer.groups().contains(key));
+            grown += untailed.map(|(key, log)| log.bytes.saturating_sub(before(key))).sum::<u64>();
             self.logs = logs;
             if grown >= ROUND_BYTES {
                 break;
@@ -120,15 +123,17 @@ impl Archiver {
         // A restored cluster may have its ancestor's id. Its groups must not be taken for new or dropped ones.
         let is_ours = due.is_empty() || self.confirm_cluster(round).await?;
         due.retain(|(id, uid)| is_ours || self.state.group(*id, *uid).is_some());
-        let copier = Copier::new(&self.history.bucket, &self.client, self.state.position.sequence);
+        let copier = std::mem::take(&mut self.tailer).stop().await?.unwrap_or_else(|| self.new_copier());
         let (mut records, time) = (self.visit_all(due, &copier, round).await?, Time::now());
+        if !self.backlog.is_full() {
+            self.tailer = Tailer::start(self.new_copier().continuing(&copier, &records));
+        }
         self.backlog.add(copier.finish().await?);
         records.retain(|record| is_ours || !matches!(record.change, Change::Dropped));
-        let visited = records.iter().filter(|record| matches!(record.change, Change::State { .. }));
-        let visited = Vec::from_iter(visited.map(|record| (record.group, record.uid)));
+        let visited = BTreeMap::from_iter(log_ends(&records));
         // A dropped group may have a successor, which the next round takes up.
         let has_seen_all = round.failure.is_none() && visited.len() == records.len();
-        records.extend(self.backlog.ready(&self.state));
+        records.extend(self.backlog.ready(&self.state, &visited));
         records.extend(self.checkpoints.finished(&self.state)?);
         if !records.is_empty() {
             let sequence = self.state.position.sequence;
@@ -137,12 +142,16 @@ impl Archiver {
         }
         self.backlog.start_due(&self.state, &self.history.bucket);
         self.checkpoints.start_due(&self.state, &self.client, &self.history.bucket);
-        self.settled.extend(visited.into_iter().filter_map(|key| Some((key, self.logs.get(&key)?.first_index))));
+        self.settled.extend(visited.into_keys().filter_map(|key| Some((key, self.logs.get(&key)?.first_index))));
         self.advance_claims(round).await;
         if has_seen_all {
             self.lag.on_round(started, &self.state);
         }
         Ok(())
+    }
+
+    fn new_copier(&self) -> Copier {
+        Copier::new(&self.history.bucket, &self.client, self.state.position.sequence)
     }
 
     fn due(&mut self) -> Vec<Key> {
@@ -214,15 +223,14 @@ impl Archiver {
     async fn visit(&self, key @ (id, uid): Key, copier: &Copier, until: Instant) -> Result<Option<Change>> {
         let (known, asked) = (self.state.group(id, uid), Instant::now());
         let since = known.map_or(0, |known| known.state.bounds.next_index);
-        let state = match claimed_state(id, &Source::new(&self.client, id, uid), self.claim(0), since).await {
+        let state = match claimed_state(id, &copier.source(key), self.claim(0), since).await {
             Ok(state) if state.is_restoring => return Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known.map(|_| Change::Dropped)),
             state => state?,
         };
-        let deadline = until.min(Instant::now() + COPY_TIMEOUT + 4 * asked.elapsed().min(COPY_TIMEOUT));
-        if Instant::now() < deadline && !state.has_large_entries && !self.backlog.is_full() {
+        if Instant::now() < until && !state.has_large_entries && !self.backlog.is_full() {
             let start = if known.is_some() { since } else { state.bounds.first_index };
-            match copier.copy(key, start..state.bounds.next_index, deadline, deadline).await {
+            match copier.copy_cached(key, start..state.bounds.next_index, asked).await {
                 Err(error) if error.kind() != ErrorKind::Cluster => return Err(error),
                 // The backlog copies the rest, and reports a failure that lasts.
                 _ => {}
