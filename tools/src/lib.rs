@@ -10,6 +10,7 @@ mod archive;
 mod backup;
 mod balance;
 mod certs;
+mod clients;
 mod error;
 mod export;
 mod generate;

@@ -17,6 +17,7 @@ use signal_hook::iterator::Signals;
 use synod::client::Connector;
 use synod::{Cluster, NodeId};
 
+use crate::clients::Clients;
 use crate::error::{ToolError, at};
 use crate::survey::Survey;
 use crate::terminal::{complain, say};
@@ -128,9 +129,9 @@ pub(crate) fn run_with(
 fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
     const PAUSE: Duration = Duration::from_millis(100);
     std::thread::spawn(move || {
-        let mut client = cluster.client();
+        let mut clients = Clients::new(&cluster);
         let (start, mut reported) = (Instant::now(), false);
-        while let Some(group) = Survey::take(&mut client, &cluster).leaderless(&cluster) {
+        while let Some(group) = Survey::take(&mut clients, &cluster).leaderless(&cluster) {
             if !reported && REPORT_AFTER <= start.elapsed() {
                 reported = true;
                 report_wait(format_args!(

@@ -13,6 +13,7 @@ use synod::client::log_requests::{Cursor, check_reader_name};
 use synod::client::{Client, ClientError, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
+use crate::clients::Clients;
 use crate::error::ToolError;
 use crate::placement::{holders, placed};
 use crate::survey::Survey;
@@ -102,13 +103,13 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     if let Some(group) = group {
         check_group(cluster, group)?;
     }
-    let mut client = cluster.client();
+    let mut clients = Clients::new(cluster);
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the readers");
     let (mut cursors, mut failures) = (Vec::new(), Vec::new());
-    let nodes = Survey::take(&mut client, cluster).nodes;
+    let nodes = Survey::take(&mut clients, cluster).nodes;
     let asked = nodes.len();
     for (node, response) in nodes {
-        match response.and_then(|_| client.cursors(node, group, TIMEOUT)) {
+        match response.and_then(|_| clients.of(node).cursors(node, group, TIMEOUT)) {
             Ok(readers) => cursors.extend(readers.into_iter().map(|reader| (node, reader))),
             Err(error) => failures.push(error),
         }

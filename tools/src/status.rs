@@ -17,6 +17,7 @@ use synod::config::Retention;
 use synod::monitoring::ReplicaHealth;
 use synod::{Cluster, GroupId, NodeId, Overload, time_text};
 
+use crate::clients::Clients;
 use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
@@ -95,14 +96,14 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
-    let mut client = cluster.client();
+    let mut clients = Clients::new(&cluster);
     loop {
-        let report = Report::take(&mut client, &cluster, args.wait);
+        let report = Report::take(&mut clients, &cluster, args.wait);
         if args.watch.is_some() && !args.json && std::io::stdout().is_terminal() {
             say(CLEAR);
         }
         let text = if args.json {
-            json::render(client.cluster(), &report)
+            json::render(&clients.cluster(), &report)
         } else {
             report.problems.iter().for_each(complain);
             report.socket_limits().for_each(complain);

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use synod::admin::catalog_group;
 use synod::client::protocol::GroupInfoV1;
-use synod::client::{Client, ClientError, NodeInfo};
+use synod::client::{ClientError, NodeInfo};
 use synod::placement::Layout;
 use synod::{Cluster, GroupId, NodeId};
+
+use crate::clients::Clients;
 
 /// A running node responds immediately, so this only limits the wait for a hung one.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,38 +24,34 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
-        let mut nodes: Vec<_> =
-            cluster.members.iter().map(|member| (member.node, client.info(member.node, TIMEOUT))).collect();
-        let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
-        // The cluster file may still name a permanently removed node, and that node may still run.
-        let forgotten: BTreeSet<NodeId> =
-            up.iter().flat_map(|node| client.forgotten(*node, TIMEOUT).unwrap_or_default()).collect();
-        nodes.retain(|(node, _)| !forgotten.contains(node));
-        up.retain(|node| !forgotten.contains(node));
-        // Prefer the layout from the node with the most up-to-date catalog.
-        up.sort_by_cached_key(|node| {
-            Reverse(
-                client
-                    .group_info(*node, catalog_group(0), TIMEOUT)
-                    .ok()
-                    .flatten()
-                    .map(|info| (info.applied_slot, info.epoch)),
-            )
+    pub(crate) fn take(clients: &mut Clients, cluster: &Cluster) -> Self {
+        let members = cluster.members.iter().map(|member| member.node);
+        let mut nodes = clients.ask(members, |client, node| client.info(node, TIMEOUT));
+        let up = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node);
+        let mut up = clients.ask(up, |client, node| {
+            let catalog = client.group_info(node, catalog_group(0), TIMEOUT).ok().flatten();
+            (catalog.map(|info| (info.applied_slot, info.epoch)), client.forgotten(node, TIMEOUT).unwrap_or_default())
         });
-        let mut layout = up.into_iter().find_map(|node| client.layout(node, TIMEOUT).ok()).unwrap_or_default();
+        // The cluster file may still name a permanently removed node, and that node may still run.
+        let forgotten: BTreeSet<NodeId> = up.iter().flat_map(|(_, (_, forgotten))| forgotten).copied().collect();
+        nodes.retain(|(node, _)| !forgotten.contains(node));
+        up.retain(|(node, _)| !forgotten.contains(node));
+        // Prefer the layout from the node with the most up-to-date catalog.
+        up.sort_by_key(|(_, (catalog, _))| Reverse(*catalog));
+        let mut layout =
+            up.into_iter().find_map(|(node, _)| clients.of(node).layout(node, TIMEOUT).ok()).unwrap_or_default();
         layout.groups.retain(|entry| entry.policy.is_some());
         let holders =
             layout.groups.iter().flat_map(|entry| entry.nodes.iter().chain(&entry.leaving)).copied().collect();
         let mut survey = Self { nodes, layout };
-        survey.add(client, holders);
+        survey.add(clients, holders);
         survey
     }
 
     /// Queries the status of the `nodes` that were not queried yet.
-    pub(crate) fn add(&mut self, client: &mut Client, mut nodes: BTreeSet<NodeId>) {
+    pub(crate) fn add(&mut self, clients: &mut Clients, mut nodes: BTreeSet<NodeId>) {
         nodes.retain(|node| self.nodes.iter().all(|(asked, _)| asked != node));
-        self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, TIMEOUT))));
+        self.nodes.extend(clients.ask(nodes, |client, node| client.info(node, TIMEOUT)));
     }
 
     /// The replicas of a group on the nodes that are up.

@@ -7,6 +7,7 @@ use synod::client::{Client, ClientError, Connector};
 use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 
 use super::pin::LogPin;
+use crate::clients::Clients;
 use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::waiting::{WaitFor, Waiting};
@@ -41,7 +42,7 @@ impl Log {
         let waiting = Waiting::new(cluster, WaitFor::Leader(group), "to answer");
         // A newly created group needs a moment to elect a leader.
         let (leader, _) = client.leader(group)?;
-        let survey = Survey::take(&mut client, cluster);
+        let survey = Survey::take(&mut Clients::new(cluster), cluster);
         let mut nodes = Vec::new();
         for node in survey.holders(group).filter(|node| only.is_none_or(|only| only == *node)) {
             match survey.group(node, group) {
@@ -52,7 +53,11 @@ impl Log {
                 }
                 Some(info) if info.witness => {}
                 // Prefer the node with the longest history, and among equals a follower, to spare the leader.
-                Some(info) => nodes.push((info.first_index, node == leader, node)),
+                Some(info) => {
+                    // The client learns the address now: at a failover, the nodes that know it may be down.
+                    let _ = client.group_info(node, group, NODE_TIMEOUT);
+                    nodes.push((info.first_index, node == leader, node));
+                }
                 // The node is down, but may come back.
                 None => nodes.push((u64::MAX, false, node)),
             }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use synod::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
-use synod::client::{Client, Connector, ErrorKind};
+use synod::client::{Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
 use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, find_divergence, judge, name};
 use super::{Logs, TIMEOUT, out_of_space_messages, why_leaderless};
+use crate::clients::Clients;
 use crate::survey::Survey;
 use crate::terminal::Progress;
 use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
@@ -34,9 +35,9 @@ pub(super) struct Report {
 }
 
 /// Polls until any one node can be stopped or `timeout` expires. Without a timeout, waits only for lagging nodes.
-fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Snapshot, Verdict) {
+fn poll_until_healthy(clients: &mut Clients, cluster: &Connector, timeout: Option<Duration>) -> (Snapshot, Verdict) {
     let waiting = Waiting::new(cluster, WaitFor::All, "to report its status");
-    let mut snapshot = Snapshot::take(client, cluster);
+    let mut snapshot = Snapshot::take(clients, cluster);
     drop(waiting);
     let mut verdict = judge(cluster, &snapshot, &snapshot);
     let (start, mut progress, mut is_reported) = (Instant::now(), Progress::new(), false);
@@ -50,7 +51,7 @@ fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<
         }
         progress.update(|| obstacle.to_string());
         std::thread::sleep(POLL_INTERVAL);
-        let before = std::mem::replace(&mut snapshot, Snapshot::take(client, cluster));
+        let before = std::mem::replace(&mut snapshot, Snapshot::take(clients, cluster));
         verdict = judge(cluster, &snapshot, &before);
     }
     (snapshot, verdict)
@@ -58,9 +59,9 @@ fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<
 
 impl Report {
     /// With `wait`, first waits up to that many seconds until any one node can be stopped.
-    pub(super) fn take(client: &mut Client, cluster: &Connector, wait: Option<u32>) -> Self {
+    pub(super) fn take(clients: &mut Clients, cluster: &Connector, wait: Option<u32>) -> Self {
         let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
-        let (Snapshot { survey, logs, peers, .. }, verdict) = poll_until_healthy(client, cluster, timeout);
+        let (Snapshot { survey, logs, peers, .. }, verdict) = poll_until_healthy(clients, cluster, timeout);
 
         let down = survey.nodes.iter().filter_map(|(_, answer)| answer.as_ref().err());
         let mut problems: Vec<String> = down
@@ -72,8 +73,9 @@ impl Report {
         problems.extend(super::placement::problem(&survey));
         problems.extend(out_of_space_messages(&logs));
         let mut health = BTreeMap::new();
-        for node in survey.answers().map(|up| up.node) {
-            match client.health(node, TIMEOUT) {
+        let up = survey.answers().map(|up| up.node);
+        for (node, response) in clients.ask(up, |client, node| client.health(node, TIMEOUT)) {
+            match response {
                 Ok(reported) => {
                     problems.extend(reported.problems.iter().map(|problem| format!("node {node}: {problem}")));
                     health.insert(node, reported);

@@ -9,6 +9,7 @@ use synod::client::{Client, ClientError, NodeInfo};
 use synod::{Cluster, GroupId, NodeId};
 
 use super::{LogStatus, Logs, TIMEOUT};
+use crate::clients::Clients;
 use crate::survey::Survey;
 
 /// A snapshot of the cluster's state.
@@ -30,19 +31,19 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn take(client: &mut Client, cluster: &Cluster) -> Self {
-        let survey = Survey::take(client, cluster);
+    pub(super) fn take(clients: &mut Clients, cluster: &Cluster) -> Self {
+        let survey = Survey::take(clients, cluster);
         // A node of Synod's first release reports no layout, and cannot change its shard count.
         let directory_count =
             Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
         let mut snapshot = Self { survey, directory_count, ..Self::default() };
-        snapshot.query_nodes_from(client, 0);
+        snapshot.query_nodes_from(clients, 0);
         // If a node is down, the health check already fails, and each of its groups would cost a request.
         let known = snapshot.survey.nodes.len();
         if snapshot.survey.answers().count() == known {
-            snapshot.query_voters(client, cluster);
-            snapshot.survey.add(client, snapshot.voters.values().flatten().copied().collect());
-            snapshot.query_nodes_from(client, known);
+            snapshot.query_voters(clients, cluster);
+            snapshot.survey.add(clients, snapshot.voters.values().flatten().copied().collect());
+            snapshot.query_nodes_from(clients, known);
         }
         snapshot
     }
@@ -53,12 +54,19 @@ impl Snapshot {
         self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
     }
 
-    fn query_nodes_from(&mut self, client: &mut Client, skipped: usize) {
+    fn query_nodes_from(&mut self, clients: &mut Clients, skipped: usize) {
         let up = self.survey.nodes[skipped..].iter().filter(|(_, answer)| answer.is_ok());
-        for node in up.map(|(node, _)| *node).collect::<Vec<_>>() {
-            if self.query_node(client, node).is_err_and(|error| !error.is_older_release()) {
-                self.silent.get_or_insert(node);
-            }
+        let parts = clients.ask(up.map(|(node, _)| *node), |client, node| {
+            let mut part = Self { directory_count: self.directory_count, ..Self::default() };
+            part.silent = part.query_node(client, node).is_err_and(|error| !error.is_older_release()).then_some(node);
+            part
+        });
+        for (_, part) in parts {
+            self.directories.nodes.extend(part.directories.nodes);
+            self.introduced.extend(part.introduced);
+            self.logs.extend(part.logs);
+            self.peers.extend(part.peers);
+            self.silent = self.silent.or(part.silent);
         }
     }
 
@@ -83,7 +91,7 @@ impl Snapshot {
     }
 
     /// Queries a group's voters only if the status responses do not show all of them, because there may be many groups.
-    fn query_voters(&mut self, client: &mut Client, cluster: &Cluster) {
+    fn query_voters(&mut self, clients: &mut Clients, cluster: &Cluster) {
         let is_unclear = |(group, survey): (GroupId, &Survey)| {
             let (node, newest) = survey.replicas(group).max_by_key(|(_, info)| (info.configuration, info.votes))?;
             let voting =
@@ -95,7 +103,8 @@ impl Snapshot {
             (survey.layout.group(group).is_none() && voting.count() < voters).then_some((group, node))
         };
         for (group, node) in self.groups_and_catalogs(cluster).filter_map(is_unclear).collect::<Vec<_>>() {
-            let Ok(ReplyV1::Membership { voters, .. }) = client.call(node, &Request::Membership { group }, TIMEOUT)
+            let Ok(ReplyV1::Membership { voters, .. }) =
+                clients.of(node).call(node, &Request::Membership { group }, TIMEOUT)
             else {
                 self.silent.get_or_insert(node);
                 return;
