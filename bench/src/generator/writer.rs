@@ -26,6 +26,10 @@ const REQUEST_BYTES_MAX: u32 = 256 << 10;
 const BACKLOG_MAX: usize = 1 << 21;
 /// The most operations that become due in one wake-up, so that responses are read in between.
 const ARRIVALS_PER_WAKE_UP: usize = 1 << 14;
+/// An open loop's wake-ups are at least this far apart: a share of the latency, up to a limit. A request for each entry
+/// of a high rate would take a whole CPU. The delay counts as latency.
+const SPACING_DIVISOR: u64 = 16;
+const SPACING_NS_MAX: u64 = 250_000;
 /// How long a stopping thread waits for requests in flight.
 const DRAIN_TIMEOUT_NS: u64 = 30_000_000_000;
 const BACKPRESSURE_PAUSE_NS: u64 = 1_000_000;
@@ -59,6 +63,9 @@ pub(super) struct Writer {
     /// The groups whose leader signalled backpressure, and when they resume.
     paused: Vec<usize>,
     resume_ns: u64,
+    /// The least time between two wake-ups for arrivals, and the last such wake-up.
+    spacing_ns: u64,
+    arrived_ns: u64,
     backlog: usize,
     load: Load,
     workload: Workload,
@@ -108,6 +115,8 @@ impl Writer {
             due: Vec::new(),
             paused: Vec::new(),
             resume_ns: u64::MAX,
+            spacing_ns: 0,
+            arrived_ns: 0,
             backlog: 0,
             load: job.load,
             workload: job.workload.clone(),
@@ -183,7 +192,7 @@ impl Writer {
         for _ in 0..ARRIVALS_PER_WAKE_UP {
             let due_ns = timetable.due_ns();
             if now_ns < due_ns {
-                return due_ns;
+                return due_ns.max(self.arrived_ns + self.spacing_ns);
             }
             if BACKLOG_MAX <= self.backlog {
                 return u64::MAX;
@@ -193,6 +202,7 @@ impl Writer {
                 sample.late_ns = sample.late_ns.saturating_add(now_ns - due_ns);
             }
             self.add(None, due_ns);
+            self.arrived_ns = now_ns;
             timetable.advance();
         }
         now_ns
@@ -298,6 +308,8 @@ impl Writer {
                     Some(ReplyV1::Committed { first_index, .. }) => {
                         self.groups[group].positions.record(first, count as u64, first_index);
                         sample.bytes += bytes;
+                        self.spacing_ns =
+                            (now_ns.saturating_sub(starts_ns[count - 1]) / SPACING_DIVISOR).min(SPACING_NS_MAX);
                         for same in starts_ns.chunk_by(|one, other| one == other) {
                             sample.latencies.record_n(now_ns.saturating_sub(same[0]), same.len() as u64);
                         }
