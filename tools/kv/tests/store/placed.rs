@@ -73,8 +73,9 @@ fn a_large_write_waits_for_the_memory_budget() {
     let mut cluster = Cluster::start(3, 2);
     cluster.place(1, &[1]);
     cluster.place(2, &[3, 1]);
-    cluster.stop(3);
+    // Connecting waits until every group has a leader.
     let (mut client, handle) = (cluster.client(1), cluster.node(1).handle());
+    cluster.stop(3);
     wait_until("the leader", || client.ask("set b 1") == "+OK");
     // Group 2 has no quorum, so these entries hold the whole budget until they time out.
     let entry = vec![0; LARGE_BYTES_MAX / 4];
