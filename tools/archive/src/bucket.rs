@@ -37,7 +37,7 @@ impl Bucket {
         Self { url: url.into(), store, uploads: Semaphore::new(UPLOADS_MAX).into() }
     }
 
-    pub(crate) async fn upload_turn(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn upload_permit(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.uploads).acquire_owned().await.expect("it is never closed")
     }
 

@@ -78,10 +78,10 @@ impl Uploads {
         if self.open[class].is_none() {
             return;
         }
-        let (bucket, turn) = (bucket.clone(), bucket.upload_turn().await);
+        let (bucket, permit) = (bucket.clone(), bucket.upload_permit().await);
         let Object { id, parts, .. } = self.open[class].take().expect("the object is open");
         self.tasks.spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             bucket.put(Name::Data(id), parts.into_iter().collect()).await
         });
     }

@@ -98,8 +98,8 @@ impl Copier {
         copied.map(drop)
     }
 
-    /// Copies a prefix of a range. No further read starts after `until`. A read is abandoned at `deadline`, which waits
-    /// for the store postpone. Returns whether a read was abandoned.
+    /// Copies a prefix of a range. No further read starts after `until`. A read is abandoned at `deadline`, plus the
+    /// time spent in the packer. Returns whether a read was abandoned.
     pub(super) async fn copy(
         &self,
         key: Key,

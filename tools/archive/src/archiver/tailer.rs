@@ -36,11 +36,11 @@ impl Tailer {
         // All reads at once would delay the nodes' commits.
         if let Some(spacing) = INTERVAL.checked_div(groups.len() as u32) {
             this.task.spawn(async move {
-                let turns = Semaphore::new(COPIES_IN_FLIGHT);
+                let permits = Semaphore::new(COPIES_IN_FLIGHT);
                 join_all(
                     (1..)
                         .zip(groups)
-                        .map(|(number, key)| follow(key, number * spacing, &copier, &turns, stopped.clone())),
+                        .map(|(number, key)| follow(key, number * spacing, &copier, &permits, stopped.clone())),
                 )
                 .await;
                 copier
@@ -60,23 +60,20 @@ impl Tailer {
 }
 
 /// After a failure or a large entry, the group is left to the next round.
-async fn follow(
-    key: Key,
-    delay: Duration,
-    copier: &Copier,
-    turns: &Semaphore,
-    mut stopped: watch::Receiver<()>,
-) -> Option<()> {
+async fn follow(key: Key, delay: Duration, copier: &Copier, permits: &Semaphore, mut stopped: watch::Receiver<()>) {
     let (source, mut ticks) = (copier.source(key), interval_at((Instant::now() + delay).into(), INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for _ in 0..COPIES_MAX {
         let due = async {
             ticks.tick().await;
-            (Instant::now(), source.state(u64::MAX).await, turns.acquire().await)
+            (Instant::now(), source.state(u64::MAX).await, permits.acquire().await)
         };
-        let Either::Right(((asked, state, _turn), _)) = select(pin!(stopped.changed()), pin!(due)).await else { break };
-        let end = state.ok().filter(|state| !state.has_large_entries)?.bounds.next_index;
-        copier.copy_cached(key, 0..end, asked).await.ok()?;
+        let Either::Right(((asked, state, _permit), _)) = select(pin!(stopped.changed()), pin!(due)).await else {
+            break;
+        };
+        let Ok(state) = state else { break };
+        if state.has_large_entries || copier.copy_cached(key, 0..state.bounds.next_index, asked).await.is_err() {
+            break;
+        }
     }
-    Some(())
 }
