@@ -77,7 +77,7 @@ struct RunArgs {
     /// The archive, which is created if necessary
     #[arg(long, value_name = "URL")]
     to: String,
-    /// The longest time between two points; a busy cluster gets at least one per second
+    /// The longest time between two points; a busy cluster may get more
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
     interval: Duration,
     /// The time between two checkpoints of a state machine
