@@ -4,10 +4,11 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use synod::config::Retention;
 use synod::{Entries, GroupId, NodeId};
+use synod_sim::SEGMENT_MIB;
 use synod_sim::disk::Dice;
 
 use crate::cluster::TestCluster;
@@ -50,6 +51,11 @@ fn flip((path, offset): (PathBuf, u64), bit: u64) {
     file.read_exact_at(&mut byte, offset + bit / 8).unwrap();
     file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset + bit / 8).unwrap();
     file.sync_all().unwrap();
+}
+
+/// A restarted node replaces its last segment by a shorter copy, which lacks any damage done during the copying.
+pub(crate) fn wait_shortened(segment: &Path) {
+    wait_for("a shortened segment", || (segment.metadata().unwrap().len() < SEGMENT_MIB << 20).then_some(()));
 }
 
 /// Waits until no WAL has damage left, and checks that no replica was replaced.
@@ -122,8 +128,10 @@ fn an_entry_without_a_good_copy_is_reported_until_it_is_trimmed() {
     let (mut cluster, mut log) = (TestCluster::start(1, 1, 1), Vec::new());
     let slots = append(&cluster, 1, 3, &mut log);
     cluster.stop(1);
+    let record = locate(&cluster, 1, (1, slots[1]));
     cluster.serve(1);
-    flip(locate(&cluster, 1, (1, slots[1])), 8 * 200);
+    wait_shortened(&record.0);
+    flip(record, 8 * 200);
     let tail = cluster.run("tail --group 1");
     assert!(!tail.status.success() && tail.stderr.contains("index 2 in group 1 is damaged"), "{}", tail.stderr);
     assert!(tail.stdout == log[..LINE_BYTES as usize]);
