@@ -217,12 +217,12 @@ impl Writer {
 
     /// Whether the WAL has room for deferrable writes. False near the end of the open segment while a preallocation is
     /// outstanding and fewer than two spares are ready: if the disk is full, the remaining space is needed for votes
-    /// and for the next start.
-    pub fn has_reserve(&self) -> bool {
+    /// and for the next start. The caller has `queued` bytes of frames to append first.
+    pub fn has_reserve(&self, queued: u64) -> bool {
         let ready = self.spares_ready();
         let reserve = (RESERVE_FRAMES * self.frame_bytes_max() as u64).min(self.config.segment_bytes / 2);
         let left = self.segments.back().map_or(0, |open| open.segment_bytes - open.bytes_used);
-        2 <= ready || ready == self.spares.len() || reserve <= left
+        2 <= ready || ready == self.spares.len() || reserve + queued <= left
     }
 
     /// A lower bound on the bytes that can be appended before another segment must be created.

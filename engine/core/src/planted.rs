@@ -293,6 +293,8 @@ RepairsStayOnTheirShard,
     SubmissionsFailTogether,
     /// Bulk groups get equal numbers of slots, whatever their size.
     GroupsShareBySlots,
+    /// A leader proposes nothing while other leaders' Accepts wait for its WAL.
+    AcceptsStarveProposals,
     /// A few groups may take all of a shard's queue memory.
     QueuesAreFirstComeFirstServed,
     /// A leader compresses batches without knowing that its peers can read them.

@@ -120,6 +120,18 @@ fn a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another() {
     assert!(shares[0] == 0 && shares[1] >= 50, "{shares:?}");
 }
 
+fn a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk() {
+    let mut cluster = Neighbours::new(&[1 << 20; 2], 4 << 20, |_| ());
+    cluster.world.transfer(0, 2, 1000);
+    cluster.world.run(100);
+    cluster.world.nodes[1].sync_ms = 20;
+    (0..300).for_each(|_| cluster.step());
+    // Too large for the rest of a frame with bulk.
+    let told = cluster.world.propose_in(LIGHT, 1, &[7; 10_000]);
+    (0..400).for_each(|_| cluster.step());
+    assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
+}
+
 fn full_queues_reject_only_the_groups_that_fill_them() {
     let mut world = Neighbours::new(&[1; 4], 0, |config| config.buffer_mib = 72).world;
     world.nodes[0].stalled = true;
@@ -197,6 +209,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     bulk_groups_share_a_link_by_bytes_whatever_their_entries shows GroupsShareBySlots,
     the_bulk_follows_a_changing_round_trip_beside_a_light_group,
     a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
+    a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk shows AcceptsStarveProposals,
     full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,
     a_steady_load_on_slow_disks_commits_in_little_more_than_one_write shows SmallFramesNeverOverlap,

@@ -248,18 +248,19 @@ fn a_segment_for_which_there_was_no_room_gets_the_file_of_a_later_one() {
 fn what_can_wait_leaves_a_reserve_until_the_next_segment_is_there() {
     let mut log = with_a_full_segment();
     log.ops.pop_front().expect("another segment is asked for");
-    assert!(log.writer.has_reserve(), "the open segment is empty");
-    while log.writer.has_reserve() {
+    assert!(log.writer.has_reserve(0), "the open segment is empty");
+    assert!(!log.writer.has_reserve(log.writer.segment_bytes() / 2), "queued frames count");
+    while log.writer.has_reserve(0) {
         log.append(&[(1, &[1; 4000])]);
     }
     // Nor once it is known that there is no room: more may be waiting than is left.
     log.done(DiskDone::Prepared { generation: 4, result: Err(full_disk()) }).expect("it is waited for");
-    assert!(!log.writer.has_reserve());
+    assert!(!log.writer.has_reserve(0));
     assert_eq!(log.writer.open_generation(), Some(2), "votes go on");
     log.append(&[(1, b"vote")]);
     log.with_ops(|writer, ops| writer.retry_prepare(ops));
     log.drive();
-    assert!(log.writer.has_reserve());
+    assert!(log.writer.has_reserve(0));
 }
 
 #[test]

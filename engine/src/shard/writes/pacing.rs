@@ -6,11 +6,13 @@
 //! - proposals wait for the [round](rounds) in flight, unless the voters are distant;
 //! - proposals wait for callers that are about to [propose again](refill).
 //!
-//! Invariant: nothing waits here once [`FRAME_WORTH_BYTES`] are queued.
+//! Invariant: no frame waits here once [`FRAME_WORTH_BYTES`] are queued.
 
 mod disk;
 mod refill;
 mod rounds;
+
+use synod_core::planted::{Bug, is};
 
 use crate::metrics::SlotTimes;
 use disk::DiskLatency;
@@ -25,6 +27,8 @@ pub(crate) struct Pacing {
     disk: DiskLatency,
     rounds: Rounds,
     refill: Refill,
+    /// The number of unstarted frames up to the one with the newest proposal.
+    filled_frames: usize,
 }
 
 /// Decisions.
@@ -40,6 +44,12 @@ impl Pacing {
         for_callers
             .or_else(|| self.rounds.delay(self.disk.overlapping_ns(), now_ns))
             .filter(|_| bytes < FRAME_WORTH_BYTES)
+    }
+
+    /// Whether earlier proposals wait beyond the next of the `open` frames, so that new ones stay in their queues. Other
+    /// records do not count: other leaders can keep the frames full for as long as they like.
+    pub(super) fn has_backlog(&self, open: usize) -> bool {
+        (if is(Bug::AcceptsStarveProposals) { open } else { self.filled_frames }) > 1
     }
 
     /// How many more proposals and submissions would end the delay; 0 if no number would.
@@ -82,7 +92,13 @@ impl Pacing {
         self.rounds.abandon();
     }
 
+    /// Proposals have entered the last of the `open` frames.
+    pub(super) fn on_frames_filled(&mut self, open: usize) {
+        self.filled_frames = open;
+    }
+
     pub(super) fn on_frame_started(&mut self, bytes: usize, now_ns: u64) {
+        self.filled_frames = self.filled_frames.saturating_sub(1);
         self.disk.on_started(bytes < FRAME_WORTH_BYTES, now_ns);
     }
 

@@ -18,5 +18,7 @@ struct Pass {
     local_entries: u64,
     /// The WAL has room for more than the catalogs' commands.
     has_reserve: bool,
+    /// The open frame with earlier records in which this pass began.
+    inherited_frame: Option<u64>,
     compresses: bool,
 }

@@ -155,7 +155,7 @@ impl Leadership {
 
         let is_peer_suspect = peers.iter().any(|peer| peer.is_up() && peer.fitness.disk() == DiskSpeed::Suspect);
         let is_idle = storage.frames().is_idle();
-        let has_room = storage.writer().has_reserve()
+        let has_room = storage.writer().has_reserve(0)
             && storage.writer().out_of_space().is_none()
             && !storage.writer().bytes_over_limit();
         if is_idle && has_room && !cx.stopping && self.transfers.disk.wants_probe(is_peer_suspect, now_ns) {

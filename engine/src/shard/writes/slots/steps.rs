@@ -34,8 +34,12 @@ impl Shard {
                 return;
             }
             let is_first = self.writes.proposals.slots == 0;
-            if self.storage.frames().open() < 2 && !delays {
+            if !delays && !self.writes.proposals.pacing.has_backlog(self.storage.frames().open()) {
+                let before = self.writes.proposals.slots;
                 self.close_batches();
+                if self.writes.proposals.slots > before {
+                    self.writes.proposals.pacing.on_frames_filled(self.storage.frames().open());
+                }
             }
             if self.storage.format_failed() || self.storage.frames().open() == 0 {
                 return;
@@ -54,11 +58,13 @@ impl Shard {
         let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
         let compresses = self.cx.config.compression && self.peers.support_compression();
+        let frames = self.storage.frames();
         let pass = &mut Pass {
             slots: 0,
             parts: 0,
             local_entries: 0,
-            has_reserve: self.storage.writer().has_reserve(),
+            has_reserve: self.storage.writer().has_reserve(frames.open_bytes() as u64),
+            inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses,
         };
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
@@ -94,7 +100,9 @@ impl Shard {
     fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) -> bool {
         let is_in_session = |batch: &OpenBatch| batch.session.is_some_and(|(id, _)| !is_command(id));
         for closed in 0..SESSION_SLOTS_PER_FRAME_MAX {
-            if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, false)) {
+            // Other leaders may fill every frame, so light groups may open one of their own.
+            let may_spill = pass.inherited_frame == Some(self.storage.frames().newest());
+            if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, may_spill)) {
                 return closed > 0;
             }
             let pair = || self.groups[idx].proposals.open.iter().take(2);
