@@ -341,12 +341,19 @@ impl Shard {
             lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
         });
         let timers = self.leadership.next_deadline_ns(self.maintenance_due_ns);
+        let timers = timers.chain(self.is_replicating().then_some(self.maintenance_due_ns));
         peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether rounds are under way. Messages and completions drive them, so maintenance ticks are enough.
+    fn is_replicating(&self) -> bool {
+        self.leadership.has_active_groups() || self.writes.has_slots_in_flight() || !self.storage.frames().is_idle()
     }
 
     /// Whether any component has work in progress that needs every tick.
     fn is_busy(&self) -> bool {
         self.cx.stopping
+            || self.peers.iter().any(|peer| peer.has_long_backlog())
             || self.storage.is_busy()
             || self.applier.is_busy()
             || self.catch_up.is_busy()

@@ -77,13 +77,14 @@ impl Leadership {
         self.elections.next_ns().into_iter().chain(self.lingering.front().map(|(due_ns, _)| tick_due_ns.max(*due_ns)))
     }
 
+    /// Whether a group's commit index may still have to be announced.
+    pub(crate) fn has_active_groups(&self) -> bool {
+        !self.active_groups.is_empty()
+    }
+
     /// Whether leadership work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_leaving()
-            || !self.active_groups.is_empty()
-            || self.elections.has_due()
-            || !self.reconfiguring.is_empty()
-            || self.transfers.is_busy()
+        self.is_leaving() || self.elections.has_due() || !self.reconfiguring.is_empty() || self.transfers.is_busy()
     }
 
     #[cfg(feature = "simulation")]

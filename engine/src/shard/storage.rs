@@ -189,7 +189,6 @@ impl Storage {
     pub(crate) fn is_busy(&self) -> bool {
         self.writer.open_generation().is_none()
             || self.writer.out_of_space().is_some()
-            || !self.frames.is_idle()
             || self.disk_reads.in_flight.len() > usize::from(self.scrub.is_reading())
             || self.repairs.is_busy()
             || !self.trim_requests.is_empty()

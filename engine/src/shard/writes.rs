@@ -119,14 +119,17 @@ impl Writes {
 
     /// Whether writes are in progress that need timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        let Proposals { dirty, slots, deferring, .. } = &self.proposals;
+        let Proposals { dirty, deferring, .. } = &self.proposals;
         !dirty.is_empty()
-            || *slots > 0
             || !deferring.is_empty()
             || self.large.waiting() > 0
             || self.deferred.has_requests()
             || self.forwarding.is_busy()
             || self.forwarding.is_relaying()
+    }
+
+    pub(crate) fn has_slots_in_flight(&self) -> bool {
+        self.proposals.slots > 0
     }
 
     /// Drops all undelivered outcomes and deferred requests, and fails all submissions, because the shard stops.

@@ -277,7 +277,7 @@ impl Peer {
     }
 
     /// Whether bytes wait for a long link.
-    pub(super) fn has_long_backlog(&self) -> bool {
+    pub(crate) fn has_long_backlog(&self) -> bool {
         self.link.round_trip_ns() > 0 && !self.outbox.is_empty()
     }
 

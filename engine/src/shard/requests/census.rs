@@ -77,7 +77,7 @@ impl Shard {
             bound("undelivered outcomes", self.writes.completions(), 0),
             bound(
                 "unfinished groups on an idle shard",
-                if self.is_busy() { 0 } else { unfinished_groups(&self.groups) },
+                if self.is_busy() || self.is_replicating() { 0 } else { unfinished_groups(&self.groups) },
                 0,
             ),
             bound("index bytes", self.storage.index_bytes(), 2 * self.storage.index_bytes_max() + (1 << 20)),

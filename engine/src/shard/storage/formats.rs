@@ -36,6 +36,8 @@ pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send +
 pub(super) struct FormatGuard {
     /// `None` without a data directory, as in the simulator.
     record: Option<RecordFormat>,
+    /// Spares each batch of a known format the lock that all shards share.
+    recorded: Vec<Format>,
     /// Recording a format failed: no further WAL frame may be written.
     failed: bool,
     /// The open segment has a downgrade fence record, and every later segment gets one.
@@ -48,6 +50,10 @@ impl Storage {
     /// Records a format in the data directory, if it is new. On failure the shard stops before writing another WAL
     /// frame.
     pub(crate) fn require_format(&mut self, format: Format, cx: &mut Context) {
+        if self.formats.recorded.contains(&format) {
+            return;
+        }
+        self.formats.recorded.push(format);
         if let Some(Err(error)) = self.formats.record.as_ref().map(|record| record(format)) {
             self.formats.failed = true;
             cx.fail(format!("the data directory cannot record that it now holds {format}: {error}"));
@@ -131,6 +137,7 @@ impl Storage {
     /// Sets the callback that records formats in the data directory.
     pub(crate) fn set_format_recorder(&mut self, record: RecordFormat) {
         self.formats.record = Some(record);
+        self.formats.recorded.clear();
     }
 
     /// Whether the data directory could not be marked with a new format. Nothing more may be written then.
