@@ -23,7 +23,7 @@ impl Background {
     }
 
     /// Runs a future on the caller's executor, with this runtime's timers and tasks.
-    pub(super) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(crate) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|context| {
             let _entered = self.handle.enter();
@@ -32,7 +32,7 @@ impl Background {
         .await
     }
 
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.handle.spawn(task);
     }
 }

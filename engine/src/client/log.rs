@@ -29,6 +29,11 @@ use crate::state::control::LogCommand;
 /// Carries one group's calls to a node, normally in the order of the futures' first polls. It repeats nothing.
 pub(crate) trait Link: Send + Sync {
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome>;
+
+    /// Starts the task that makes a writer's calls.
+    fn spawn_writer(&self, task: BoxFuture<'static, ()>, background: &Background) {
+        background.spawn(task);
+    }
 }
 
 /// A group's log, from [`Handle::open_log`](crate::Handle::open_log) at any node, or from

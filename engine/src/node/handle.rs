@@ -223,7 +223,8 @@ impl Handle {
     }
 
     /// Serves your own connection on a shard's thread. `shard` is taken modulo [`Handle::shards`], so a counter spreads
-    /// connections over all shards. Requests for that shard's groups then wake no other thread.
+    /// connections over all shards. Requests for that shard's groups then wake no other thread. For a Unix socket, pass
+    /// `OwnedFd::from(socket).into()`.
     ///
     /// The task may await anything, such as a [`Pending`], but must not block: [`Pending::wait`] and blocking calls
     /// such as [`Handle::info`] panic. The task is dropped when the node stops; a panic ends only the task.

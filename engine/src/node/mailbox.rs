@@ -68,6 +68,8 @@ pub(crate) enum Mail {
         stream: TcpStream,
         serve: Serve,
     },
+    /// A task for the shard's thread.
+    Spawn(futures_util::future::BoxFuture<'static, ()>),
     /// The response to a request that this shard forwarded for one of its clients.
     Reply {
         connection: u64,
@@ -188,6 +190,10 @@ thread_local! {
 }
 
 impl ShardId {
+    pub(crate) fn is_own_thread(self) -> bool {
+        CURRENT_SHARD.get() == Some(self)
+    }
+
     pub(crate) fn claim_this_thread(self) {
         CURRENT_SHARD.set(Some(self));
     }
@@ -196,7 +202,7 @@ impl ShardId {
     /// On the shard's own thread.
     pub(crate) fn assert_not_own_thread(self) {
         assert!(
-            CURRENT_SHARD.get() != Some(self),
+            !self.is_own_thread(),
             "a blocking call on a shard's thread waits for that same shard: await it, or call it from another thread"
         );
     }

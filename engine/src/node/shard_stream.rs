@@ -15,7 +15,7 @@ use super::yielding::yield_now;
 /// Creates the task that serves a connection. Called on the shard's thread.
 pub(crate) type Serve = Box<dyn FnOnce(ShardStream) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// A TCP connection driven by a shard's reactor, alongside the shard's disk and peer I/O: see
+/// A connection driven by a shard's reactor, alongside the shard's disk and peer I/O: see
 /// [`Handle::serve_on_shard`](crate::Handle::serve_on_shard). Small writes are sent at once. Dropping it closes the
 /// connection.
 pub struct ShardStream {

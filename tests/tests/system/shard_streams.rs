@@ -2,7 +2,11 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 
+use futures_util::FutureExt;
+use synod::log::LogError;
 use synod::{Handle, ShardStream};
 use synod_sim::{Cluster, PATIENCE};
 
@@ -98,4 +102,55 @@ fn a_panic_ends_one_connection_and_a_stop_ends_all() {
     node.propose(1, b"the shard goes on").wait().unwrap();
     cluster.stop_node(1);
     assert_eq!(rest_of(other), "");
+}
+
+#[test]
+fn a_writer_that_a_task_opens_serves_a_unix_socket_and_stops_with_the_shard() {
+    let mut cluster = Cluster::start(1, |c| (c.groups, c.shards) = (2, 2));
+    let (node, (keep, kept)) = (cluster.leader(1), std::sync::mpsc::channel());
+    for shard in 0..2 {
+        let ((mut client, server), keep) = (UnixStream::pair().unwrap(), keep.clone());
+        let log = node.open_log(1).with_timeout(PATIENCE);
+        let serve = async move |mut stream: ShardStream| {
+            let (mut writer, mut byte) = (log.exclusive_writer().await.unwrap(), [0]);
+            while stream.read(&mut byte).await.unwrap() > 0 {
+                let index = writer.append(&byte).await.unwrap().await.unwrap();
+                stream.write_all(&[index as u8]).await.unwrap();
+            }
+            keep.send(writer).unwrap();
+        };
+        node.serve_on_shard(shard, OwnedFd::from(server).into(), serve).unwrap();
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.write_all(b"ab").and_then(|()| client.shutdown(Shutdown::Write)).unwrap();
+        let mut indexes = Vec::new();
+        client.read_to_end(&mut indexes).unwrap();
+        assert_eq!(indexes, [[1, 2], [3, 4]][shard]);
+    }
+    cluster.stop_node(1);
+    // A writer on another thread would queue the entry, and only then find that the node has stopped.
+    for mut writer in [kept.recv().unwrap(), kept.recv().unwrap()] {
+        assert!(matches!(writer.append(b"late").now_or_never(), Some(Err(LogError::Unavailable(_)))));
+    }
+}
+
+#[test]
+fn a_writer_on_a_shard_times_out_without_a_quorum() {
+    let mut cluster = Cluster::start(2, |_| ());
+    let log = cluster.node(1).open_log(1).with_timeout(std::time::Duration::from_secs(1));
+    let mut client = connect(&cluster.node(1), 0, async move |mut stream| {
+        let mut writer = loop {
+            if let Ok(writer) = log.exclusive_writer().await {
+                break writer;
+            }
+        };
+        stream.write_all(b"!").await.unwrap();
+        stream.read(&mut [0]).await.unwrap();
+        let outcome = writer.append(b"lost").await.unwrap().await;
+        stream.write_all(format!("{outcome:?}").as_bytes()).await.unwrap();
+    });
+    client.read_exact(&mut [0]).unwrap();
+    cluster.stop_node(2);
+    client.write_all(b"!").unwrap();
+    let outcome = rest_of(client);
+    assert!(outcome.starts_with("Err(OutcomeUnknown") || outcome.starts_with("Err(Unavailable"), "{outcome}");
 }

@@ -41,7 +41,10 @@ impl Connection {
     pub fn from_socket(socket: impl Into<Socket>) -> io::Result<Rc<Self>> {
         let stream = match socket.into() {
             Socket::Tcp(socket) => {
-                socket.set_nodelay(true)?;
+                // An embedder's own connection may be a Unix socket.
+                if !socket2::SockRef::from(&socket).local_addr()?.is_unix() {
+                    socket.set_nodelay(true)?;
+                }
                 prepare_socket(&socket)?;
                 Stream::Polled(PolledStream::new(&Reactor::current(), socket))
             }

@@ -15,10 +15,10 @@ const PROBES: u32 = 5;
 /// `TCP_USER_TIMEOUT` stays unset: it would also disconnect a live client that pauses with a full receive buffer.
 ///
 /// # Errors
-/// If the socket is broken, or is not a TCP socket.
+/// If the socket is broken, or is neither a TCP nor a Unix socket.
 pub fn enable(socket: &impl AsFd) -> io::Result<()> {
     let socket = SockRef::from(socket);
-    if socket.keepalive()? {
+    if socket.keepalive()? || socket.local_addr()?.is_unix() {
         return Ok(());
     }
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(IDLE).with_interval(INTERVAL).with_retries(PROBES))

@@ -41,7 +41,7 @@ struct Shared {
 impl Writer {
     pub(super) fn start(log: Log, opened_at: Bounds, pipeline: Pipeline) -> Self {
         let shared = Arc::new(Mutex::new(Shared { pipeline, is_dropped: false, driver: None, owner: None }));
-        log.background.spawn(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link)));
+        log.link.spawn_writer(Box::pin(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link))), &log.background);
         Self { log, opened_at, shared }
     }
 
@@ -201,7 +201,7 @@ fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
 impl Drop for Driver {
     fn drop(&mut self) {
         let mut shared = lock(&self.0);
-        shared.pipeline.fail(LogError::Unavailable("the client was dropped".into()));
+        shared.pipeline.fail(LogError::Unavailable("the writer's node has stopped, or its client was dropped".into()));
         wake_callers(shared);
     }
 }

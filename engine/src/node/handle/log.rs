@@ -14,6 +14,7 @@ use crate::client::background::Background;
 use crate::client::log::{Link, Log};
 use crate::clock::now_ns;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome};
+use crate::node::mailbox::Mail;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 
@@ -24,7 +25,9 @@ static WRITERS: LazyLock<Arc<Background>> =
 /// # A database's write-ahead log
 impl Handle {
     /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing. This node need not
-    /// lead the group or have a replica. Calls retry for 30 s. The process's first log starts a thread for all writers.
+    /// lead the group or have a replica. Calls retry for 30 s. The process's first log starts a thread for the writers.
+    /// A writer that is opened [on a shard](Handle::serve_on_shard) runs there instead, and so neither commits nor
+    /// times out while that thread is blocked.
     pub fn open_log(&self, group: GroupId) -> Log {
         Log::new(HandleLink { handle: self.clone(), group }, Arc::clone(&WRITERS), DEFAULT_TIMEOUT)
     }
@@ -36,6 +39,17 @@ struct HandleLink {
 }
 
 impl Link for HandleLink {
+    fn spawn_writer(&self, task: BoxFuture<'static, ()>, background: &Background) {
+        let Some(shard) = self.handle.senders.iter().find(|sender| sender.shard().is_own_thread()) else {
+            return background.spawn(task);
+        };
+        if let Err(refused) = shard.send(Mail::Spawn(Box::pin(WRITERS.enter(task))))
+            && let Mail::Spawn(task) = *refused
+        {
+            background.spawn(task);
+        }
+    }
+
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
         Box::pin(async move {
             if !call.is_valid_with(&entries) {

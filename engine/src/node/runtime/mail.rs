@@ -32,6 +32,7 @@ impl Driver {
                     driver.streams.set(driver.streams.get() - 1);
                 });
             }
+            Mail::Spawn(task) => self.spawner.spawn(task),
             Mail::Revoked => {
                 let links: Vec<u64> = self.links.borrow().keys().copied().collect();
                 links.into_iter().for_each(|id| self.close_if_revoked(id));
@@ -69,6 +70,7 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         | Mail::Peer { .. }
         | Mail::Client { .. }
         | Mail::Serve { .. }
+        | Mail::Spawn(_)
         | Mail::Revoked
         | Mail::Stop => {
             unreachable!("the driver takes these")
