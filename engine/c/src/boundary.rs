@@ -173,3 +173,17 @@ pub(crate) fn c_string(text: impl Into<Vec<u8>>) -> CString {
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_becomes_an_error_and_returns_no_object() {
+        let mut out = MaybeUninit::new(ptr::dangling_mut::<u8>());
+        let error = create(Some(&mut out), || without_sigpipe(|| resume_unwind(Box::new(()))).map(boxed));
+        // SAFETY: the error is this library's, and `out` was initialized above.
+        let (error, out) = unsafe { (synod_error::take(error), out.assume_init()) };
+        assert_eq!((error.unwrap_err().to_string(), out), (panicked().to_string(), ptr::null_mut()));
+    }
+}

@@ -425,6 +425,28 @@ static void a_cluster(void) {
     OK(synod_handle_free(node));
 }
 
+static synod_config *with_tls(const char *holder) {
+    synod_config *config = config_of(9, 1, 1);
+    char file[64];
+    OK(synod_config_set(config, "tls.ca", "certs/ca.pem"));
+    OK(synod_config_set(config, "tls.certificate", (sprintf(file, "certs/%s.pem", holder), file)));
+    OK(synod_config_set(config, "tls.key", (sprintf(file, "certs/%s.key", holder), file)));
+    return config;
+}
+
+static void certificates(void) {
+    synod_handle *node = start(with_tls("node-1"), SYNOD_ORIGIN_NEW);
+    synod_handle *writer = open_client(with_tls("client-write")), *reader = open_client(with_tls("client-read"));
+    OK(synod_submit(writer, 1, "secret", 6, 0, WAIT));
+    FAILS(DENIED, "write", synod_submit(reader, 1, "secret", 6, 0, WAIT));
+    OK(synod_handle_free(writer));
+    OK(synod_handle_free(reader));
+    OK(synod_handle_free(node));
+    synod_config *missing = with_tls("nobody");
+    FAILS(IO, "nobody", synod_client_open(missing, &reader));
+    synod_config_free(missing);
+}
+
 int main(int argc, char **argv) {
     assert(argc == 2);
     host = argv[1];
@@ -436,6 +458,7 @@ int main(int argc, char **argv) {
     configs_and_other_headers();
     state_machines();
     a_cluster();
+    certificates();
     assert(machines == 0 && messages > 0 && !blocks_sigpipe());
     for (int number = 1; number < NSIG; number++)
         assert(sigaction(number, NULL, &after) || after.sa_handler == before[number].sa_handler);

@@ -6,6 +6,7 @@ mod service;
 use std::path::Path;
 
 use package::Package;
+use synod::tls::{Access, DevAuthority, Principal};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -31,6 +32,10 @@ fn c_programs_get_errors_for_bad_input_and_each_callback_once() {
     let Some(package) = Package::install("pkg-config --version && echo 'int main(){}' | cc $CFLAGS -x c -") else {
         return;
     };
+    let authority = DevAuthority::open(&package.path("certs")).unwrap();
+    for holder in [Principal::Node(1), Principal::Client(Access::Write), Principal::Client(Access::Read)] {
+        authority.issue(9, holder).unwrap();
+    }
     package.run("cc -std=c11 $CFLAGS \"$SOURCE/tests/calls.c\" $(pkg-config --cflags --libs synod) && ./a.out $HOST");
     package.run("cc -std=c11 $CFLAGS -fsyntax-only \"$SOURCE/bench/load.c\" $(pkg-config --cflags synod)");
 }
