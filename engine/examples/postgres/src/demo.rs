@@ -97,14 +97,15 @@ fn start_primary(host: &Host) -> Result<(Process, Process)> {
 }
 
 pub(crate) fn run() -> Result<()> {
-    let mut host = Host::start(8)?;
+    let mut host = Host::start(1, 8)?;
     let mut first = start_primary(&host)?;
     let mut first_load = start_load(&host, 1)?;
-    println!("Killed Synod's leader, node {}, under pgbench's load", host.kill_leader()?);
+    let leader = host.kill_leader()?;
+    println!("Killed Synod's leader, node {leader}, under pgbench's load");
     await_commits(&host, 1)?;
-    println!("Killing and restarting the receiver");
+    println!("Killing the receiver, and restarting it with that node inside");
     drop(first.1);
-    first.1 = host.spawn(1, &receiver(1))?;
+    first.1 = host.spawn_as_node(leader, &receiver(1))?;
     await_commits(&host, 1)?;
 
     println!("Killing server 1, deleting its directory, and recovering from a backup that is older than all tables");
@@ -142,35 +143,42 @@ pub(crate) fn run() -> Result<()> {
 }
 
 pub(crate) fn compare() -> Result<()> {
-    const RUNS: usize = 15;
-    let host = Host::start(64)?;
+    const RUNS: usize = 45;
+    let mut host = Host::start(2, 64)?;
     let mut processes = Vec::new();
-    for port in [1, 2] {
+    for port in [1, 2, 3] {
         processes.push(host.create(port, 16)?);
         host.run(port, "pgbench -iq -s 16")?;
         host.sql(port, "CHECKPOINT")?;
     }
-    processes.push(host.spawn(1, &receiver(1))?);
+    processes.push(host.spawn_as_node(1, &receiver(1))?);
+    processes.push(host.spawn(3, "synod-postgres receive --cluster cluster.toml --group 2 --host DIR --port 3")?);
     for name in ["a", "b", "c"] {
         host.run(2, &format!("mkdir {name}"))?;
         processes.push(host.spawn(2, &format!("pg_receivewal --synchronous -D {name} -d application_name={name}"))?);
     }
     require_standbys(&host, 1, "synod", 1)?;
+    require_standbys(&host, 3, "synod", 1)?;
     require_standbys(&host, 2, "ANY 2 (a, b, c)", 3)?;
     for clients in [1, 16] {
         let measure = |port| -> Result<f64> {
-            let report = host.run(port, &format!("pgbench -n -c {clients} -T 4"))?;
+            let report = host.run(port, &format!("pgbench -n -c {clients} -T 2"))?;
             let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
             rate.ok_or_else(|| invalid(report))
         };
-        let mut ratios = Vec::new();
-        for _ in 0..RUNS {
-            let (synod, peer) = (measure(1)?, measure(2)?);
-            eprintln!("{clients} clients: {synod:.0} transactions/s with Synod, {peer:.0} with pg_receivewal");
-            ratios.push(synod / peer);
+        // Short runs in a rotating order even out the host's changing speed. A median would hide the rare stalls.
+        let mut sums = [0.0; 3];
+        for run in 1..=RUNS {
+            for server in (run..run + 3).map(|turn| turn % 3) {
+                sums[server] += measure(server as u16 + 1)?;
+            }
+            let [inside, peer, apart] = sums.map(|sum| sum / run as f64);
+            eprintln!(
+                "{clients} clients, run {run} of {RUNS}: {inside:.0} transactions/s with --node, {apart:.0} without, {peer:.0} with pg_receivewal"
+            );
         }
-        ratios.sort_by(f64::total_cmp);
-        println!("{clients} clients: median ratio {:.2}", ratios[RUNS / 2]);
+        let [inside, _, apart] = sums.map(|sum| sum / sums[1]);
+        println!("{clients} clients: {inside:.2} of pg_receivewal with --node, {apart:.2} without");
     }
     Ok(())
 }

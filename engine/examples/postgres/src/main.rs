@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod demo;
+mod node;
 mod receive;
 mod recover;
 mod replication;
@@ -69,6 +70,9 @@ enum Command {
         target: Target,
         #[command(flatten)]
         server: replication::Server,
+        /// Also run the node with this config, instead of `synod serve`; while it leads, each commit saves a hop
+        #[arg(long, value_name = "FILE")]
+        node: Option<PathBuf>,
     },
     /// Fence the old primary, and set a copy of a base backup up to recover from the log
     Recover {
@@ -106,7 +110,10 @@ enum Command {
 
 async fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Receive { target, server } => receive::run(&Store::open(&target)?, &server).await?,
+        Command::Receive { target, server, node: None } => receive::run(&Store::open(&target)?, &server, None).await?,
+        Command::Receive { target, server, node: Some(node) } => {
+            node::run(Store::open(&target)?, &server, &node).await?
+        }
         Command::Recover { target, data } => recover::prepare(&target, &data).await?,
         Command::Restore { target, name, path } => match recover::file(&Store::open(&target)?, &name).await? {
             Some(bytes) => std::fs::write(path, bytes)?,

@@ -8,7 +8,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use synod::config::Retention;
-use synod::log::{Commit, Writer};
+use synod::log::{Bounds, Commit, Writer};
+use synod::{ErrorKind, Node};
 
 use crate::replication::{Connection, Server};
 use crate::wal::{Entry, Kind, Position, Store, lsn_text, parse_lsn};
@@ -19,28 +20,48 @@ const SLOT_EXISTS: &str = "42710";
 /// The server is starting or stopping, or an earlier connection still has the slot.
 const TRANSIENT: [&str; 2] = ["57", "55006"];
 
-pub(crate) async fn run(store: &Store, server: &Server) -> Result<()> {
+pub(crate) async fn run(store: &Store, server: &Server, node: Option<&Node>) -> Result<()> {
     let mut reported = String::new();
     loop {
-        let Err(error) = connect_and_stream(store, server).await;
+        let Err(error) = connect_and_stream(store, server, node).await;
         match &error {
             Error::Io(_) | Error::Recovering => {}
             Error::Postgres { code, .. } if TRANSIENT.iter().any(|class| code.starts_with(class)) => {}
+            Error::Log(error) if error.kind() == ErrorKind::Unavailable => {}
+            Error::Read(error) if error.kind() == ErrorKind::Unavailable => {}
+            Error::Client(error) if error.kind() == ErrorKind::Unavailable => {}
             _ => return Err(error),
         }
         if std::mem::replace(&mut reported, error.to_string()) != reported {
-            eprintln!("waiting for PostgreSQL: {error}");
+            eprintln!("waiting: {error}");
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-async fn connect_and_stream(store: &Store, server: &Server) -> Result<Infallible> {
+async fn connect_and_stream(store: &Store, server: &Server, node: Option<&Node>) -> Result<Infallible> {
     let mut connection = Connection::open(server).await?;
-    // The first check keeps a deposed primary from fencing its successor. The second sees the log's final end.
+    // This check keeps a deposed primary from fencing its successor. The one in `take_over` sees the log's final end.
     let seen = store.log.bounds().await?;
-    check(store.last(seen).await?.as_ref(), identify(&mut connection).await?)?;
+    let last = store.last(seen).await?;
+    check(last.as_ref(), identify(&mut connection).await?)?;
     connection.query("CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL", Some(SLOT_EXISTS)).await?;
+    if last.is_none_or(|last| last.kind == Kind::Fence) {
+        store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
+    }
+    let Some(node) = node.map(Node::handle) else { return take_over(store, connection, seen).await };
+
+    // On the group's shard, a commit wakes no other thread of this process.
+    let ((socket, resume), (end, ended), store) =
+        (connection.detach()?, tokio::sync::oneshot::channel(), store.clone());
+    node.serve_on_shard(node.shard_of(store.group), socket, async move |socket| {
+        let _ = end.send(take_over(&store, resume(socket), seen).await);
+    })
+    .map_err(invalid)?;
+    ended.await.map_err(|_| invalid("the node has stopped"))?
+}
+
+async fn take_over(store: &Store, mut connection: Connection, seen: Bounds) -> Result<Infallible> {
     let mut writer = store.log.with_timeout(Duration::MAX).exclusive_writer_after(seen).await?;
     let (last, primary) = (store.last(writer.opened_at()).await?, identify(&mut connection).await?);
     check(last.as_ref(), primary)?;
@@ -48,7 +69,6 @@ async fn connect_and_stream(store: &Store, server: &Server) -> Result<Infallible
     let start = match last {
         Some(last) if last.kind != Kind::Fence => last.end(),
         last => {
-            store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
             let (start, history) = timeline_start(&mut connection, primary, last).await?;
             writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
             start

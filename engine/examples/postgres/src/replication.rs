@@ -1,14 +1,15 @@
 //! A physical replication connection to PostgreSQL.
 
 use std::io;
-use std::pin::Pin;
+use std::os::fd::OwnedFd;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fallible_iterator::FallibleIterator;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use postgres_protocol::message::backend::{Header, Message};
 use postgres_protocol::message::frontend;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use synod::shard_local::ShardStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::{Error, Result, invalid};
@@ -26,24 +27,29 @@ pub(crate) struct Server {
     user: String,
 }
 
-trait Socket: AsyncRead + AsyncWrite {}
-impl<T: AsyncRead + AsyncWrite> Socket for T {}
+/// Either kind also takes a Unix socket.
+enum Socket {
+    Tokio(TcpStream),
+    Shard(ShardStream),
+}
 
 pub(crate) struct Connection {
-    socket: Pin<Box<dyn Socket>>,
+    socket: Socket,
+    buffer: Vec<u8>,
     input: BytesMut,
 }
 
 impl Connection {
     pub(crate) async fn open(Server { host, port, user }: &Server) -> Result<Self> {
-        let socket: Pin<Box<dyn Socket>> = if host.starts_with('/') {
-            Box::pin(UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?)
+        let socket = if host.starts_with('/') {
+            let socket = UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?;
+            TcpStream::from_std(OwnedFd::from(socket.into_std()?).into())?
         } else {
             let socket = TcpStream::connect((&**host, *port)).await?;
             socket.set_nodelay(true)?;
-            Box::pin(socket)
+            socket
         };
-        let mut this = Self { socket, input: BytesMut::new() };
+        let mut this = Self { socket: Socket::Tokio(socket), buffer: vec![0; 128 << 10], input: BytesMut::new() };
         let parameters = [("user", &**user), ("replication", "true"), ("application_name", "synod")];
         this.send(|out| frontend::startup_message(parameters, out)).await?;
         let password = std::env::var("PGPASSWORD").unwrap_or_default();
@@ -65,10 +71,19 @@ impl Connection {
         }
     }
 
+    /// Returns the socket, and a function that continues the connection on a shard's thread.
+    pub(crate) fn detach(self) -> Result<(std::net::TcpStream, impl FnOnce(ShardStream) -> Self + Send)> {
+        let Self { socket: Socket::Tokio(socket), buffer, input } = self else { unreachable!("it is detached once") };
+        Ok((socket.into_std()?, |socket| Self { socket: Socket::Shard(socket), buffer, input }))
+    }
+
     async fn send(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
         let mut message = BytesMut::new();
         encode(&mut message)?;
-        Ok(self.socket.write_all(&message).await?)
+        match &mut self.socket {
+            Socket::Tokio(socket) => Ok(socket.write_all(&message).await?),
+            Socket::Shard(socket) => Ok(socket.write_all(&message).await?),
+        }
     }
 
     /// Cancelling this loses no message.
@@ -76,8 +91,12 @@ impl Connection {
         loop {
             let Some(header) = Header::parse(&self.input)?.filter(|header| self.input.len() > header.len() as usize)
             else {
-                self.input.reserve(64 << 10);
-                if self.socket.read_buf(&mut self.input).await? == 0 {
+                let bytes = match &mut self.socket {
+                    Socket::Tokio(socket) => socket.read(&mut self.buffer).await?,
+                    Socket::Shard(socket) => socket.read(&mut self.buffer).await?,
+                };
+                self.input.put(&self.buffer[..bytes]);
+                if bytes == 0 {
                     return Err(io::Error::other("PostgreSQL has closed the connection").into());
                 }
                 continue;

@@ -88,6 +88,7 @@ impl Entry {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Store {
     pub(crate) cluster: Connector,
     pub(crate) group: GroupId,

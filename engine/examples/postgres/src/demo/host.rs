@@ -40,6 +40,7 @@ impl Drop for Process {
 
 pub(super) struct Host {
     nodes: Vec<Option<Process>>,
+    groups: u64,
     segment_mib: u64,
     programs: PathBuf,
     dir: TempDir,
@@ -47,7 +48,7 @@ pub(super) struct Host {
 
 impl Host {
     /// Starts three nodes.
-    pub(super) fn start(segment_mib: u64) -> Result<Self> {
+    pub(super) fn start(groups: u64, segment_mib: u64) -> Result<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let debian =
             fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|dir| dir.path().join("bin"));
@@ -58,7 +59,7 @@ impl Host {
         fs::copy(std::env::current_exe()?, dir.path().join("synod-postgres"))?;
         fs::write(dir.path().join("password"), PASSWORD)?;
         std::os::unix::fs::chown(dir.path(), geteuid().is_root().then_some(NOBODY), None)?;
-        let mut host = Self { nodes: Vec::new(), segment_mib, programs, dir };
+        let mut host = Self { nodes: Vec::new(), groups, segment_mib, programs, dir };
         host.start_cluster().map(|()| host)
     }
 
@@ -78,11 +79,12 @@ impl Host {
             Ok(Member { node, address: TcpListener::bind((Ipv4Addr::new(127, a, b, node as u8), 0))?.local_addr()? })
         };
         let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?;
-        let cluster = Config::new(id, 1, "", members.clone()).cluster();
+        let mut config = Config::new(id, 1, "", members);
+        (config.groups, config.segment_mib, config.preferred_leader) = (self.groups, self.segment_mib, Some(1));
+        let cluster = config.cluster();
         fs::write(self.path("cluster.toml"), toml::to_string(&cluster).map_err(invalid)?)?;
         for node in 1..=3 {
-            let mut config = Config::new(id, node, self.path(&format!("nodes/{node}")), members.clone());
-            config.segment_mib = self.segment_mib;
+            (config.node, config.dir) = (node, self.path(&format!("nodes/{node}")));
             Node::init(&config).map_err(invalid)?;
             let file = self.path(&format!("node-{node}.toml"));
             fs::write(&file, toml::to_string(&config).map_err(invalid)?)?;
@@ -96,6 +98,23 @@ impl Host {
         let (leader, _) = Connector::read(&self.path("cluster.toml"))?.client().leader(1)?;
         self.nodes[leader as usize - 1] = None;
         Ok(leader)
+    }
+
+    /// Replaces a node's process by a receiver that runs the node itself, and makes that node the leader.
+    pub(super) fn spawn_as_node(&mut self, node: u64, receiver: &str) -> Result<Process> {
+        self.nodes[node as usize - 1] = None;
+        let mut command = self.command(0, &format!("{receiver} --node node-{node}.toml"));
+        // The node's files belong to the demo's user.
+        let process = Process(command.uid(geteuid().as_raw()).stderr(self.log()?).spawn()?, Signal::KILL);
+        let mut client = Connector::read(&self.path("cluster.toml"))?.client();
+        self.wait("the receiver's node to lead", || {
+            client.transfer_leadership(1, node, Duration::from_secs(5)).is_ok()
+        })?;
+        Ok(process)
+    }
+
+    fn log(&self) -> std::io::Result<File> {
+        File::options().create(true).append(true).open(self.path("log"))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -118,10 +137,9 @@ impl Host {
     }
 
     pub(super) fn spawn(&self, port: u16, line: &str) -> Result<Process> {
-        let log = File::options().create(true).append(true).open(self.path("log"))?;
         // With SIGQUIT, PostgreSQL kills its children too, and saves nothing.
         let signal = if line.starts_with("postgres ") { Signal::QUIT } else { Signal::KILL };
-        Ok(Process(self.command(port, line).stdout(log.try_clone()?).stderr(log).spawn()?, signal))
+        Ok(Process(self.command(port, line).stdout(self.log()?).stderr(self.log()?).spawn()?, signal))
     }
 
     pub(super) fn run(&self, port: u16, line: &str) -> Result<String> {
