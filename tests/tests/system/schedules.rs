@@ -204,6 +204,7 @@ tests! {
     bulk_groups_share_a_link_by_bytes_whatever_their_entries,
     the_bulk_follows_a_changing_round_trip_beside_a_light_group,
     a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
+    a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk,
     full_queues_reject_only_the_groups_that_fill_them,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,
     a_steady_load_on_slow_disks_commits_in_little_more_than_one_write,
