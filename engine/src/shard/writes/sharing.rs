@@ -9,6 +9,7 @@
 //! - Without an active light group, no bulk group waits here either.
 
 mod budget;
+mod bursts;
 
 use synod_core::planted::{Bug, is};
 

@@ -1,19 +1,19 @@
 //! Limits the bulk bytes in flight, so that they keep the disks and links busy but form only a short queue.
 //!
 //! The *base* latency is that of a bulk slot with nothing ahead of it. The budget grows while commits take less than the
-//! base plus an allowance, and shrinks otherwise. The base may change, so now and then a *probe* is sent alone. On a
-//! slow path the budget is spread over one base latency: as a single burst it would queue behind itself, and then leave
-//! the link idle. On a fast path a burst is better, since it makes fewer and larger frames.
+//! base plus an allowance, and shrinks otherwise. The base may change, so now and then a *probe* is sent alone. The
+//! budget is sent in [bursts](super::bursts).
 //!
 //! Invariant: a slot that is never chosen does not hold the budget. The queues are FIFO, so its bytes have left them
 //! once any later slot is chosen; without such a slot, a timeout releases them.
 
+use super::bursts::Bursts;
 use crate::api::limits::SHARD_WINDOW_BYTES;
 use crate::shard::group::Ticket;
 
 const BYTES_MIN: usize = super::QUANTUM_BYTES;
 /// The shortest allowance. A shorter queue would run empty whenever a thread is preempted.
-const ALLOWANCE_NS_MIN: u64 = 1_250_000;
+const ALLOWANCE_NS_MIN: u64 = 1_000_000;
 /// The base is the shortest latency of this many probes.
 const PROBES: usize = 4;
 /// The interval of probes, in base latencies, while they agree and while they do not. A probe idles the pipeline for
@@ -34,7 +34,7 @@ pub(super) struct Budget {
     newest_bytes: usize,
     /// When bytes last left the queues, or entered empty ones.
     progress_ns: u64,
-    next_slot_ns: u64,
+    bursts: Bursts,
     write_ns: u64,
     base_ns_max: Option<u64>,
     /// The latencies of the last probes, newest first.
@@ -47,9 +47,9 @@ impl Budget {
         self.bytes.clamp(BYTES_MIN, SHARD_WINDOW_BYTES)
     }
 
-    /// The earliest time for the next bulk slot.
+    /// The earliest time for the next burst of bulk slots.
     pub(super) fn next_slot_ns(&self) -> u64 {
-        self.next_slot_ns
+        self.bursts.next_ns()
     }
 
     fn in_flight(&self) -> usize {
@@ -63,7 +63,7 @@ impl Budget {
     /// A longer queue would delay the light groups by more than it gains for the bulk. The share of the base covers the
     /// jitter of a long link.
     fn allowance_ns(&self) -> u64 {
-        (self.write_ns.min(self.base_ns()) * 3 / 2).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
+        self.write_ns.min(self.base_ns()).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
     }
 
     /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
@@ -83,7 +83,7 @@ impl Budget {
         if now_ns >= self.probe_due_ns {
             return self.in_flight() > 0;
         }
-        now_ns < self.next_slot_ns || self.in_flight() >= self.bytes() + self.newest_bytes
+        !self.bursts.admit(now_ns) || self.in_flight() >= self.bytes() + self.newest_bytes
     }
 
     pub(super) fn light_ticket(&self) -> Ticket {
@@ -96,19 +96,17 @@ impl Budget {
             self.progress_ns = now_ns;
         }
         (self.sent, self.newest_bytes) = (self.sent + bytes as u64, bytes);
-        if !is_admitted {
+        if is_admitted {
+            self.bursts.add((bytes, self.bytes() + bytes), self.base_ns(), self.allowance_ns() / 2, now_ns);
+        } else {
             // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
             self.bytes = self.bytes.max(self.in_flight());
-        } else if self.base_ns() > ALLOWANCE_NS_MIN {
-            let burst_ns = self.base_ns().min(self.allowance_ns()) / 2;
-            let spacing_ns = self.base_ns() * bytes as u64 / (self.bytes() + bytes) as u64;
-            self.next_slot_ns = self.next_slot_ns.max(now_ns.saturating_sub(burst_ns)) + spacing_ns;
         }
         Ticket {
             position: self.sent,
             is_admitted,
             is_probe: is_admitted && now_ns >= self.probe_due_ns,
-            fills_budget: 2 * self.in_flight() >= self.bytes() || now_ns < self.next_slot_ns,
+            fills_budget: 2 * self.in_flight() >= self.bytes() || self.bursts.are_limiting(),
         }
     }
 
