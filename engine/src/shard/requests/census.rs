@@ -77,7 +77,7 @@ impl Shard {
             bound("undelivered outcomes", self.writes.completions(), 0),
             bound(
                 "unfinished groups on an idle shard",
-                if self.is_busy() || self.is_replicating() { 0 } else { unfinished_groups(&self.groups) },
+                if self.is_busy() { 0 } else { unfinished_groups(&self.groups, self.is_replicating()) },
                 0,
             ),
             bound("index bytes", self.storage.index_bytes(), 2 * self.storage.index_bytes_max() + (1 << 20)),
@@ -85,11 +85,12 @@ impl Shard {
     }
 }
 
-/// The number of groups with unfinished work that needs ticks.
-fn unfinished_groups(groups: &Groups) -> usize {
+/// The number of groups with unfinished work that needs ticks. For slots in flight, the ticks of a shard that
+/// `is_replicating` are enough.
+fn unfinished_groups(groups: &Groups, is_replicating: bool) -> usize {
     let is_unfinished = |group: &&Group| {
         let PendingWork { proposals, reads, admin_commands, state: _ } = group.pending_work();
-        proposals || reads || admin_commands
+        proposals && (!is_replicating || group.proposals.has_waiting()) || reads || admin_commands
     };
     groups.iter().filter(is_unfinished).count()
 }

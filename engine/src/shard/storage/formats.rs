@@ -42,8 +42,6 @@ pub(super) struct FormatGuard {
     failed: bool,
     /// The open segment has a downgrade fence record, and every later segment gets one.
     fenced: bool,
-    /// The format of compressed batches is recorded.
-    has_compression: bool,
 }
 
 impl Storage {
@@ -83,8 +81,7 @@ impl Storage {
                 if header.client != 0 && !is_session(header.client) {
                     self.guard_kind(header.kind(), cx);
                 }
-                if !self.formats.has_compression && payload.is_compressed(received) {
-                    self.formats.has_compression = true;
+                if payload.is_compressed(received) {
                     self.require_format(COMPRESSION, cx);
                 }
                 if group.records.unused_formats.is_some() && !value.is_stub() && !is_command(header.client) {

@@ -86,7 +86,12 @@ impl GroupProposals {
 
     /// Whether no proposer waits for an outcome.
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.in_flight.is_empty() && self.deferred_outcomes.is_empty()
+        self.in_flight.is_empty() && !self.has_waiting()
+    }
+
+    /// Whether proposals wait for a slot, or for the delivery of their outcome.
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.open.is_empty() || !self.deferred_outcomes.is_empty()
     }
 
     /// The batches that are not proposed yet, oldest first.
