@@ -16,7 +16,9 @@ pub(crate) async fn run(mut store: Store, server: &Server, config: &Path) -> Res
     if !config.cluster.eq_ignore_ascii_case(&store.cluster.cluster) {
         return Err(invalid("--node and --cluster belong to different clusters"));
     }
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    // A stalled reader of stderr must not block the shards.
+    let (log, _flushes) = tracing_appender::non_blocking(std::io::stderr());
+    tracing_subscriber::fmt().with_writer(log).with_ansi(false).init();
     let node = Node::start(config, Options::default()).map_err(invalid)?;
     store.log = node.handle().open_log(store.group);
     let (mut signals, (stop, stopped)) = (Signals::new([SIGINT, SIGTERM])?, tokio::sync::oneshot::channel());

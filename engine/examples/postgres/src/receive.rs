@@ -27,9 +27,9 @@ pub(crate) async fn run(store: &Store, server: &Server, node: Option<&Node>) -> 
         match &error {
             Error::Io(_) | Error::Recovering => {}
             Error::Postgres { code, .. } if TRANSIENT.iter().any(|class| code.starts_with(class)) => {}
-            Error::Log(error) if error.kind() == ErrorKind::Unavailable => {}
-            Error::Read(error) if error.kind() == ErrorKind::Unavailable => {}
-            Error::Client(error) if error.kind() == ErrorKind::Unavailable => {}
+            Error::Log(error) if is_transient(error.kind()) => {}
+            Error::Read(error) if is_transient(error.kind()) => {}
+            Error::Client(error) if is_transient(error.kind()) => {}
             _ => return Err(error),
         }
         if std::mem::replace(&mut reported, error.to_string()) != reported {
@@ -37,6 +37,11 @@ pub(crate) async fn run(store: &Store, server: &Server, node: Option<&Node>) -> 
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+}
+
+fn is_transient(kind: ErrorKind) -> bool {
+    use ErrorKind::*;
+    matches!(kind, Unreachable | Disconnected | Unavailable | Overloaded)
 }
 
 async fn connect_and_stream(store: &Store, server: &Server, node: Option<&Node>) -> Result<Infallible> {

@@ -1,5 +1,7 @@
 //! The program against a real PostgreSQL.
 
+mod receiver;
+
 use std::path::Path;
 use std::process::Command;
 
