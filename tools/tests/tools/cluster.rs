@@ -22,6 +22,11 @@ pub(crate) fn members(count: u64) -> Vec<Member> {
     (1..).zip(free_addresses(count as usize)).map(|(node, address)| Member { node, address }).collect()
 }
 
+/// A restarted node replaces its last segment by a shorter copy, which lacks any damage done during the copying.
+pub(crate) fn wait_shortened(segment: &Path) {
+    wait_for("a shortened segment", || (segment.metadata().unwrap().len() < SEGMENT_MIB << 20).then_some(()));
+}
+
 impl TestCluster {
     /// Creates a cluster and starts its nodes.
     pub(crate) fn start(nodes: u64, groups: u64, shards: usize) -> Self {

@@ -4,14 +4,13 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use synod::config::Retention;
 use synod::{Entries, GroupId, NodeId};
-use synod_sim::SEGMENT_MIB;
 use synod_sim::disk::Dice;
 
-use crate::cluster::TestCluster;
+use crate::cluster::{TestCluster, wait_shortened};
 use crate::process::{PATIENCE, arg, output, run, wait_for};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
@@ -51,11 +50,6 @@ fn flip((path, offset): (PathBuf, u64), bit: u64) {
     file.read_exact_at(&mut byte, offset + bit / 8).unwrap();
     file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset + bit / 8).unwrap();
     file.sync_all().unwrap();
-}
-
-/// A restarted node replaces its last segment by a shorter copy, which lacks any damage done during the copying.
-pub(crate) fn wait_shortened(segment: &Path) {
-    wait_for("a shortened segment", || (segment.metadata().unwrap().len() < SEGMENT_MIB << 20).then_some(()));
 }
 
 /// Waits until no WAL has damage left, and checks that no replica was replaced.

@@ -7,7 +7,7 @@ use synod::Entries;
 use synod_sim::sums::Sums;
 use synod_sim::{Cluster, PATIENCE};
 
-use crate::cluster::TestCluster;
+use crate::cluster::{TestCluster, wait_shortened};
 use crate::process::{arg, check, output, run};
 
 #[test]
@@ -43,7 +43,7 @@ fn a_log_is_shown_by_group_and_slot_and_damage_is_found() {
     let number = |name| line.split(' ').find_map(|word| word.strip_prefix(name)).unwrap().parse::<u64>().unwrap();
     let segment = dir.join(format!("shard-1/{:016x}.seg", number("segment=")));
     cluster.serve(1);
-    crate::rot::wait_shortened(&segment);
+    wait_shortened(&segment);
     std::fs::File::options().write(true).open(&segment).unwrap().write_all_at(b"rot", number("offset=")).unwrap();
     check(&["wal", "verify", node], &["shard 1", arg(&segment), "damaged"]);
     cluster.kill(1);
