@@ -31,10 +31,9 @@ pub use script::{Report, run};
 use synod_core::planted::Bug;
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [Bug; 14] = [
+pub const BUGS: [Bug; 13] = [
     Bug::MachinesOutliveTheirGroups,
     Bug::DroppedMachinesKeepTheirData,
-    Bug::SubmissionsFollowTheId,
     Bug::SubscriptionsFollowTheId,
     Bug::StaleCatalogsAnswer,
     Bug::CheckpointsForgetFences,

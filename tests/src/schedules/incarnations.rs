@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use synod::{CommittedBatch, MachineError, StateMachine};
 
+use super::embedding::{outcome, submit};
 use super::{Schedule, failure_of, schedules};
 use crate::shards::{Setup, Shards};
 use crate::sim::machine::{Kind, Machine};
@@ -74,8 +75,22 @@ fn a_node_is_not_ready_while_a_dropped_groups_machine_blocks_its_successor() {
     assert!(world.shard(2).metrics().unready().is_empty());
 }
 
+fn a_submission_ends_with_its_group_although_its_node_sees_only_the_successor() {
+    let mut world = with_dynamic_group(Setup::default());
+    world.cut_off(2);
+    let told = submit(&mut world, 2, 9, b"entry", 10_000);
+    for creates in [false, true] {
+        let changed = world.change_groups(0, 9, creates, 5000);
+        world.run_until(5000, |_| changed.lock().unwrap().is_some());
+        world.run(100);
+    }
+    world.held.clear();
+    assert_eq!(outcome(&mut world, &told), Err(synod::Rejection::GroupDropped.into()));
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_machine_that_is_ahead_of_its_groups_history_stops_its_node shows MachinesMayBeAhead,
     dropped_groups_do_not_grow_the_table,
     a_node_is_not_ready_while_a_dropped_groups_machine_blocks_its_successor shows BlockedSuccessorsAreReady,
+    a_submission_ends_with_its_group_although_its_node_sees_only_the_successor shows SubmissionsFollowTheId,
 };
