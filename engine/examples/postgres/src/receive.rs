@@ -80,7 +80,9 @@ async fn take_over(store: &Store, mut connection: Connection, seen: Bounds) -> R
         }
     };
     let from = format!("{} TIMELINE {}", lsn_text(start.lsn), start.timeline);
-    eprintln!("streaming from {from}, as the writer of epoch {}", writer.opened_at().writer_epoch);
+    let report = format!("streaming from {from}, as the writer of epoch {}", writer.opened_at().writer_epoch);
+    // This may be a shard's thread, which must not wait for stderr.
+    std::thread::Builder::new().spawn(move || eprintln!("{report}"))?;
     connection.start(&format!("START_REPLICATION SLOT synod PHYSICAL {from}")).await?;
     stream(connection, writer, start).await
 }
