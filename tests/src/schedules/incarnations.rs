@@ -81,7 +81,7 @@ fn a_submission_ends_with_its_group_although_its_node_sees_only_the_successor() 
     let told = submit(&mut world, 2, 9, b"entry", 10_000);
     for creates in [false, true] {
         let changed = world.change_groups(0, 9, creates, 5000);
-        world.run_until(5000, |_| changed.lock().unwrap().is_some());
+        outcome(&mut world, &changed).unwrap();
         world.run(100);
     }
     world.held.clear();
