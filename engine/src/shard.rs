@@ -76,6 +76,7 @@ use leadership::membership::on_reconfigured;
 use leadership::transfer::pin_if_manual_transfer;
 use leadership::{Leadership, report_leader};
 
+use peers::peer::Peer;
 use peers::udp_heartbeats::HeartbeatPath;
 use peers::{PEER_LOST_NS, Peers};
 use reads::Reads;
@@ -194,6 +195,17 @@ impl Shard {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
             self.reads.audit_machine(idx, &self.cx, &mut self.groups, &mut self.peers);
         }
+    }
+
+    /// Whether a turn should begin with an extra [`Shard::flush`]: a WAL frame or a vote is ready, and no caller waits
+    /// for [`Shard::complete`]. A follower's vote then does not wait while its state machine applies earlier slots.
+    pub(crate) fn flushes_first(&self) -> bool {
+        let now_ns = self.cx.now_ns;
+        (self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns || self.peers.iter().any(Peer::has_acks))
+            && self.cx.check_failure().is_ok()
+            && !self.writes.has_outcomes_ahead()
+            && !self.clients.has_stream_read()
+            && !self.is_busy_beyond_proposals()
     }
 
     /// First half of an event loop turn: applies chosen slots, responds to proposers, and lets producers refill.
@@ -352,6 +364,10 @@ impl Shard {
 
     /// Whether any component has work in progress that needs every tick.
     fn is_busy(&self) -> bool {
+        self.writes.has_open_batches() || self.is_busy_beyond_proposals()
+    }
+
+    fn is_busy_beyond_proposals(&self) -> bool {
         self.cx.stopping
             || self.peers.iter().any(|peer| peer.has_long_backlog())
             || self.storage.is_busy()

@@ -3,7 +3,7 @@
 //! A driver repeats these steps:
 //!
 //! 1. [`Shard::set_now`], then any events: the `on_*` methods.
-//! 2. A turn: [`Shard::complete`] and [`Shard::flush`].
+//! 2. A turn: [`Shard::complete`] and [`Shard::flush`], after another flush if [`Shard::flushes_first`].
 //! 3. [`Shard::drain_outputs`] and [`Shard::flush_outboxes`].
 //! 4. It sleeps until the next event, or until [`Shard::next_wake`], which is the event [`Shard::on_wake`].
 //!

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use synod_transport::Decoder;
 use synod_transport::datagram::Datagram;
 use synod_transport::lane::LaneOffer;
-use synod_wal::ops::DiskOp;
+use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::recover::SegmentSource;
 
 use super::Shard;
@@ -68,6 +68,20 @@ pub(super) fn started_with(groups: u64) -> Shard {
     shard
 }
 
+/// Like [`started`], with an open WAL.
+pub(super) fn opened() -> Shard {
+    let mut shard = started_with(1);
+    while shard.storage.writer().open_generation().is_none() {
+        let done = match shard.storage.disk_ops().remove(0) {
+            DiskOp::Prepare { generation, .. } => DiskDone::Prepared { generation, result: Ok(()) },
+            DiskOp::Write { ticket, .. } => DiskDone::Written { ticket, result: Ok(()) },
+            op => panic!("{op:?} is no part of opening a WAL"),
+        };
+        shard.on_disk(done).unwrap();
+    }
+    shard
+}
+
 /// The shard before it is started.
 fn assembled(groups: u64) -> Shard {
     let address = |node: u64| format!("127.0.0.1:{node}").parse().unwrap();
@@ -114,6 +128,24 @@ fn connect(shard: &mut Shard, node: u64, seen: u64) {
 /// How many segment preallocations the shard has requested since the last call.
 fn preallocations(shard: &mut Shard) -> usize {
     shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
+}
+
+#[test]
+fn a_turn_flushes_first_only_with_a_frame_and_never_after_a_failure() {
+    let mut shard = opened();
+    shard.cx.now_ns += VOTE_WAIT_NS;
+    assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
+    shard.flush(shard.cx.now_ns);
+    for op in std::mem::take(shard.storage.disk_ops()) {
+        if let DiskOp::Write { ticket, .. } = op {
+            shard.on_disk(DiskDone::Written { ticket, result: Ok(()) }).unwrap();
+        }
+    }
+    assert!(!shard.flushes_first());
+    shard.storage.probe_disk();
+    assert!(shard.flushes_first());
+    shard.on_failure("the WAL has lost votes".into());
+    assert!(!shard.flushes_first());
 }
 
 #[test]

@@ -117,11 +117,18 @@ impl Writes {
         window.next_slot_ns(now_ns).into_iter().chain(sharing.next_slot_ns(now_ns)).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether writes are in progress that need timer ticks.
+    pub(crate) fn has_open_batches(&self) -> bool {
+        !self.proposals.dirty.is_empty()
+    }
+
+    /// Whether the next turn may respond to a proposal, a submission or a log call.
+    pub(crate) fn has_outcomes_ahead(&self) -> bool {
+        self.has_slots_in_flight() || self.completions() > 0 || self.forwarding.wants_turn()
+    }
+
+    /// Whether writes other than open batches are in progress that need timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        let Proposals { dirty, deferring, .. } = &self.proposals;
-        !dirty.is_empty()
-            || !deferring.is_empty()
+        !self.proposals.deferring.is_empty()
             || self.large.waiting() > 0
             || self.deferred.has_requests()
             || self.forwarding.is_busy()

@@ -204,8 +204,12 @@ impl SimShard {
     /// # Errors
     /// If the shard must stop.
     pub fn turn(&mut self) -> Result<(), String> {
+        let now_ns = self.shard.probe().cx.now_ns;
+        if self.shard.flushes_first() {
+            self.shard.flush(now_ns);
+        }
         self.shard.complete()?;
-        self.shard.flush(self.shard.probe().cx.now_ns);
+        self.shard.flush(now_ns);
         Ok(())
     }
 

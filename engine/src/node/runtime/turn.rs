@@ -36,7 +36,7 @@ impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
         loop {
             self.turn.wait().await;
-            if self.streams.get() > 0 && self.complete_early() {
+            if self.streams.get() > 0 && !self.shard.borrow().flushes_first() && self.complete_early() {
                 // Yield once for the tasks that got responses, and once for the tasks that they wake.
                 yield_now().await;
                 yield_now().await;
@@ -67,10 +67,12 @@ impl Driver {
         let mut shard = self.shard.borrow_mut();
         let mut disk = self.disk();
         let outputs = &mut *self.outputs.borrow_mut();
-        let mut writes = 0;
+        let (mut writes, mut may_flush_first) = (0, true);
         while writes < WRITES_PER_TURN_MAX {
             shard.set_now(now_ns());
-            if let Err(reason) = relays::collect(|| shard.complete()) {
+            // Twice at most: for a frame, and for its votes if the write completes at once.
+            may_flush_first &= writes < 2 && shard.flushes_first();
+            if !may_flush_first && let Err(reason) = relays::collect(|| shard.complete()) {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }
@@ -97,6 +99,9 @@ impl Driver {
             outputs.disk.drain(..).for_each(|op| disk.submit(op));
             disk.poll(&mut outputs.done);
             if outputs.done.is_empty() {
+                if std::mem::take(&mut may_flush_first) {
+                    continue;
+                }
                 break;
             }
             shard.set_now(now_ns());

@@ -276,6 +276,11 @@ impl Peer {
         true
     }
 
+    /// Whether acknowledgements wait for the next flush.
+    pub(crate) fn has_acks(&self) -> bool {
+        !self.acks.is_empty()
+    }
+
     /// Whether bytes wait for a long link.
     pub(crate) fn has_long_backlog(&self) -> bool {
         self.link.round_trip_ns() > 0 && !self.outbox.is_empty()
