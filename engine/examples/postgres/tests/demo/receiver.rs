@@ -1,9 +1,11 @@
 //! The receiver's process, with a socket in PostgreSQL's place.
 
-use std::io::{BufRead, BufReader, Lines, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::UnixListener;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use synod::client::Connector;
@@ -16,7 +18,7 @@ const ASKS_FOR_CLEARTEXT_PASSWORD: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
 
 struct Receiver {
     process: Child,
-    log: Lines<BufReader<ChildStderr>>,
+    log: mpsc::Receiver<String>,
     dir: TempDir,
 }
 
@@ -42,12 +44,15 @@ impl Receiver {
         let mut command = Command::new(super::PROGRAM);
         command.args("receive --cluster cluster.toml --group 1 --host".split(' ')).arg(dir.path()).args(flags);
         let mut process = command.current_dir(&dir).stderr(Stdio::piped()).spawn().unwrap();
-        Self { log: BufReader::new(process.stderr.take().unwrap()).lines(), process, dir }
+        let ((lines, log), stderr) = (mpsc::channel(), BufReader::new(process.stderr.take().unwrap()));
+        std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
+        Self { log, process, dir }
     }
 
     fn await_line(&mut self, text: &str) {
-        let mut lines = self.log.by_ref().map(Result::unwrap).inspect(|line| println!("{line}"));
-        assert!(lines.any(|line| line.contains(text)), "the receiver has ended without {text:?}");
+        let lines = std::iter::from_fn(|| self.log.recv_timeout(Duration::from_secs(120)).ok());
+        let mut lines = lines.inspect(|line| println!("{line}"));
+        assert!(lines.any(|line| line.contains(text)), "the receiver has ended or is silent without {text:?}");
     }
 }
 
