@@ -41,6 +41,8 @@ synod_core::marks!(
         LargeEntry,
         /// Proposals wait until the group's slots in flight are chosen.
         RoundAwaited,
+        /// The Accepts of light groups are sent ahead of their WAL frame.
+        LightGroupsOvertake,
         /// A part of a large entry waits, to leave room for other groups.
         PartWaits,
         /// A large entry is abandoned after some of its parts were proposed.
@@ -63,6 +65,8 @@ synod_core::marks!(
         SegmentReleased,
         /// Compaction copies the oldest segment's live records to the WAL's tail.
         SegmentCleaned,
+        /// Compaction takes a record from memory.
+        CompactedFromMemory,
         /// A full WAL rewrites the summaries of its groups' states.
         SummariesRenewed,
         /// A proposal is rejected because its `Proposer` is closed.

@@ -14,7 +14,7 @@ use synod::{
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
 };
 use synod_transport::frame::{Decoder, Frame};
-use synod_wal::ops::{DiskDone, DiskOp};
+use synod_wal::ops::{DiskDone, DiskOp, RecordPlace};
 use synod_wal::record::Records;
 
 mod datagrams;
@@ -124,6 +124,8 @@ pub struct Node {
     pub misses: Option<u128>,
     /// Bytes written to the WAL.
     pub written: u64,
+    /// Reads from the WAL. Adjacent records count as one.
+    pub reads: usize,
     /// Bytes that it has sent.
     pub sent: u64,
     held: BTreeMap<GroupId, Arc<Mutex<MachineState>>>,
@@ -165,6 +167,7 @@ impl Node {
             may_end: false,
             misses: None,
             written: 0,
+            reads: 0,
             sent: 0,
             held: BTreeMap::new(),
         }
@@ -543,6 +546,10 @@ impl Shards {
         for op in disk_ops {
             if let DiskOp::Write { data, .. } = &op {
                 node.written += data.bytes().len() as u64;
+            }
+            if let DiskOp::Read { places, .. } = &op {
+                let are_adjacent = |pair: &&[RecordPlace]| pair[0].offset + u64::from(pair[0].bytes) == pair[1].offset;
+                node.reads += places.len() - places.windows(2).filter(are_adjacent).count();
             }
             node.disk.start(op);
         }

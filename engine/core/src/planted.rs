@@ -345,6 +345,10 @@ RepairsStayOnTheirShard,
     ClaimsAreIgnored,
     /// A group is dropped before its entries are archived.
     DropsIgnoreClaims,
+    /// Beside bulk, the Accepts of light groups wait for their leader's WAL.
+    LightGroupsWaitForTheWal,
+    /// Compaction reads each small record between bulk records from the disk.
+    ScatteredRecordsAreRead,
 }
 
 #[cfg(feature = "planted")]

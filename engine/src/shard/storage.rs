@@ -25,6 +25,7 @@ pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod repair;
 pub(crate) mod retention;
+mod scattered;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod spare_segments;
@@ -50,6 +51,7 @@ use formats::FormatGuard;
 use frames::WalFrames;
 use repair::Repairs;
 use retention::RetentionState;
+use scattered::ScatteredRecords;
 use scrub::Scrub;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
@@ -69,6 +71,7 @@ pub(crate) struct Storage {
     space: SpaceUsage,
     summaries: SummaryQueue,
     compaction: Compaction,
+    scattered: ScatteredRecords,
     spares: SpareSegments,
     /// The WAL has opened a new segment since the last [`Self::take_rolled`].
     rolled: bool,
@@ -100,6 +103,7 @@ impl Storage {
             space: SpaceUsage::default(),
             summaries: SummaryQueue::default(),
             compaction: Compaction::default(),
+            scattered: ScatteredRecords::default(),
             spares: SpareSegments::default(),
             rolled: false,
             formats: FormatGuard::default(),

@@ -1,6 +1,7 @@
 //! Groups that share a shard's links, disk and memory. All rates and latencies are in simulated time.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use synod::{GroupId, Outcome};
 
@@ -132,6 +133,76 @@ fn a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk() {
     assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
 }
 
+/// The longest time for a small entry in each of the groups of node 1, whose disk is slow.
+fn commit_ms_on_a_slow_disk(mut cluster: Neighbours, groups: RangeInclusive<GroupId>) -> usize {
+    cluster.world.nodes[0].sync_ms = 40;
+    let round = |_| {
+        (0..90).for_each(|_| cluster.step());
+        let told = Vec::from_iter(groups.clone().map(|group| cluster.world.propose_in(group, 0, b"small")));
+        let start_ms = cluster.ms;
+        while !told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))) {
+            assert!(cluster.ms < start_ms + 5000, "{told:?}");
+            cluster.step();
+        }
+        cluster.ms - start_ms
+    };
+    (0..8).map(round).collect::<Vec<_>>()[4..].iter().copied().max().unwrap()
+}
+
+fn a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk() {
+    let latency_ms = commit_ms_on_a_slow_disk(Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ()), LIGHT..=LIGHT);
+    assert!(latency_ms <= 10, "{latency_ms} ms");
+}
+
+fn many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
+    let mut cluster = Neighbours::new(&[64 << 10], 1 << 20, |config| config.groups = 40);
+    cluster.world.run(1000);
+    cluster.world.transfer(0, 2, 1000);
+    cluster.world.run(100);
+    cluster.bulk[0].group = 1;
+    let latency_ms = commit_ms_on_a_slow_disk(cluster, 2..=40);
+    // The groups overtake once per frame, and a frame starts every 20 ms.
+    assert!(latency_ms <= 30, "{latency_ms} ms");
+}
+
+fn a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut() {
+    let mut cluster = Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ());
+    cluster.run(0, 300);
+    cluster.world.nodes[0].stalled = true;
+    (0..30).for_each(|_| cluster.step());
+    let Neighbours { mut world, .. } = cluster;
+    let (written, told) = (world.nodes[0].written, world.propose_in(LIGHT, 0, b"last"));
+    world.run(30);
+    let committed = told.lock().unwrap().expect("the followers are a quorum").unwrap();
+    assert_eq!(world.nodes[0].written, written, "the leader has not begun to write the entry");
+    world.cut_power(0, &mut false);
+    world.nodes[0].stalled = false;
+    world.start(0);
+    world.run(5000);
+    world.agree(&[0, 1, 2]);
+    assert_eq!(world.info(0).next_index, committed.first_index + 1);
+}
+
+fn compaction_does_not_read_each_small_commit_between_the_bulk() {
+    let mut cluster = Neighbours::new(&[64 << 10; 4], 1 << 20, |_| ());
+    cluster.run(0, 1000);
+    cluster.world.run(200);
+    let entries = cluster.world.info(0).next_index as usize - 1;
+    for at in 0..3 {
+        let node = &cluster.world.nodes[at];
+        assert!(node.disk.bytes() < node.written && node.reads < entries / 3, "{} reads for {entries}", node.reads);
+        let mut next = 1;
+        while next <= entries {
+            let (told, tell) = answer();
+            cluster.world.shard(at).read(LIGHT, next as u64, tell);
+            cluster.world.run_until(1000, |_| told.lock().unwrap().is_some());
+            let read = told.lock().unwrap().take().unwrap().unwrap();
+            assert!(!read.entries.is_empty() && read.entries.iter().all(|entry| entry == b"small"));
+            next += read.entries.len();
+        }
+    }
+}
+
 fn full_queues_reject_only_the_groups_that_fill_them() {
     let mut world = Neighbours::new(&[1; 4], 0, |config| config.buffer_mib = 72).world;
     world.nodes[0].stalled = true;
@@ -210,6 +281,10 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     the_bulk_follows_a_changing_round_trip_beside_a_light_group,
     a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
     a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk shows AcceptsStarveProposals,
+    a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk shows LightGroupsWaitForTheWal,
+    many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk,
+    a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
+    compaction_does_not_read_each_small_commit_between_the_bulk shows ScatteredRecordsAreRead,
     full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,
     a_steady_load_on_slow_disks_commits_in_little_more_than_one_write shows SmallFramesNeverOverlap,

@@ -67,6 +67,12 @@ impl RecordChunk {
         true
     }
 
+    /// Copies the records out of their WAL frame, which need not be sealed.
+    pub(crate) fn into_owned(self) -> Self {
+        let Self::Shared(frame, start, end) = self else { return self };
+        Self::Owned(frame.with_bytes(|bytes| bytes[start as usize..end as usize].to_vec()))
+    }
+
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Shared(_, start, end) => (end - start) as usize,

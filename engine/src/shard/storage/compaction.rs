@@ -76,9 +76,11 @@ enum CopyItem {
 }
 
 /// The compaction batch in flight.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CompactionBatch {
     items: Vec<CopyItem>,
+    /// The records of the items; `None` for each that is being read.
+    records: Vec<Option<Vec<u8>>>,
     /// Groups whose copy this batch completes, each with its last copied slot.
     completed: Vec<(GroupIdx, u128, Slot)>,
     since_ns: u64,
@@ -326,7 +328,12 @@ impl Storage {
             items.iter().filter(|item| !matches!(item, CopyItem::Base { is_read: false, .. })).count()
         );
         self.compaction.credit -= COPY_COST * bytes as i64;
-        self.compaction.batch = Some(CompactionBatch { items, completed, since_ns: cx.now_ns, frame: None });
+        let mut records = Vec::with_capacity(locations.len());
+        locations.retain(|location| {
+            records.push(self.scattered.get(location).map(<[u8]>::to_vec));
+            records.last().is_some_and(Option::is_none)
+        });
+        self.compaction.batch = Some(CompactionBatch { items, records, completed, since_ns: cx.now_ns, frame: None });
         if locations.is_empty() {
             self.on_compaction_read(Vec::new(), cx, groups);
         } else {
@@ -349,8 +356,9 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) {
-        let Some(items) = self.compaction.batch.as_mut().map(|batch| std::mem::take(&mut batch.items)) else { return };
-        let mut records = result.into_iter();
+        let Some(CompactionBatch { items, records, .. }) = &mut self.compaction.batch else { return };
+        let (items, mut read) = (std::mem::take(items), result.into_iter());
+        let mut records = std::mem::take(records).into_iter().filter_map(|kept| kept.map(Ok).or_else(|| read.next()));
         let mut frame = 0;
         for item in items {
             let (CopyItem::Base { idx, uid, .. } | CopyItem::Value { idx, uid, .. }) = item;
@@ -436,8 +444,7 @@ mod tests {
     fn compaction_pauses_three_times_as_long_as_a_batch_took_up_to_a_limit() {
         let pause_after = |took_ns: u64| {
             let mut shard = started_with(1);
-            let batch =
-                CompactionBatch { items: Vec::new(), completed: Vec::new(), since_ns: shard.cx.now_ns, frame: Some(0) };
+            let batch = CompactionBatch { since_ns: shard.cx.now_ns, frame: Some(0), ..CompactionBatch::default() };
             shard.storage.compaction.batch = Some(batch);
             shard.cx.now_ns += took_ns;
             shard.storage.step_compaction(false, &shard.cx, &mut shard.groups);

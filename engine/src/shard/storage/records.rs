@@ -225,6 +225,14 @@ impl Storage {
         }
     }
 
+    /// Sends copies of the Accepts that wait in the open frames.
+    pub(crate) fn send_accepts_ahead(&mut self, groups: &mut Groups, peers: &mut Peers) {
+        for open in &mut self.frames.open {
+            let copies = open.sends.drain(..).map(|(peer, chunk)| (peer, chunk.into_owned()));
+            send_accepts(copies, &open.values, groups, peers);
+        }
+    }
+
     /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
     fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
         let uid = group.ids.uid;
@@ -251,10 +259,15 @@ impl Storage {
             let (offset, bytes) = (offset + u64::from(span.start), span.end - span.start);
             (*uid, slot.0, SlotLocation { generation, offset, bytes, ballot: ballot.pack() })
         }));
+        let sealed = open.frame.sealed_bytes();
+        for FramedValue { span, .. } in &open.values {
+            let record = &sealed[span.start as usize..span.end as usize];
+            self.scattered.offer((generation, offset + u64::from(span.start)), record, self.memory.cache_bytes);
+        }
         let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
         groups.prefetch_all(open.values.iter().map(|value| value.group), |group| &group.kind);
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
-        let padding = padding(open.frame.sealed_bytes().len() as u64, used, counted);
+        let padding = padding(sealed.len() as u64, used, counted);
         let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
@@ -274,15 +287,7 @@ impl Storage {
         }
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
         self.cached.push_back(cached);
-        for (peer, chunk) in open.sends.drain(..) {
-            if !peers[peer as usize].push_bulk(chunk) {
-                // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
-                for FramedValue { group, .. } in &open.values {
-                    let member = peers.member_id_of(&groups[*group], peer as usize);
-                    groups[*group].replica.disconnected(member);
-                }
-            }
-        }
+        send_accepts(open.sends.drain(..), &open.values, groups, peers);
         let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
         self.frames.in_flight.push_back(frame);
         open.values.clear();
@@ -366,6 +371,24 @@ impl Storage {
     }
 }
 
+/// Queues the Accepts of a WAL frame with these `values`.
+fn send_accepts(
+    sends: impl Iterator<Item = (u16, RecordChunk)>,
+    values: &[FramedValue],
+    groups: &mut Groups,
+    peers: &mut Peers,
+) {
+    for (peer, chunk) in sends {
+        if !peers[peer as usize].push_bulk(chunk) {
+            // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
+            for FramedValue { group, .. } in values {
+                let member = peers.member_id_of(&groups[*group], peer as usize);
+                groups[*group].replica.disconnected(member);
+            }
+        }
+    }
+}
+
 impl Group {
     /// The anchor (a possible start of the group's log) for a summary written now.
     pub(super) fn anchor(&self) -> TrackedRecord {
@@ -375,23 +398,13 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use synod_wal::ops::{DiskDone, DiskOp};
-
     use super::*;
-    use crate::shard::tests::started_with;
+    use crate::shard::tests::opened;
     use crate::state::payload::BATCH;
 
     #[test]
     fn an_anchor_counts_the_values_before_it_in_its_frame_and_no_others() {
-        let mut shard = started_with(1);
-        while shard.storage.writer.open_generation().is_none() {
-            let done = match shard.storage.disk_ops().remove(0) {
-                DiskOp::Prepare { generation, .. } => DiskDone::Prepared { generation, result: Ok(()) },
-                DiskOp::Write { ticket, .. } => DiskDone::Written { ticket, result: Ok(()) },
-                op => panic!("{op:?} is no part of opening a WAL"),
-            };
-            shard.on_disk(done).unwrap();
-        }
+        let mut shard = opened();
         let idx = shard.groups.find(1).unwrap();
         let (uid, before) = (shard.groups[idx].ids.uid, shard.groups[idx].records.written);
         let append = |storage: &mut Storage, slot| {

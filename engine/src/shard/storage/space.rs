@@ -112,6 +112,7 @@ impl Storage {
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.
     pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
+        self.scattered.forget(oldest.generation);
         if self.is_shrinking() {
             self.writer.shrink(oldest.generation, &mut self.disk_ops);
         } else {

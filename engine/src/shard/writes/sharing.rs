@@ -3,6 +3,7 @@
 //! Once proposed, a slot passes outboxes, sockets and WALs in order, behind the slots of all other groups. So the only
 //! place to schedule is the groups' queues. *Light* groups, which have few bytes waiting, go first. *Bulk* groups share
 //! the rest by bytes (start-time fair queueing), and leave their backlog in their queues while a light group is active.
+//! A light group does not wait for the leader's WAL either: its Accepts *overtake* the frame that will hold them.
 //!
 //! Invariants:
 //! - A light group never waits here.
@@ -31,7 +32,7 @@ const QUANTUM_BYTES: usize = 64 << 10;
 pub(super) struct Share {
     /// The shard's [virtual time](Sharing::clock) at which the group's last bulk slot ends.
     served_until: u64,
-    /// Until then a small slot is only the end of a burst, and does not make the group light.
+    /// Until then a small slot is only the end of a backlog, and does not make the group light.
     bulk_until_ns: u64,
 }
 
@@ -45,13 +46,19 @@ pub(crate) struct Sharing {
     light_until_ns: u64,
     /// Until then another node leads a bulk group.
     contended_until_ns: u64,
+    /// Light groups have overtaken since the last WAL frame started.
+    has_overtaken: bool,
     budget: Budget,
+}
+
+pub(super) fn is_light(group: &Group) -> bool {
+    group.proposals.open_bytes + group.replica.unchosen_bytes() as usize <= LIGHT_BYTES_MAX
 }
 
 impl Sharing {
     /// For a bulk group, its rank: the lowest goes first. `None` for a light group.
     pub(super) fn bulk_rank(&mut self, group: &mut Group, now_ns: u64) -> Option<u64> {
-        if group.proposals.open_bytes + group.replica.unchosen_bytes() as usize <= LIGHT_BYTES_MAX {
+        if is_light(group) {
             return None;
         }
         self.bulk_until_ns = now_ns + REMEMBERED_NS;
@@ -61,21 +68,38 @@ impl Sharing {
 
     /// A batch of `bytes` enters the WAL. Another node may lead its group, which uses the same disks and links.
     pub(crate) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) {
-        if now_ns >= self.bulk_until_ns {
-            return;
-        }
         let share = &mut group.proposals.share;
         if bytes > LIGHT_BYTES_MAX {
-            share.bulk_until_ns = now_ns + REMEMBERED_NS;
+            self.bulk_until_ns = now_ns + REMEMBERED_NS;
+            share.bulk_until_ns = self.bulk_until_ns;
             if !group.replica.leads() {
-                self.contended_until_ns = share.bulk_until_ns;
+                self.contended_until_ns = self.bulk_until_ns;
             }
-        } else if now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
+        } else if now_ns < self.bulk_until_ns && now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
             if now_ns < self.repeat_until_ns {
                 self.light_until_ns = now_ns + REMEMBERED_NS;
             }
             self.repeat_until_ns = now_ns + REMEMBERED_NS;
         }
+    }
+
+    /// Whether light groups and bulk groups are active, on any node.
+    fn is_isolating(&self, now_ns: u64) -> bool {
+        now_ns < self.light_until_ns
+    }
+
+    /// Whether light groups may send their Accepts ahead of their WAL frame. Each time costs a message to every
+    /// follower, so they may do that once per frame.
+    pub(super) fn may_overtake(&self, now_ns: u64) -> bool {
+        self.is_isolating(now_ns) && !self.has_overtaken && !is(Bug::LightGroupsWaitForTheWal)
+    }
+
+    pub(super) fn on_overtaken(&mut self) {
+        self.has_overtaken = true;
+    }
+
+    pub(super) fn on_frame_started(&mut self) {
+        self.has_overtaken = false;
     }
 
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
@@ -91,7 +115,7 @@ impl Sharing {
 
     /// The size up to which proposals are merged into one batch.
     pub(super) fn batch_bytes_max(&self, now_ns: u64) -> usize {
-        if now_ns >= self.light_until_ns {
+        if !self.is_isolating(now_ns) {
             return BATCH_BYTES_MAX;
         }
         // On a long link, one group's slots must be able to hold the whole budget.
@@ -105,12 +129,12 @@ impl Sharing {
 
     /// Whether all bulk groups must wait.
     pub(super) fn holds_bulk(&self, now_ns: u64) -> bool {
-        now_ns < self.light_until_ns && self.budget.is_used_up(now_ns)
+        self.is_isolating(now_ns) && self.budget.is_used_up(now_ns)
     }
 
     /// Whether a bulk group may propose a slot.
     pub(super) fn admits(&mut self, group: &Group, now_ns: u64) -> bool {
-        now_ns >= self.light_until_ns || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns)
+        !self.is_isolating(now_ns) || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns)
     }
 
     /// Accounts for a slot of `bytes`, given its group's [rank](Self::bulk_rank).
@@ -118,7 +142,7 @@ impl Sharing {
         let Some(rank) = rank else { return self.budget.light_ticket() };
         let charge = if is(Bug::GroupsShareBySlots) { 1 } else { bytes as u64 };
         (self.clock, share.served_until) = (self.clock.max(rank), rank + charge);
-        self.budget.bulk_ticket(bytes, now_ns < self.light_until_ns, now_ns)
+        self.budget.bulk_ticket(bytes, self.is_isolating(now_ns), now_ns)
     }
 
     /// A slot of `bytes` was chosen after `took_ns`.

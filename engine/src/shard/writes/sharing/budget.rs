@@ -7,13 +7,15 @@
 //! Invariant: a slot that is never chosen does not hold the budget. The queues are FIFO, so its bytes have left them
 //! once any later slot is chosen; without such a slot, a timeout releases them.
 
-use super::bursts::Bursts;
+use super::bursts::{Bursts, Timing};
 use crate::api::limits::SHARD_WINDOW_BYTES;
 use crate::shard::group::Ticket;
 
 const BYTES_MIN: usize = super::QUANTUM_BYTES;
 /// The shortest allowance. A shorter queue would run empty whenever a thread is preempted.
 const ALLOWANCE_NS_MIN: u64 = 1_000_000;
+/// Longer bursts would save few WAL frames, and a light group's slot may wait for a whole burst.
+const BURST_NS_MAX: u64 = 1_500_000;
 /// The base is the shortest latency of this many probes.
 const PROBES: usize = 4;
 /// The interval of probes, in base latencies, while they agree and while they do not. A probe idles the pipeline for
@@ -63,7 +65,17 @@ impl Budget {
     /// A longer queue would delay the light groups by more than it gains for the bulk. The share of the base covers the
     /// jitter of a long link.
     fn allowance_ns(&self) -> u64 {
-        self.write_ns.min(self.base_ns()).max(ALLOWANCE_NS_MIN) + self.base_ns() / 4
+        self.disk_allowance_ns() + self.base_ns() / 4
+    }
+
+    fn disk_allowance_ns(&self) -> u64 {
+        (self.write_ns.min(self.base_ns()) / 2 * 3).max(ALLOWANCE_NS_MIN)
+    }
+
+    /// A burst must drain within the allowance, so the disks would idle between longer ones.
+    fn timing(&self) -> Timing {
+        let burst_ns = self.disk_allowance_ns().min(BURST_NS_MAX);
+        Timing { base_ns: self.base_ns(), burst_ns, late_burst_ns: self.allowance_ns() / 2 }
     }
 
     /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
@@ -97,7 +109,7 @@ impl Budget {
         }
         (self.sent, self.newest_bytes) = (self.sent + bytes as u64, bytes);
         if is_admitted {
-            self.bursts.add((bytes, self.bytes() + bytes), self.base_ns(), self.allowance_ns() / 2, now_ns);
+            self.bursts.add((bytes, self.bytes() + bytes), self.timing(), now_ns);
         } else {
             // A budget shrinks faster than it grows, so it begins at the unrestricted amount.
             self.bytes = self.bytes.max(self.in_flight());

@@ -4,12 +4,22 @@
 //! leader prepares the next slots. Evenly spaced slots would each cost a WAL frame. Bursts avoid both: one is prepared
 //! while the previous one is written.
 
-/// A burst has the slots that are due within this time.
-const BURST_NS: u64 = 1_000_000;
+/// The durations that shape the bursts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    /// The budget lasts for this long, and for at least two bursts.
+    pub(super) base_ns: u64,
+    /// A burst has the slots that are due within this time.
+    pub(super) burst_ns: u64,
+    /// A late burst makes up for the delay, but takes no more than the slots of this time.
+    pub(super) late_burst_ns: u64,
+}
 
 #[derive(Default, Debug)]
 pub(super) struct Bursts {
     started_ns: u64,
+    /// The current burst is full once the next slot is due at this time.
+    until_ns: u64,
     next_ns: u64,
     was_previous_full: bool,
 }
@@ -31,17 +41,17 @@ impl Bursts {
     }
 
     fn is_full(&self) -> bool {
-        self.next_ns >= self.started_ns + BURST_NS
+        self.until_ns > 0 && self.next_ns >= self.until_ns
     }
 
-    /// Accounts for a slot. The budget lasts for `base_ns`, and for at least two bursts. A late burst makes up for the
-    /// delay, but takes no more than the slots of `late_burst_ns`.
-    pub(super) fn add(&mut self, (bytes, budget): (usize, usize), base_ns: u64, late_burst_ns: u64, now_ns: u64) {
+    /// Accounts for a slot.
+    pub(super) fn add(&mut self, (bytes, budget): (usize, usize), timing: Timing, now_ns: u64) {
+        let Timing { base_ns, burst_ns, late_burst_ns } = timing;
         if now_ns != self.started_ns {
-            (self.was_previous_full, self.started_ns) = (self.is_full(), now_ns);
-            self.next_ns = self.next_ns.max(now_ns.saturating_sub(late_burst_ns.saturating_sub(BURST_NS)));
+            (self.was_previous_full, self.started_ns, self.until_ns) = (self.is_full(), now_ns, now_ns + burst_ns);
+            self.next_ns = self.next_ns.max(now_ns.saturating_sub(late_burst_ns.saturating_sub(burst_ns)));
         }
-        self.next_ns += base_ns.max(2 * BURST_NS) * bytes as u64 / budget as u64;
+        self.next_ns += base_ns.max(2 * burst_ns) * bytes as u64 / budget as u64;
     }
 }
 
@@ -52,9 +62,8 @@ mod tests {
     /// Sends up to `queued` slots of a budget of 80, and returns how many the burst took.
     fn burst(bursts: &mut Bursts, queued: usize, base_us: u64, now_us: u64) -> usize {
         let (base_ns, now_ns) = (base_us * 1000, now_us * 1000);
-        (0..queued)
-            .map_while(|_| bursts.admit(now_ns).then(|| bursts.add((1, 80), base_ns, base_ns / 8, now_ns)))
-            .count()
+        let timing = Timing { base_ns, burst_ns: 1_000_000, late_burst_ns: base_ns / 8 };
+        (0..queued).map_while(|_| bursts.admit(now_ns).then(|| bursts.add((1, 80), timing, now_ns))).count()
     }
 
     #[test]

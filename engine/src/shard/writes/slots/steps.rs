@@ -15,6 +15,7 @@ use crate::shard::group::{OpenBatch, ProposalReply};
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
 use crate::shard::writes::proposals::Proposals;
+use crate::shard::writes::sharing::is_light;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{is_command, releases_entries};
 use crate::state::large::PartOf;
@@ -27,6 +28,9 @@ impl Shard {
     /// Closes open batches into slots and starts WAL frames, as far as the WAL and the pacing allow.
     pub(crate) fn start_wal_frames(&mut self) {
         let now_ns = self.cx.now_ns;
+        if self.writes.proposals.sharing.may_overtake(now_ns) {
+            self.overtake();
+        }
         while self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns {
             let delays = self.writes.delays_proposals(now_ns).is_some();
             if delays && self.storage.frames().open() == 0 {
@@ -50,6 +54,55 @@ impl Shard {
                 && self.writes.proposals.pacing.may_block();
             let bytes = self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
             self.writes.proposals.pacing.on_frame_started(bytes, now_ns);
+            self.writes.proposals.sharing.on_frame_started();
+        }
+    }
+
+    /// If the next proposals would wait for the WAL, proposes those of the light groups now, and sends their Accepts
+    /// ahead of their frame. The followers may then choose them without this node's disk.
+    fn overtake(&mut self) {
+        let (Proposals { dirty, .. }, now_ns) = (&self.writes.proposals, self.cx.now_ns);
+        let frames = self.storage.frames();
+        let waits_for_wal = frames.open() > 1 || self.writes.next_frame_ns(&self.storage, now_ns) > now_ns;
+        if !waits_for_wal || frames.hold_accepts() || self.writes.delays_proposals(now_ns).is_some() {
+            return;
+        }
+        // Each pass leaves the bulk groups first, and new groups join at the end.
+        let light = dirty.iter().rev().take_while(|idx| is_light(&self.groups[**idx])).count();
+        if light == 0 {
+            return;
+        }
+        let (first, pass) = (dirty.len() - light, &mut self.begin_pass());
+        for idx in self.writes.proposals.dirty.split_off(first) {
+            if pass.slots < SLOTS_PER_FRAME_MAX {
+                self.close_light(idx, pass);
+            }
+            self.writes.proposals.dirty.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
+        }
+        self.end_pass(pass);
+        self.writes.proposals.sharing.on_overtaken();
+        if pass.slots > 0 && !self.storage.format_failed() {
+            mark(Mark::LightGroupsOvertake);
+            self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
+        }
+    }
+
+    fn begin_pass(&self) -> Pass {
+        let frames = self.storage.frames();
+        Pass {
+            slots: 0,
+            parts: 0,
+            local_entries: 0,
+            has_reserve: self.storage.writer().has_reserve(frames.open_bytes() as u64),
+            inherited_frame: (frames.open() > 0).then(|| frames.newest()),
+            compresses: self.cx.config.compression && self.peers.support_compression(),
+        }
+    }
+
+    fn end_pass(&mut self, pass: &Pass) {
+        if pass.local_entries > 0 {
+            // Local producers append directly to the batch, so their queueing time is 0.
+            self.cx.phases.queue.record_weighted(0, pass.local_entries);
         }
     }
 
@@ -57,16 +110,7 @@ impl Shard {
     fn close_batches(&mut self) {
         let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
-        let compresses = self.cx.config.compression && self.peers.support_compression();
-        let frames = self.storage.frames();
-        let pass = &mut Pass {
-            slots: 0,
-            parts: 0,
-            local_entries: 0,
-            has_reserve: self.storage.writer().has_reserve(frames.open_bytes() as u64),
-            inherited_frame: (frames.open() > 0).then(|| frames.newest()),
-            compresses,
-        };
+        let pass = &mut self.begin_pass();
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
@@ -85,10 +129,7 @@ impl Shard {
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         self.close_bulk(bulk.into(), pass);
-        if pass.local_entries > 0 {
-            // Local producers append directly to the batch, so their queueing time is 0.
-            self.cx.phases.queue.record_weighted(0, pass.local_entries);
-        }
+        self.end_pass(pass);
         dirty.retain(|idx| self.groups[*idx].proposals.stays_dirty());
         dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
         self.writes.proposals.dirty = dirty;
