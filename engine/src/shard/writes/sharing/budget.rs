@@ -65,17 +65,16 @@ impl Budget {
     /// A longer queue would delay the light groups by more than it gains for the bulk. The share of the base covers the
     /// jitter of a long link.
     fn allowance_ns(&self) -> u64 {
-        self.disk_allowance_ns() + self.base_ns() / 4
+        self.write_ns.min(self.base_ns()).max(self.burst_ns()) + self.base_ns() / 4
     }
 
-    fn disk_allowance_ns(&self) -> u64 {
-        (self.write_ns.min(self.base_ns()) / 2 * 3).max(ALLOWANCE_NS_MIN)
+    /// Each burst costs a sync on every replica, so a slower disk gets longer ones. The allowance lets a burst drain.
+    fn burst_ns(&self) -> u64 {
+        (self.write_ns.min(self.base_ns()) / 2 * 3).clamp(ALLOWANCE_NS_MIN, BURST_NS_MAX)
     }
 
-    /// A burst must drain within the allowance, so the disks would idle between longer ones.
     fn timing(&self) -> Timing {
-        let burst_ns = self.disk_allowance_ns().min(BURST_NS_MAX);
-        Timing { base_ns: self.base_ns(), burst_ns, late_burst_ns: self.allowance_ns() / 2 }
+        Timing { base_ns: self.base_ns(), burst_ns: self.burst_ns(), late_burst_ns: self.allowance_ns() / 2 }
     }
 
     /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
