@@ -260,10 +260,6 @@ impl Storage {
             (*uid, slot.0, SlotLocation { generation, offset, bytes, ballot: ballot.pack() })
         }));
         let sealed = open.frame.sealed_bytes();
-        for FramedValue { span, .. } in &open.values {
-            let record = &sealed[span.start as usize..span.end as usize];
-            self.scattered.offer((generation, offset + u64::from(span.start)), record, self.memory.cache_bytes);
-        }
         let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
         groups.prefetch_all(open.values.iter().map(|value| value.group), |group| &group.kind);
         let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
@@ -276,6 +272,8 @@ impl Storage {
                 self.record_location(record, (generation, offset), sequence, groups);
             }
             let (group, bytes) = (&mut groups[value.group], value.span.end - value.span.start);
+            let record = &sealed[value.span.start as usize..value.span.end as usize];
+            self.scattered.offer((generation, offset + u64::from(value.span.start)), record, self.memory.cache_bytes);
             if counts(value, group) {
                 group.records.counted = value.slot;
                 group.records.written += u64::from(bytes) + padding;

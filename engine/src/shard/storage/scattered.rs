@@ -13,7 +13,7 @@ use synod_wal::ops::RecordPlace;
 
 use crate::marks::{Mark, mark};
 
-/// The records take at most the cache's size divided by this, and their locations less than that.
+/// The records and their locations take at most the cache's size divided by this.
 const CACHE_DIVISOR: usize = 16;
 /// A record is kept only after this many times its size in large records, so that copying costs little.
 const BULK_PER_BYTE: usize = 16;
@@ -22,6 +22,11 @@ const BULK_BYTES_MAX: usize = 1 << 20;
 
 /// A segment's generation, and an offset in it.
 type Location = (u64, u64);
+
+/// The memory that a kept record takes.
+fn footprint(record: &[u8]) -> usize {
+    record.len() + size_of::<(Location, Box<[u8]>)>()
+}
 
 #[derive(Default, Debug)]
 pub(super) struct ScatteredRecords {
@@ -40,11 +45,11 @@ impl ScatteredRecords {
         if record.len() > PAGE_BYTES {
             self.bulk_bytes = (self.bulk_bytes + record.len()).min(BULK_BYTES_MAX);
         } else if let Some(rest) = self.bulk_bytes.checked_sub(BULK_PER_BYTE * record.len())
-            && self.bytes + record.len() <= cache_bytes / CACHE_DIVISOR
+            && self.bytes + footprint(record) <= cache_bytes / CACHE_DIVISOR
         {
             debug_assert!(self.records.back().is_none_or(|(last, _)| *last < location), "records come in WAL order");
             self.records.push_back((location, record.into()));
-            (self.bulk_bytes, self.bytes) = (rest, self.bytes + record.len());
+            (self.bulk_bytes, self.bytes) = (rest, self.bytes + footprint(record));
         }
     }
 
@@ -58,7 +63,7 @@ impl ScatteredRecords {
     /// Drops the records of a reclaimed segment.
     pub(super) fn forget(&mut self, generation: u64) {
         let count = self.records.partition_point(|((of, _), _)| *of <= generation);
-        self.bytes -= self.records.drain(..count).map(|(_, record)| record.len()).sum::<usize>();
+        self.bytes -= self.records.drain(..count).map(|(_, record)| footprint(&record)).sum::<usize>();
     }
 }
 
@@ -68,7 +73,7 @@ mod tests {
 
     /// Offers a large record and 100 small ones in a segment, and returns how many of them are kept.
     fn kept(scattered: &mut ScatteredRecords, generation: u64, large_bytes: usize) -> usize {
-        let cache_bytes = CACHE_DIVISOR * 150 * 128;
+        let cache_bytes = CACHE_DIVISOR * 150 * footprint(&[0; 128]);
         scattered.offer((generation, 0), &vec![0; large_bytes], cache_bytes);
         (1..=100).for_each(|number| scattered.offer((generation, number.into()), &[number; 128], cache_bytes));
         let get = |number: u8| scattered.get(&RecordPlace { generation, offset: number.into(), bytes: 128 });
