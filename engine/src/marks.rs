@@ -41,8 +41,8 @@ synod_core::marks!(
         LargeEntry,
         /// Proposals wait until the group's slots in flight are chosen.
         RoundAwaited,
-        /// The Accepts of light groups are sent ahead of their WAL frame.
-        LightGroupsOvertake,
+        /// Accepts are sent ahead of their WAL frame.
+        AcceptsOvertake,
         /// A part of a large entry waits, to leave room for other groups.
         PartWaits,
         /// A large entry is abandoned after some of its parts were proposed.

@@ -2,7 +2,8 @@
 //!
 //! Sans-IO: the driver feeds in events (peer bytes, disk completions, proposals, ticks) with the current time, and
 //! carries out the resulting disk operations and sends. After each set of events it runs one *turn*:
-//! [`Shard::complete`], then [`Shard::flush`]. One commit spans several turns:
+//! [`Shard::complete`], then [`Shard::flush`], after an extra flush if [`Shard::flushes_first`]. One commit spans
+//! several turns:
 //!
 //! 1. A proposal joins its group's open batch ([`writes`]).
 //! 2. The leader's [`Shard::flush`] closes the batch into a slot, and passes its Accept to the disk and the followers.
@@ -197,15 +198,17 @@ impl Shard {
         }
     }
 
-    /// Whether a turn should begin with an extra [`Shard::flush`]: a WAL frame or a vote is ready, and no caller waits
-    /// for [`Shard::complete`]. A follower's vote then does not wait while its state machine applies earlier slots.
+    /// Whether a turn should begin with an extra [`Shard::flush`]. That is so if a WAL frame or a vote is ready, and no
+    /// caller waits for [`Shard::complete`]: a follower's vote then does not wait while its state machine applies earlier
+    /// slots. It is also so if a frame was filled during the last write, since the disk would idle meanwhile.
     pub(crate) fn flushes_first(&self) -> bool {
         let now_ns = self.cx.now_ns;
-        (self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns || self.peers.iter().any(Peer::has_acks))
+        let is_frame_due = self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns;
+        let no_caller_waits =
+            || !self.writes.has_outcomes_ahead() && !self.clients.has_stream_read() && !self.is_busy_beyond_proposals();
+        (is_frame_due && self.writes.is_frame_filled(&self.storage, now_ns)
+            || (is_frame_due || self.peers.iter().any(Peer::has_acks)) && no_caller_waits())
             && self.cx.check_failure().is_ok()
-            && !self.writes.has_outcomes_ahead()
-            && !self.clients.has_stream_read()
-            && !self.is_busy_beyond_proposals()
     }
 
     /// First half of an event loop turn: applies chosen slots, responds to proposers, and lets producers refill.

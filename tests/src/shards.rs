@@ -124,6 +124,8 @@ pub struct Node {
     pub misses: Option<u128>,
     /// Bytes written to the WAL.
     pub written: u64,
+    /// Writes to the WAL.
+    pub writes: usize,
     /// Reads from the WAL. Adjacent records count as one.
     pub reads: usize,
     /// Bytes that it has sent.
@@ -167,6 +169,7 @@ impl Node {
             may_end: false,
             misses: None,
             written: 0,
+            writes: 0,
             reads: 0,
             sent: 0,
             held: BTreeMap::new(),
@@ -546,6 +549,7 @@ impl Shards {
         for op in disk_ops {
             if let DiskOp::Write { data, .. } = &op {
                 node.written += data.bytes().len() as u64;
+                node.writes += 1;
             }
             if let DiskOp::Read { places, .. } = &op {
                 let are_adjacent = |pair: &&[RecordPlace]| pair[0].offset + u64::from(pair[0].bytes) == pair[1].offset;

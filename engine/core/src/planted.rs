@@ -347,6 +347,12 @@ RepairsStayOnTheirShard,
     DropsIgnoreClaims,
     /// Beside bulk, the Accepts of light groups wait for their leader's WAL.
     LightGroupsWaitForTheWal,
+    /// Beside a light group, bulk overtakes its leader's WAL without a limit per frame.
+    BulkOvertakesWithoutLimit,
+    /// Beside a light group, a fast disk has two frames of bulk in flight.
+    BulkFramesQueueAtTheDisk,
+    /// A WAL frame of bulk does not wait for a light slot that is about to arrive.
+    BulkFramesIgnoreLightSlots,
     /// Compaction reads each small record between bulk records from the disk.
     ScatteredRecordsAreRead,
 }

@@ -11,9 +11,10 @@ use crate::shards::{Distance, Setup, Shards, Told, answer};
 const BYTES_PER_MS: usize = 100_000;
 const LIGHT: GroupId = 1;
 
-/// A closed loop at node 1.
+/// A closed loop at a node.
 struct Bulk {
     group: GroupId,
+    at: usize,
     entry: Vec<u8>,
     window: usize,
     in_flight: VecDeque<Told<Outcome>>,
@@ -37,6 +38,7 @@ impl Neighbours {
         world.distance = Some(Distance::new(2, BYTES_PER_MS));
         let bulk = |(group, bytes): (GroupId, &usize)| Bulk {
             group,
+            at: 0,
             entry: vec![7; *bytes],
             window: window_bytes / bytes,
             in_flight: VecDeque::new(),
@@ -53,7 +55,7 @@ impl Neighbours {
                 outcome.is_none()
             });
             for _ in (bulk.in_flight.len()..bulk.window).take(4) {
-                bulk.in_flight.push_back(self.world.submit(bulk.group, 0, &bulk.entry));
+                bulk.in_flight.push_back(self.world.submit(bulk.group, bulk.at, &bulk.entry));
             }
         }
         self.world.run(1);
@@ -61,6 +63,10 @@ impl Neighbours {
         for bound in self.world.nodes.iter().flat_map(|node| &node.shard).flat_map(|shard| shard.census()) {
             assert!(bound.value <= bound.max, "{bound:?}");
         }
+    }
+
+    fn bulk_bytes(&self) -> usize {
+        self.bulk.iter().map(|bulk| bulk.committed_bytes).sum()
     }
 
     /// Commits one small entry after the other at a node. Returns their median latency, and each bulk group's
@@ -146,7 +152,9 @@ fn commit_ms_on_a_slow_disk(mut cluster: Neighbours, groups: RangeInclusive<Grou
         }
         cluster.ms - start_ms
     };
-    (0..8).map(round).collect::<Vec<_>>()[4..].iter().copied().max().unwrap()
+    let latencies_ms = Vec::from_iter((0..8).map(round));
+    assert!(cluster.bulk_bytes() > 1 << 20, "the bulk is committed too");
+    latencies_ms[4..].iter().copied().max().unwrap()
 }
 
 fn a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk() {
@@ -155,14 +163,13 @@ fn a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk() {
 }
 
 fn many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
-    let mut cluster = Neighbours::new(&[64 << 10], 1 << 20, |config| config.groups = 40);
+    let mut cluster = Neighbours::new(&[64 << 10], 128 << 10, |config| config.groups = 40);
     cluster.world.run(1000);
     cluster.world.transfer(0, 2, 1000);
     cluster.world.run(100);
-    cluster.bulk[0].group = 1;
+    (cluster.bulk[0].group, cluster.bulk[0].at) = (1, 1);
     let latency_ms = commit_ms_on_a_slow_disk(cluster, 2..=40);
-    // The groups overtake once per frame, and a frame starts every 20 ms.
-    assert!(latency_ms <= 30, "{latency_ms} ms");
+    assert!(latency_ms <= 10, "{latency_ms} ms");
 }
 
 fn a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut() {
@@ -181,6 +188,54 @@ fn a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut() {
     world.run(5000);
     world.agree(&[0, 1, 2]);
     assert_eq!(world.info(0).next_index, committed.first_index + 1);
+}
+
+fn a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead() {
+    let mut cluster = Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ());
+    cluster.run(0, 500);
+    cluster.world.nodes[0].stalled = true;
+    let before = cluster.bulk_bytes();
+    (0..100).for_each(|_| cluster.step());
+    let bytes = cluster.bulk_bytes() - before;
+    assert!((64 << 10..=3 << 19).contains(&bytes), "{bytes} bytes were committed during the stall");
+    cluster.world.nodes[0].stalled = false;
+    let (_, shares) = cluster.run(0, 300);
+    assert!(shares.iter().sum::<usize>() >= 75, "{shares:?}");
+}
+
+fn a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits() {
+    let mut cluster = Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ());
+    cluster.run(0, 300);
+    cluster.world.nodes[1].stalled = true;
+    let before = cluster.world.nodes[1].writes;
+    cluster.run(0, 8);
+    assert_eq!(cluster.world.nodes[1].writes - before, 1);
+}
+
+fn frames_of_bulk_wait_for_frequent_small_commits_but_not_for_rare_ones() {
+    let [(frequent, frequent_bytes), (rare, rare_bytes)] = [3, 30].map(|interval_ms| {
+        let mut cluster = Neighbours::new(&[64 << 10], 2 << 20, |_| ());
+        cluster.world.distance = Some(Distance::new(2, 10 * BYTES_PER_MS));
+        cluster.world.nodes.iter_mut().for_each(|node| node.sync_ms = 1);
+        for _ in 0..50 {
+            cluster.world.propose_in(LIGHT, 0, b"small");
+            cluster.world.run(10);
+        }
+        let [_, measured] = [(); 2].map(|()| {
+            let (writes, bytes) = (cluster.world.nodes[0].writes, cluster.bulk_bytes());
+            for _ in 0..300 / interval_ms {
+                cluster.world.propose_in(LIGHT, 0, b"small");
+                (0..interval_ms).for_each(|_| cluster.step());
+            }
+            (cluster.world.nodes[0].writes - writes, cluster.bulk_bytes() - bytes)
+        });
+        measured
+    });
+    let holds = frequent <= 130 && rare > 130 && 5 * frequent_bytes >= 4 * rare_bytes;
+    assert!(
+        holds,
+        "{frequent} writes and {frequent_bytes} bytes beside 100 commits, {rare} and {rare_bytes} beside 10"
+    );
 }
 
 fn compaction_does_not_read_each_small_commit_between_the_bulk() {
@@ -282,8 +337,11 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_group_without_a_quorum_does_not_hold_up_the_bulk_of_another,
     a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk shows AcceptsStarveProposals,
     a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk shows LightGroupsWaitForTheWal,
-    many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk,
+    many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk shows LightGroupsWaitForTheWal,
     a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
+    a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead shows BulkOvertakesWithoutLimit,
+    a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits shows BulkFramesQueueAtTheDisk,
+    frames_of_bulk_wait_for_frequent_small_commits_but_not_for_rare_ones shows BulkFramesIgnoreLightSlots,
     compaction_does_not_read_each_small_commit_between_the_bulk shows ScatteredRecordsAreRead,
     full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,

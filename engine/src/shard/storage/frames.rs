@@ -194,11 +194,6 @@ impl WalFrames {
         self.open.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
     }
 
-    /// Whether Accepts wait for an open WAL frame.
-    pub(crate) fn hold_accepts(&self) -> bool {
-        self.open.iter().any(|open| !open.sends.is_empty())
-    }
-
     /// Whether a record with a body of this length fits into the open WAL frame.
     pub(crate) fn fits(&self, body_len: usize) -> bool {
         self.open.back().is_none_or(|f| {
@@ -304,7 +299,6 @@ impl WalFrames {
     }
 
     /// How many WAL frames are submitted but not yet durable.
-    #[cfg(feature = "simulation")]
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }

@@ -62,6 +62,11 @@ impl Pacing {
         self.disk.overlapping_ns().is_none()
     }
 
+    /// Whether a small write is so short that a single frame in flight keeps the disk busy.
+    pub(super) fn is_disk_fast(&self) -> bool {
+        self.disk.is_fast()
+    }
+
     /// The average and the recent shortest latency of a small write to the otherwise idle WAL.
     pub(super) fn write_ns(&self) -> (u64, u64) {
         self.disk.lone_ns()

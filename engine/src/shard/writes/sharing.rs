@@ -3,14 +3,18 @@
 //! Once proposed, a slot passes outboxes, sockets and WALs in order, behind the slots of all other groups. So the only
 //! place to schedule is the groups' queues. *Light* groups, which have few bytes waiting, go first. *Bulk* groups share
 //! the rest by bytes (start-time fair queueing), and leave their backlog in their queues while a light group is active.
-//! A light group does not wait for the leader's WAL either: its Accepts *overtake* the frame that will hold them.
+//! Neither class then waits for the leader's WAL: their Accepts [overtake](overtaking) the frame that will hold them, so
+//! that every replica has its next frame ready when its disk becomes free. On a fast disk, that frame stays open for
+//! light slots until the previous one is durable, and for one that is [about to arrive](arrivals).
 //!
 //! Invariants:
-//! - A light group never waits here.
-//! - Without an active light group, no bulk group waits here either.
+//! - A light group never waits for the budget.
+//! - Without an active light group, no group and no frame waits here.
 
+mod arrivals;
 mod budget;
 mod bursts;
+mod overtaking;
 
 use synod_core::planted::{Bug, is};
 
@@ -18,7 +22,10 @@ use super::pacing::Pacing;
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
 use crate::shard::group::{Group, Ticket};
 use crate::shard::peers::Peers;
-use budget::Budget;
+use crate::shard::storage::frames::WalFrames;
+use arrivals::Arrivals;
+use budget::{Budget, Path};
+use overtaking::Overtaking;
 
 /// A group with more bytes than this, queued and in flight, is a bulk group.
 const LIGHT_BYTES_MAX: usize = 32 << 10;
@@ -46,9 +53,11 @@ pub(crate) struct Sharing {
     light_until_ns: u64,
     /// Until then another node leads a bulk group.
     contended_until_ns: u64,
-    /// Light groups have overtaken since the last WAL frame started.
-    has_overtaken: bool,
+    /// The disk is so fast that one frame in flight keeps it busy.
+    writes_singly: bool,
+    arrivals: Arrivals,
     budget: Budget,
+    overtaking: Overtaking,
 }
 
 pub(super) fn is_light(group: &Group) -> bool {
@@ -76,6 +85,7 @@ impl Sharing {
                 self.contended_until_ns = self.bulk_until_ns;
             }
         } else if now_ns < self.bulk_until_ns && now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
+            self.arrivals.on_light_slot(now_ns);
             if now_ns < self.repeat_until_ns {
                 self.light_until_ns = now_ns + REMEMBERED_NS;
             }
@@ -84,22 +94,44 @@ impl Sharing {
     }
 
     /// Whether light groups and bulk groups are active, on any node.
-    fn is_isolating(&self, now_ns: u64) -> bool {
+    pub(super) fn is_isolating(&self, now_ns: u64) -> bool {
         now_ns < self.light_until_ns
     }
 
-    /// Whether light groups may send their Accepts ahead of their WAL frame. Each time costs a message to every
-    /// follower, so they may do that once per frame.
-    pub(super) fn may_overtake(&self, now_ns: u64) -> bool {
-        self.is_isolating(now_ns) && !self.has_overtaken && !is(Bug::LightGroupsWaitForTheWal)
+    /// Whether the groups may now fill a WAL frame that cannot start yet, if any of them is `waiting`.
+    pub(super) fn begin_overtaking(&mut self, waiting: bool, now_ns: u64) -> bool {
+        self.overtaking.begin_pass(waiting && !is(Bug::LightGroupsWaitForTheWal), now_ns)
     }
 
-    pub(super) fn on_overtaken(&mut self) {
-        self.has_overtaken = true;
+    /// A frame takes half of the budget, so that one is filled while the other is written. With uneven frames, most
+    /// light slots would arrive during the longer ones.
+    fn is_frame_full(&self) -> bool {
+        2 * self.overtaking.bulk_bytes() >= self.budget.bytes() && !is(Bug::BulkOvertakesWithoutLimit)
     }
 
-    pub(super) fn on_frame_started(&mut self) {
-        self.has_overtaken = false;
+    /// Whether the next WAL frame was filled with bulk during the last write.
+    pub(super) fn is_frame_filled(&self, frames: &WalFrames, now_ns: u64) -> bool {
+        // A probe has one slot, and must not wait.
+        self.is_isolating(now_ns) && frames.open_bytes() >= 2 * QUANTUM_BYTES
+    }
+
+    /// The time until which the next WAL frame stays open for light slots, unless another event comes first.
+    pub(super) fn delays_frame(&self, frames: &WalFrames, now_ns: u64) -> Option<u64> {
+        if !self.is_isolating(now_ns) || !self.writes_singly || frames.open() > 1 {
+            None
+        } else if frames.in_flight() > 0 {
+            // A second frame would only queue at the disk, closed to the light slots that arrive meanwhile.
+            Some(u64::MAX)
+        } else {
+            self.arrivals
+                .delays_frame(now_ns)
+                .filter(|_| self.is_frame_filled(frames, now_ns) && !is(Bug::BulkFramesIgnoreLightSlots))
+        }
+    }
+
+    pub(super) fn on_frame_started(&mut self, now_ns: u64) {
+        self.arrivals.on_frame_started();
+        self.overtaking.on_frame_started(self.is_isolating(now_ns) && self.is_frame_full(), now_ns);
     }
 
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
@@ -110,7 +142,13 @@ impl Sharing {
             let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.shortest_ns());
             round_trips.max().unwrap_or(0) + 2 * shortest_ns
         };
-        self.budget.set_path(typical_ns, (now_ns < self.contended_until_ns).then(estimate_ns));
+        self.writes_singly = pacing.is_disk_fast() && !is(Bug::BulkFramesQueueAtTheDisk);
+        self.arrivals.set_write_ns(if self.writes_singly { typical_ns } else { 0 });
+        self.budget.set_path(Path {
+            write_ns: typical_ns,
+            light_interval_ns: self.arrivals.interval_ns(),
+            base_ns_max: (now_ns < self.contended_until_ns).then(estimate_ns),
+        });
     }
 
     /// The size up to which proposals are merged into one batch.
@@ -122,23 +160,26 @@ impl Sharing {
         (2 * self.budget.bytes() / WINDOW_SLOTS as usize).clamp(QUANTUM_BYTES, BATCH_BYTES_MAX)
     }
 
-    /// When the spacing of bulk slots ends, if it holds them back now.
+    /// When the spacing of bursts or of overtaking ends, if it holds slots back now.
     pub(super) fn next_slot_ns(&self, now_ns: u64) -> Option<u64> {
-        Some(self.budget.next_slot_ns()).filter(|due_ns| *due_ns > now_ns)
+        let burst_ns = Some(self.budget.next_slot_ns()).filter(|due_ns| *due_ns > now_ns);
+        burst_ns.into_iter().chain(self.overtaking.due_ns().map(|due_ns| due_ns.max(now_ns))).min()
     }
 
     /// Whether all bulk groups must wait.
     pub(super) fn holds_bulk(&self, now_ns: u64) -> bool {
-        self.is_isolating(now_ns) && self.budget.is_used_up(now_ns)
+        self.is_isolating(now_ns) && (self.is_frame_full() || self.budget.is_used_up(now_ns))
     }
 
     /// Whether a bulk group may propose a slot.
     pub(super) fn admits(&mut self, group: &Group, now_ns: u64) -> bool {
-        !self.is_isolating(now_ns) || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns)
+        !self.is_isolating(now_ns)
+            || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns) && !self.is_frame_full()
     }
 
     /// Accounts for a slot of `bytes`, given its group's [rank](Self::bulk_rank).
     pub(super) fn on_proposed(&mut self, share: &mut Share, rank: Option<u64>, bytes: usize, now_ns: u64) -> Ticket {
+        self.overtaking.on_proposed(bytes, rank.is_some());
         let Some(rank) = rank else { return self.budget.light_ticket() };
         let charge = if is(Bug::GroupsShareBySlots) { 1 } else { bytes as u64 };
         (self.clock, share.served_until) = (self.clock.max(rank), rank + charge);

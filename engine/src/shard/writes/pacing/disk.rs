@@ -40,6 +40,11 @@ impl DiskLatency {
         (self.lone_ns, self.shortest_ns)
     }
 
+    /// Judges by the shortest latency, because the average includes the writes of other shards to the same disk.
+    pub(super) fn is_fast(&self) -> bool {
+        self.shortest_ns <= SLOW_NS
+    }
+
     /// The latency of a small write, if such writes should overlap.
     pub(super) fn overlapping_ns(&self) -> Option<u64> {
         let pays = SLOW_NS <= self.lone_ns.min(self.overlapping_ns) && self.overlapping_ns <= self.lone_ns / 4 * 5;

@@ -18,13 +18,24 @@ const ALLOWANCE_NS_MIN: u64 = 1_000_000;
 const BURST_NS_MAX: u64 = 1_500_000;
 /// The base is the shortest latency of this many probes.
 const PROBES: usize = 4;
-/// The interval of probes, in base latencies, while they agree and while they do not. A probe idles the pipeline for
-/// about two.
-const PROBE_EVERY: u64 = 200;
-const UNSETTLED_PROBE_EVERY: u64 = 20;
+/// The interval of probes, in target latencies, while they agree and while they do not. A probe idles the pipeline for
+/// about one.
+const PROBE_EVERY: u64 = 128;
+const UNSETTLED_PROBE_EVERY: u64 = 16;
 const PROBE_INTERVAL_NS_MAX: u64 = 30_000_000_000;
 /// Bytes in flight are released after this time plus four base latencies without any commit.
 const TIMEOUT_NS: u64 = 50_000_000;
+
+/// The properties of the disk and the links that the budget follows.
+#[derive(Default, Debug)]
+pub(super) struct Path {
+    /// The latency of a small write.
+    pub(super) write_ns: u64,
+    /// The interval of the light slots that frames wait for, or 0. That wait is no sign of a queue.
+    pub(super) light_interval_ns: u64,
+    /// A limit on the base, for when probes cannot be trusted.
+    pub(super) base_ns_max: Option<u64>,
+}
 
 #[derive(Default, Debug)]
 pub(super) struct Budget {
@@ -37,8 +48,7 @@ pub(super) struct Budget {
     /// When bytes last left the queues, or entered empty ones.
     progress_ns: u64,
     bursts: Bursts,
-    write_ns: u64,
-    base_ns_max: Option<u64>,
+    path: Path,
     /// The latencies of the last probes, newest first.
     probes_ns: [Option<u64>; PROBES],
     probe_due_ns: u64,
@@ -59,27 +69,36 @@ impl Budget {
     }
 
     fn base_ns(&self) -> u64 {
-        self.probes_ns.into_iter().flatten().min().unwrap_or(0).min(self.base_ns_max.unwrap_or(u64::MAX))
+        self.probes_ns.into_iter().flatten().min().unwrap_or(0).min(self.path.base_ns_max.unwrap_or(u64::MAX))
     }
 
-    /// A longer queue would delay the light groups by more than it gains for the bulk. The share of the base covers the
-    /// jitter of a long link.
+    /// A slot waits for the write before its own, and both have bulk. A longer queue would delay the light groups by
+    /// more than it gains for the bulk. The share of the base covers the jitter of a long link.
     fn allowance_ns(&self) -> u64 {
-        self.write_ns.min(self.base_ns()).max(self.burst_ns()) + self.base_ns() / 4
+        let writes_ns = self.write_ns() / 2 * 5;
+        writes_ns.max(self.burst_ns()).max(self.path.light_interval_ns / 4 * 5) + self.base_ns() / 4
+    }
+
+    /// The average includes writes that waited behind the bulk of other shards, so the base limits it.
+    fn write_ns(&self) -> u64 {
+        self.path.write_ns.min(self.base_ns())
+    }
+
+    fn target_ns(&self) -> u64 {
+        self.base_ns() + self.allowance_ns()
     }
 
     /// Each burst costs a sync on every replica, so a slower disk gets longer ones. The allowance lets a burst drain.
     fn burst_ns(&self) -> u64 {
-        (self.write_ns.min(self.base_ns()) / 2 * 3).clamp(ALLOWANCE_NS_MIN, BURST_NS_MAX)
+        (self.write_ns() / 2 * 3).clamp(ALLOWANCE_NS_MIN, BURST_NS_MAX)
     }
 
     fn timing(&self) -> Timing {
         Timing { base_ns: self.base_ns(), burst_ns: self.burst_ns(), late_burst_ns: self.allowance_ns() / 2 }
     }
 
-    /// Sets the latency of a small write, and a limit on the base for when probes cannot be trusted.
-    pub(super) fn set_path(&mut self, write_ns: u64, base_ns_max: Option<u64>) {
-        (self.write_ns, self.base_ns_max) = (write_ns, base_ns_max);
+    pub(super) fn set_path(&mut self, path: Path) {
+        self.path = path;
     }
 
     /// Whether another bulk slot may be proposed. `is_drained`: its group has none in flight.
@@ -136,7 +155,7 @@ impl Budget {
             self.probes_ns[0] = Some(took_ns);
             self.probe_due_ns = self.probe_due_ns.min(now_ns + UNSETTLED_PROBE_EVERY * took_ns);
         }
-        let target_ns = self.base_ns() + self.allowance_ns();
+        let target_ns = self.target_ns();
         let half_of = |part_ns: u64, whole_ns: u64| (bytes as u64 * part_ns.min(whole_ns) / whole_ns / 2) as usize;
         if took_ns > target_ns {
             self.bytes = self.bytes().saturating_sub(half_of(took_ns - target_ns, target_ns));
@@ -147,11 +166,11 @@ impl Budget {
 
     fn on_probe(&mut self, took_ns: u64, now_ns: u64) {
         // The first probes may be full batches, or wait for a follower that still writes its backlog.
-        let expected_ns = self.base_ns() / 4 * 3..=2 * (self.base_ns() + self.allowance_ns());
+        let expected_ns = self.base_ns() / 4 * 3..=2 * self.target_ns();
         let is_settled = self.probes_ns[PROBES - 1].is_some() && expected_ns.contains(&took_ns);
         self.probes_ns.rotate_right(1);
         self.probes_ns[0] = Some(took_ns);
-        let (base_ns, every) = (self.base_ns(), if is_settled { PROBE_EVERY } else { UNSETTLED_PROBE_EVERY });
-        self.probe_due_ns = now_ns + (every * base_ns.max(ALLOWANCE_NS_MIN)).min(PROBE_INTERVAL_NS_MAX);
+        let every = if is_settled { PROBE_EVERY } else { UNSETTLED_PROBE_EVERY };
+        self.probe_due_ns = now_ns + (every * self.target_ns()).min(PROBE_INTERVAL_NS_MAX);
     }
 }

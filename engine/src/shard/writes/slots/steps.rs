@@ -28,9 +28,7 @@ impl Shard {
     /// Closes open batches into slots and starts WAL frames, as far as the WAL and the pacing allow.
     pub(crate) fn start_wal_frames(&mut self) {
         let now_ns = self.cx.now_ns;
-        if self.writes.proposals.sharing.may_overtake(now_ns) {
-            self.overtake();
-        }
+        self.overtake();
         while self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns {
             let delays = self.writes.delays_proposals(now_ns).is_some();
             if delays && self.storage.frames().open() == 0 {
@@ -39,11 +37,7 @@ impl Shard {
             }
             let is_first = self.writes.proposals.slots == 0;
             if !delays && !self.writes.proposals.pacing.has_backlog(self.storage.frames().open()) {
-                let before = self.writes.proposals.slots;
-                self.close_batches();
-                if self.writes.proposals.slots > before {
-                    self.writes.proposals.pacing.on_frames_filled(self.storage.frames().open());
-                }
+                self.close_batches(true);
             }
             if self.storage.format_failed() || self.storage.frames().open() == 0 {
                 return;
@@ -54,35 +48,26 @@ impl Shard {
                 && self.writes.proposals.pacing.may_block();
             let bytes = self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
             self.writes.proposals.pacing.on_frame_started(bytes, now_ns);
-            self.writes.proposals.sharing.on_frame_started();
+            self.writes.proposals.sharing.on_frame_started(now_ns);
         }
     }
 
-    /// If the next proposals would wait for the WAL, proposes those of the light groups now, and sends their Accepts
-    /// ahead of their frame. The followers may then choose them without this node's disk.
+    /// Beside a light group, proposals that would wait for the WAL join the open frame now, and their Accepts are sent
+    /// ahead of it. The followers may then choose them without this node's disk.
     fn overtake(&mut self) {
-        let (Proposals { dirty, .. }, now_ns) = (&self.writes.proposals, self.cx.now_ns);
-        let frames = self.storage.frames();
-        let waits_for_wal = frames.open() > 1 || self.writes.next_frame_ns(&self.storage, now_ns) > now_ns;
-        if !waits_for_wal || frames.hold_accepts() || self.writes.delays_proposals(now_ns).is_some() {
-            return;
-        }
+        let (Proposals { dirty, sharing, pacing, .. }, now_ns) = (&self.writes.proposals, self.cx.now_ns);
+        let open = self.storage.frames().open();
+        let takes_bulk = !sharing.holds_bulk(now_ns) && !pacing.has_backlog(open);
         // Each pass leaves the bulk groups first, and new groups join at the end.
-        let light = dirty.iter().rev().take_while(|idx| is_light(&self.groups[**idx])).count();
-        if light == 0 {
-            return;
-        }
-        let (first, pass) = (dirty.len() - light, &mut self.begin_pass());
-        for idx in self.writes.proposals.dirty.split_off(first) {
-            if pass.slots < SLOTS_PER_FRAME_MAX {
-                self.close_light(idx, pass);
-            }
-            self.writes.proposals.dirty.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
-        }
-        self.end_pass(pass);
-        self.writes.proposals.sharing.on_overtaken();
-        if pass.slots > 0 && !self.storage.format_failed() {
-            mark(Mark::LightGroupsOvertake);
+        let waiting = sharing.is_isolating(now_ns)
+            && dirty.last().is_some_and(|idx| takes_bulk || is_light(&self.groups[*idx]))
+            && (open > 1 || self.writes.next_frame_ns(&self.storage, now_ns) > now_ns)
+            && self.writes.delays_proposals(now_ns).is_none();
+        if self.writes.proposals.sharing.begin_overtaking(waiting, now_ns)
+            && self.close_batches(takes_bulk) > 0
+            && !self.storage.format_failed()
+        {
+            mark(Mark::AcceptsOvertake);
             self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
         }
     }
@@ -99,15 +84,9 @@ impl Shard {
         }
     }
 
-    fn end_pass(&mut self, pass: &Pass) {
-        if pass.local_entries > 0 {
-            // Local producers append directly to the batch, so their queueing time is 0.
-            self.cx.phases.queue.record_weighted(0, pass.local_entries);
-        }
-    }
-
-    /// Fills a WAL frame: first from the light groups in turn, then from the bulk groups.
-    fn close_batches(&mut self) {
+    /// Fills a WAL frame: first from the light groups in turn, then, if it `takes_bulk`, from the bulk groups. Returns
+    /// the number of new slots.
+    fn close_batches(&mut self, takes_bulk: bool) -> usize {
         let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
         let pass = &mut self.begin_pass();
@@ -128,12 +107,21 @@ impl Shard {
         // The next pass sees all bulk groups, and then the light groups that got no slot.
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
-        self.close_bulk(bulk.into(), pass);
-        self.end_pass(pass);
+        if takes_bulk {
+            self.close_bulk(bulk.into(), pass);
+            if pass.slots > 0 {
+                self.writes.proposals.pacing.on_frames_filled(self.storage.frames().open());
+            }
+        }
+        if pass.local_entries > 0 {
+            // Local producers append directly to the batch, so their queueing time is 0.
+            self.cx.phases.queue.record_weighted(0, pass.local_entries);
+        }
         dirty.retain(|idx| self.groups[*idx].proposals.stays_dirty());
         dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
         self.writes.proposals.dirty = dirty;
         debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
+        pass.slots
     }
 
     /// Closes a light group's next batch, and returns whether it could. A session's batch needs a slot of its own, so
