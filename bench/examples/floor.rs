@@ -3,7 +3,7 @@
 //! ```sh
 //! cargo run --release -p synod-bench --example floor               # one entry at a time
 //! cargo run --release -p synod-bench --example floor -- --rate 5000  # entries that are due at fixed times
-//! cargo run --release -p synod-bench --example floor -- --rate 500 --bulk-kib 384  # beside a busy neighbour
+//! cargo run --release -p synod-bench --example floor -- --rate 500 --bulk-kib 320  # beside a busy neighbour
 //! cargo run --release -p synod-bench --example floor -- --rtt 80 --bulk-kib 256 --depth 64  # 16 MiB on a long link
 //! ```
 //!

@@ -206,7 +206,7 @@ pub fn tables() -> Vec<Table> {
             "neighbours",
             [
                 ("this host's", neighbours(Synod, "", "", BULK_CLASS)),
-                ("this host's, bare loop", neighbours(Floor, "", BARE_BULK, "--bulk-kib 384")),
+                ("this host's, bare loop", neighbours(Floor, "", BARE_BULK, "--bulk-kib 320")),
                 ("cloud volume", neighbours(Synod, &format!("{CLOUD} {IN_MEMORY}"), "", BULK_CLASS)),
             ],
             |(disk, [alone, bulk, both])| {
