@@ -418,7 +418,7 @@ impl Shard {
                     if let Body::Batch(batch) = &value.body
                         && !is_command(batch.header().client)
                     {
-                        writes.sharing().on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
+                        writes.on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
                     }
                 }
                 if let Some(spare) = storage.persist(idx, (seq, chosen), &record, received, cx, groups) {

@@ -347,6 +347,8 @@ RepairsStayOnTheirShard,
     DropsIgnoreClaims,
     /// Beside bulk, the Accepts of light groups wait for their leader's WAL.
     LightGroupsWaitForTheWal,
+    /// A single light slot waits for the frames that other leaders have filled with bulk.
+    RareLightSlotsWaitForTheWal,
     /// Beside a light group, bulk overtakes its leader's WAL without a limit per frame.
     BulkOvertakesWithoutLimit,
     /// Beside a light group, a fast disk has two frames of bulk in flight.

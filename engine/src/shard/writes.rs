@@ -17,12 +17,13 @@ pub(crate) mod pacing;
 pub(crate) mod proposals;
 pub(crate) mod rewrite;
 pub(crate) mod sessions;
-pub(crate) mod sharing;
+mod sharing;
 mod slots;
 pub(crate) mod steps;
 mod window;
 
 use super::context::Context;
+use super::group::Group;
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::{LargeBudget, SplitLimits};
@@ -33,7 +34,6 @@ use large::LargeEntries;
 use pacing::Pacing;
 use proposals::Proposals;
 use sessions::Expiry;
-use sharing::Sharing;
 
 /// A shard's state for the write path.
 pub(crate) struct Writes {
@@ -102,8 +102,11 @@ impl Writes {
         &mut self.proposals.pacing
     }
 
-    pub(crate) fn sharing(&mut self) -> &mut Sharing {
-        &mut self.proposals.sharing
+    /// A batch of `bytes` enters the WAL, whichever node leads its group.
+    pub(crate) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) {
+        if self.proposals.sharing.on_accepted(group, bytes, now_ns) {
+            self.proposals.pacing.on_light_slot(now_ns);
+        }
     }
 
     /// Whether submitted entries are ready to be forwarded to their leaders.

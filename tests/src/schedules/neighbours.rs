@@ -139,11 +139,15 @@ fn a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk() {
     assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
 }
 
-/// The longest time for a small entry in each of the groups of node 1, whose disk is slow.
-fn commit_ms_on_a_slow_disk(mut cluster: Neighbours, groups: RangeInclusive<GroupId>) -> usize {
+/// The time for a small entry in each of the groups of node 1, whose disk is slow, after each of the pauses.
+fn commit_ms_on_a_slow_disk(
+    mut cluster: Neighbours,
+    groups: RangeInclusive<GroupId>,
+    pauses_ms: impl IntoIterator<Item = usize>,
+) -> Vec<usize> {
     cluster.world.nodes[0].sync_ms = 40;
-    let round = |_| {
-        (0..90).for_each(|_| cluster.step());
+    let round = |pause_ms| {
+        (0..pause_ms).for_each(|_| cluster.step());
         let told = Vec::from_iter(groups.clone().map(|group| cluster.world.propose_in(group, 0, b"small")));
         let start_ms = cluster.ms;
         while !told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))) {
@@ -152,24 +156,36 @@ fn commit_ms_on_a_slow_disk(mut cluster: Neighbours, groups: RangeInclusive<Grou
         }
         cluster.ms - start_ms
     };
-    let latencies_ms = Vec::from_iter((0..8).map(round));
+    let latencies_ms = Vec::from_iter(pauses_ms.into_iter().map(round));
     assert!(cluster.bulk_bytes() > 1 << 20, "the bulk is committed too");
-    latencies_ms[4..].iter().copied().max().unwrap()
+    latencies_ms
 }
 
 fn a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk() {
-    let latency_ms = commit_ms_on_a_slow_disk(Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ()), LIGHT..=LIGHT);
-    assert!(latency_ms <= 10, "{latency_ms} ms");
+    let cluster = Neighbours::new(&[64 << 10; 2], 1 << 20, |_| ());
+    let latencies_ms = commit_ms_on_a_slow_disk(cluster, LIGHT..=LIGHT, [90; 8]);
+    assert!(latencies_ms[4..].iter().all(|ms| *ms <= 10), "{latencies_ms:?}");
 }
 
-fn many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
-    let mut cluster = Neighbours::new(&[64 << 10], 128 << 10, |config| config.groups = 40);
+/// Node 2 leads a group that fills its links, which is twice as much as a slow disk writes.
+fn beside_the_bulk_of_another_leader() -> Neighbours {
+    let mut cluster = Neighbours::new(&[64 << 10], 1 << 20, |config| config.groups = 40);
     cluster.world.run(1000);
     cluster.world.transfer(0, 2, 1000);
     cluster.world.run(100);
     (cluster.bulk[0].group, cluster.bulk[0].at) = (1, 1);
-    let latency_ms = commit_ms_on_a_slow_disk(cluster, 2..=40);
-    assert!(latency_ms <= 10, "{latency_ms} ms");
+    cluster
+}
+
+fn many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
+    // The entries arrive at all times between two frames, and also while a spare segment is allocated.
+    let latencies_ms = commit_ms_on_a_slow_disk(beside_the_bulk_of_another_leader(), 2..=40, 10..50);
+    assert!(latencies_ms.iter().all(|ms| *ms <= 10), "{latencies_ms:?}");
+}
+
+fn rare_small_commits_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
+    let latencies_ms = commit_ms_on_a_slow_disk(beside_the_bulk_of_another_leader(), 2..=2, [300, 1100]);
+    assert!(latencies_ms.iter().all(|ms| *ms <= 10), "{latencies_ms:?}");
 }
 
 fn a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut() {
@@ -338,6 +354,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk shows AcceptsStarveProposals,
     a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk shows LightGroupsWaitForTheWal,
     many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk shows LightGroupsWaitForTheWal,
+    rare_small_commits_do_not_wait_for_the_bulk_of_another_leader_on_their_disk shows RareLightSlotsWaitForTheWal,
     a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
     a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead shows BulkOvertakesWithoutLimit,
     a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits shows BulkFramesQueueAtTheDisk,

@@ -208,6 +208,7 @@ tests! {
     a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk,
     a_small_commit_does_not_wait_for_the_bulk_on_its_leaders_disk,
     many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk,
+    rare_small_commits_do_not_wait_for_the_bulk_of_another_leader_on_their_disk,
     a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
     a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead,
     a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits,

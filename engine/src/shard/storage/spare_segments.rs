@@ -93,13 +93,17 @@ impl Storage {
             && peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
     }
 
+    /// Whether other leaders' values must leave the reserve free. With ample space, queueing them for the next segment is
+    /// cheaper than retransmission.
+    pub(crate) fn keeps_reserve(&self, cx: &Context) -> bool {
+        self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns
+    }
+
     /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
     /// disk is reserved for records that free space: catalog commands, truncations, membership changes, summaries, and the
     /// next startup.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
-        // With ample space, queueing values for the next segment is cheaper than retransmission.
-        let enforces_reserve = self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns;
-        if !enforces_reserve || is(Bug::FollowersTakeTheReserve) {
+        if !self.keeps_reserve(cx) || is(Bug::FollowersTakeTheReserve) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };

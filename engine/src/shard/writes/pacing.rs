@@ -6,8 +6,12 @@
 //! - proposals wait for the [round](rounds) in flight, unless the voters are distant;
 //! - proposals wait for callers that are about to [propose again](refill).
 //!
-//! Invariant: no frame waits here once [`FRAME_WORTH_BYTES`] are queued.
+//! Beside a light group, a frame of any size on a fast disk stays open for light slots: until the previous frame is
+//! durable, and for a slot that is [about to arrive](arrivals).
+//!
+//! Invariant: without an active light group, no frame waits here once [`FRAME_WORTH_BYTES`] are queued.
 
+mod arrivals;
 mod disk;
 mod refill;
 mod rounds;
@@ -15,6 +19,8 @@ mod rounds;
 use synod_core::planted::{Bug, is};
 
 use crate::metrics::SlotTimes;
+use crate::shard::storage::frames::WalFrames;
+use arrivals::Arrivals;
 use disk::DiskLatency;
 use refill::Refill;
 use rounds::Rounds;
@@ -27,15 +33,38 @@ pub(crate) struct Pacing {
     disk: DiskLatency,
     rounds: Rounds,
     refill: Refill,
+    arrivals: Arrivals,
     /// The number of unstarted frames up to the one with the newest proposal.
     filled_frames: usize,
 }
 
 /// Decisions.
 impl Pacing {
-    /// The time until which a frame of `bytes` waits, unless a write completes first.
-    pub(super) fn delays_frame(&self, bytes: usize, now_ns: u64) -> Option<u64> {
-        self.disk.next_frame_ns().filter(|due_ns| bytes < FRAME_WORTH_BYTES && now_ns < *due_ns)
+    /// The time until which the next of the `frames` waits, unless another event comes first. It could take
+    /// `queued_bytes` of proposals. `is_isolating`: light groups and bulk groups are active.
+    pub(super) fn delays_frame(
+        &self,
+        frames: &WalFrames,
+        queued_bytes: usize,
+        is_isolating: bool,
+        now_ns: u64,
+    ) -> Option<u64> {
+        if is_isolating && frames.open() <= 1 && self.writes_singly() {
+            if frames.in_flight() > 0 {
+                // A second frame would only queue at the disk, closed to the light slots that arrive meanwhile.
+                return Some(u64::MAX);
+            }
+            if Self::is_filled(frames) && !is(Bug::BulkFramesIgnoreLightSlots) {
+                return self.arrivals.delays_frame(now_ns);
+            }
+        }
+        let is_small = || frames.open_bytes() + queued_bytes < FRAME_WORTH_BYTES;
+        self.disk.next_frame_ns().filter(|due_ns| now_ns < *due_ns && is_small())
+    }
+
+    /// Whether the next frame was filled with bulk during the last write. A probe has one slot, and does not count.
+    pub(super) fn is_filled(frames: &WalFrames) -> bool {
+        frames.open_bytes() >= 2 * FRAME_WORTH_BYTES
     }
 
     /// The time until which `bytes` of queued proposals wait, unless an event ends the delay first.
@@ -63,8 +92,13 @@ impl Pacing {
     }
 
     /// Whether a small write is so short that a single frame in flight keeps the disk busy.
-    pub(super) fn is_disk_fast(&self) -> bool {
-        self.disk.is_fast()
+    fn writes_singly(&self) -> bool {
+        self.disk.is_fast() && !is(Bug::BulkFramesQueueAtTheDisk)
+    }
+
+    /// The average interval of the light slots that frames wait for, or 0.
+    pub(super) fn light_interval_ns(&self) -> u64 {
+        self.arrivals.interval_ns()
     }
 
     /// The average and the recent shortest latency of a small write to the otherwise idle WAL.
@@ -89,6 +123,12 @@ impl Pacing {
         self.rounds.add(now_ns);
     }
 
+    /// A light slot enters the WAL beside bulk.
+    pub(super) fn on_light_slot(&mut self, now_ns: u64) {
+        self.arrivals.set_write_ns(if self.writes_singly() { self.disk.lone_ns().0 } else { 0 });
+        self.arrivals.on_light_slot(now_ns);
+    }
+
     pub(super) fn on_slot_applied(&mut self, times: &SlotTimes) {
         self.rounds.end(times);
     }
@@ -104,6 +144,7 @@ impl Pacing {
 
     pub(super) fn on_frame_started(&mut self, bytes: usize, now_ns: u64) {
         self.filled_frames = self.filled_frames.saturating_sub(1);
+        self.arrivals.on_frame_started();
         self.disk.on_started(bytes < FRAME_WORTH_BYTES, now_ns);
     }
 

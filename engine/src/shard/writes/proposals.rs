@@ -286,18 +286,14 @@ impl Writes {
         if *dirty_bytes == 0 && storage.frames().open() == 0 || !storage.writer().may_start_frame() {
             return u64::MAX;
         }
-        let frames = storage.frames();
-        if let Some(until_ns) = sharing.delays_frame(frames, now_ns) {
-            return until_ns;
-        }
         // A second frame without the bulk would take the place of the one that keeps the disk busy.
-        let bytes = frames.open_bytes() + if sharing.holds_bulk(now_ns) { 0 } else { *dirty_bytes };
-        pacing.delays_frame(bytes, now_ns).unwrap_or(now_ns)
+        let queued_bytes = if sharing.holds_bulk(now_ns) { 0 } else { *dirty_bytes };
+        pacing.delays_frame(storage.frames(), queued_bytes, sharing.is_isolating(now_ns), now_ns).unwrap_or(now_ns)
     }
 
     /// Whether the next WAL frame was filled with bulk during the last write.
     pub(crate) fn is_frame_filled(&self, storage: &Storage, now_ns: u64) -> bool {
-        self.proposals.sharing.is_frame_filled(storage.frames(), now_ns)
+        self.proposals.sharing.is_isolating(now_ns) && Pacing::is_filled(storage.frames())
     }
 
     /// The time until which new proposals are delayed for batching, unless an event ends the delay first.

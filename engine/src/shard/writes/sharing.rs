@@ -3,15 +3,13 @@
 //! Once proposed, a slot passes outboxes, sockets and WALs in order, behind the slots of all other groups. So the only
 //! place to schedule is the groups' queues. *Light* groups, which have few bytes waiting, go first. *Bulk* groups share
 //! the rest by bytes (start-time fair queueing), and leave their backlog in their queues while a light group is active.
-//! Neither class then waits for the leader's WAL: their Accepts [overtake](overtaking) the frame that will hold them, so
-//! that every replica has its next frame ready when its disk becomes free. On a fast disk, that frame stays open for
-//! light slots until the previous one is durable, and for one that is [about to arrive](arrivals).
+//! Within a quota per frame, the Accepts of both classes [overtake](overtaking) the WAL frame that will hold them, so
+//! that every replica has its next frame ready when its disk becomes free.
 //!
 //! Invariants:
 //! - A light group never waits for the budget.
-//! - Without an active light group, no group and no frame waits here.
+//! - Without an active light group, no group waits here.
 
-mod arrivals;
 mod budget;
 mod bursts;
 mod overtaking;
@@ -22,8 +20,6 @@ use super::pacing::Pacing;
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
 use crate::shard::group::{Group, Ticket};
 use crate::shard::peers::Peers;
-use crate::shard::storage::frames::WalFrames;
-use arrivals::Arrivals;
 use budget::{Budget, Path};
 use overtaking::Overtaking;
 
@@ -44,7 +40,7 @@ pub(super) struct Share {
 }
 
 #[derive(Default, Debug)]
-pub(crate) struct Sharing {
+pub(super) struct Sharing {
     /// Virtual time: the bytes that a bulk group has been served if it always had a backlog.
     clock: u64,
     bulk_until_ns: u64,
@@ -53,9 +49,6 @@ pub(crate) struct Sharing {
     light_until_ns: u64,
     /// Until then another node leads a bulk group.
     contended_until_ns: u64,
-    /// The disk is so fast that one frame in flight keeps it busy.
-    writes_singly: bool,
-    arrivals: Arrivals,
     budget: Budget,
     overtaking: Overtaking,
 }
@@ -76,7 +69,8 @@ impl Sharing {
     }
 
     /// A batch of `bytes` enters the WAL. Another node may lead its group, which uses the same disks and links.
-    pub(crate) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) {
+    /// Returns whether it is a light slot beside bulk.
+    pub(super) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) -> bool {
         let share = &mut group.proposals.share;
         if bytes > LIGHT_BYTES_MAX {
             self.bulk_until_ns = now_ns + REMEMBERED_NS;
@@ -85,17 +79,29 @@ impl Sharing {
                 self.contended_until_ns = self.bulk_until_ns;
             }
         } else if now_ns < self.bulk_until_ns && now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
-            self.arrivals.on_light_slot(now_ns);
             if now_ns < self.repeat_until_ns {
                 self.light_until_ns = now_ns + REMEMBERED_NS;
             }
             self.repeat_until_ns = now_ns + REMEMBERED_NS;
+            return true;
         }
+        false
     }
 
     /// Whether light groups and bulk groups are active, on any node.
     pub(super) fn is_isolating(&self, now_ns: u64) -> bool {
         now_ns < self.light_until_ns
+    }
+
+    /// Whether another node leads a bulk group.
+    pub(super) fn is_contended(&self, now_ns: u64) -> bool {
+        now_ns < self.contended_until_ns
+    }
+
+    /// Whether Accepts may be sent ahead of the `open` frames. Other leaders' bulk can fill these for seconds of writing,
+    /// so even a single light slot passes it.
+    pub(super) fn may_overtake(&self, open: usize, now_ns: u64) -> bool {
+        self.is_isolating(now_ns) || open > 1 && self.is_contended(now_ns) && !is(Bug::RareLightSlotsWaitForTheWal)
     }
 
     /// Whether the groups may now fill a WAL frame that cannot start yet, if any of them is `waiting`.
@@ -105,33 +111,12 @@ impl Sharing {
 
     /// A frame takes half of the budget, so that one is filled while the other is written. With uneven frames, most
     /// light slots would arrive during the longer ones.
-    fn is_frame_full(&self) -> bool {
+    fn is_bulk_quota_used(&self) -> bool {
         2 * self.overtaking.bulk_bytes() >= self.budget.bytes() && !is(Bug::BulkOvertakesWithoutLimit)
     }
 
-    /// Whether the next WAL frame was filled with bulk during the last write.
-    pub(super) fn is_frame_filled(&self, frames: &WalFrames, now_ns: u64) -> bool {
-        // A probe has one slot, and must not wait.
-        self.is_isolating(now_ns) && frames.open_bytes() >= 2 * QUANTUM_BYTES
-    }
-
-    /// The time until which the next WAL frame stays open for light slots, unless another event comes first.
-    pub(super) fn delays_frame(&self, frames: &WalFrames, now_ns: u64) -> Option<u64> {
-        if !self.is_isolating(now_ns) || !self.writes_singly || frames.open() > 1 {
-            None
-        } else if frames.in_flight() > 0 {
-            // A second frame would only queue at the disk, closed to the light slots that arrive meanwhile.
-            Some(u64::MAX)
-        } else {
-            self.arrivals
-                .delays_frame(now_ns)
-                .filter(|_| self.is_frame_filled(frames, now_ns) && !is(Bug::BulkFramesIgnoreLightSlots))
-        }
-    }
-
     pub(super) fn on_frame_started(&mut self, now_ns: u64) {
-        self.arrivals.on_frame_started();
-        self.overtaking.on_frame_started(self.is_isolating(now_ns) && self.is_frame_full(), now_ns);
+        self.overtaking.on_frame_started(self.is_isolating(now_ns) && self.is_bulk_quota_used(), now_ns);
     }
 
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
@@ -142,12 +127,10 @@ impl Sharing {
             let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.shortest_ns());
             round_trips.max().unwrap_or(0) + 2 * shortest_ns
         };
-        self.writes_singly = pacing.is_disk_fast() && !is(Bug::BulkFramesQueueAtTheDisk);
-        self.arrivals.set_write_ns(if self.writes_singly { typical_ns } else { 0 });
         self.budget.set_path(Path {
             write_ns: typical_ns,
-            light_interval_ns: self.arrivals.interval_ns(),
-            base_ns_max: (now_ns < self.contended_until_ns).then(estimate_ns),
+            light_interval_ns: pacing.light_interval_ns(),
+            base_ns_max: self.is_contended(now_ns).then(estimate_ns),
         });
     }
 
@@ -168,13 +151,13 @@ impl Sharing {
 
     /// Whether all bulk groups must wait.
     pub(super) fn holds_bulk(&self, now_ns: u64) -> bool {
-        self.is_isolating(now_ns) && (self.is_frame_full() || self.budget.is_used_up(now_ns))
+        self.is_isolating(now_ns) && (self.is_bulk_quota_used() || self.budget.is_used_up(now_ns))
     }
 
     /// Whether a bulk group may propose a slot.
     pub(super) fn admits(&mut self, group: &Group, now_ns: u64) -> bool {
         !self.is_isolating(now_ns)
-            || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns) && !self.is_frame_full()
+            || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns) && !self.is_bulk_quota_used()
     }
 
     /// Accounts for a slot of `bytes`, given its group's [rank](Self::bulk_rank).

@@ -12,6 +12,7 @@ const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
 /// One pass over the groups with open batches, which fills one WAL frame.
 struct Pass {
     slots: usize,
+    light_slots: usize,
     /// Slots with a part of a large entry.
     parts: usize,
     /// Entries from this shard's producers.

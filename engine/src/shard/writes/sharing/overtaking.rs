@@ -9,7 +9,7 @@ use synod_wal::record::record_bytes;
 /// replicas' CPUs are then also free while their writes begin.
 const PASS_EVERY_NS: u64 = 500_000;
 /// No pass begins once the light groups have added this many bytes since the last frame started.
-const LIGHT_BYTES_MAX: usize = super::QUANTUM_BYTES;
+const LIGHT_QUOTA_BYTES: usize = super::QUANTUM_BYTES;
 
 #[derive(Default, Debug)]
 pub(super) struct Overtaking {
@@ -28,7 +28,7 @@ impl Overtaking {
 
     /// Whether a pass begins now, given whether any proposals could use one.
     pub(super) fn begin_pass(&mut self, is_wanted: bool, now_ns: u64) -> bool {
-        let is_wanted = is_wanted && self.light_bytes < LIGHT_BYTES_MAX;
+        let is_wanted = is_wanted && self.light_bytes < LIGHT_QUOTA_BYTES;
         self.is_awaited = is_wanted && now_ns < self.next_pass_ns;
         let begins = is_wanted && !self.is_awaited;
         if begins {

@@ -36,8 +36,13 @@ impl Shard {
                 return;
             }
             let is_first = self.writes.proposals.slots == 0;
-            if !delays && !self.writes.proposals.pacing.has_backlog(self.storage.frames().open()) {
-                self.close_batches(true);
+            let open = self.storage.frames().open();
+            if !delays && !self.writes.proposals.pacing.has_backlog(open) {
+                let light_slots = self.close_batches(true).light_slots;
+                // The slots have missed the frame that starts now.
+                if light_slots > 0 && open > 1 && self.writes.proposals.sharing.may_overtake(open, now_ns) {
+                    self.send_accepts_ahead();
+                }
             }
             if self.storage.format_failed() || self.storage.frames().open() == 0 {
                 return;
@@ -52,21 +57,24 @@ impl Shard {
         }
     }
 
-    /// Beside a light group, proposals that would wait for the WAL join the open frame now, and their Accepts are sent
-    /// ahead of it. The followers may then choose them without this node's disk.
+    /// Where light groups meet bulk, proposals that would wait for the WAL join the open frame now.
     fn overtake(&mut self) {
         let (Proposals { dirty, sharing, pacing, .. }, now_ns) = (&self.writes.proposals, self.cx.now_ns);
         let open = self.storage.frames().open();
-        let takes_bulk = !sharing.holds_bulk(now_ns) && !pacing.has_backlog(open);
+        let takes_bulk = sharing.is_isolating(now_ns) && !sharing.holds_bulk(now_ns) && !pacing.has_backlog(open);
         // Each pass leaves the bulk groups first, and new groups join at the end.
-        let waiting = sharing.is_isolating(now_ns)
+        let waiting = sharing.may_overtake(open, now_ns)
             && dirty.last().is_some_and(|idx| takes_bulk || is_light(&self.groups[*idx]))
             && (open > 1 || self.writes.next_frame_ns(&self.storage, now_ns) > now_ns)
             && self.writes.delays_proposals(now_ns).is_none();
-        if self.writes.proposals.sharing.begin_overtaking(waiting, now_ns)
-            && self.close_batches(takes_bulk) > 0
-            && !self.storage.format_failed()
-        {
+        if self.writes.proposals.sharing.begin_overtaking(waiting, now_ns) && self.close_batches(takes_bulk).slots > 0 {
+            self.send_accepts_ahead();
+        }
+    }
+
+    /// Sends the Accepts of the open frames now, so that the followers may choose their slots without this node's disk.
+    fn send_accepts_ahead(&mut self) {
+        if !self.storage.format_failed() {
             mark(Mark::AcceptsOvertake);
             self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
         }
@@ -74,22 +82,26 @@ impl Shard {
 
     fn begin_pass(&self) -> Pass {
         let frames = self.storage.frames();
+        // Waiting would save no space that the bulk of other leaders does not take.
+        let is_reserve_open = self.writes.proposals.sharing.is_contended(self.cx.now_ns)
+            && !self.storage.keeps_reserve(&self.cx)
+            && self.storage.writer().out_of_space().is_none();
         Pass {
             slots: 0,
+            light_slots: 0,
             parts: 0,
             local_entries: 0,
-            has_reserve: self.storage.writer().has_reserve(frames.open_bytes() as u64),
+            has_reserve: is_reserve_open || self.storage.writer().has_reserve(frames.open_bytes() as u64),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses: self.cx.config.compression && self.peers.support_compression(),
         }
     }
 
-    /// Fills a WAL frame: first from the light groups in turn, then, if it `takes_bulk`, from the bulk groups. Returns
-    /// the number of new slots.
-    fn close_batches(&mut self, takes_bulk: bool) -> usize {
+    /// Fills a WAL frame: first from the light groups in turn, then, if it `takes_bulk`, from the bulk groups.
+    fn close_batches(&mut self, takes_bulk: bool) -> Pass {
         let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
-        let pass = &mut self.begin_pass();
+        let mut pass = self.begin_pass();
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
@@ -101,14 +113,15 @@ impl Shard {
                 bulk.push(Reverse((rank, idx)));
                 continue;
             }
-            let queue = if self.close_light(idx, pass) { &mut served } else { &mut waiting };
+            let queue = if self.close_light(idx, &mut pass) { &mut served } else { &mut waiting };
             queue.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
         }
+        pass.light_slots = pass.slots;
         // The next pass sees all bulk groups, and then the light groups that got no slot.
         dirty.clear();
         dirty.extend(bulk.iter().map(|Reverse((_, idx))| *idx));
         if takes_bulk {
-            self.close_bulk(bulk.into(), pass);
+            self.close_bulk(bulk.into(), &mut pass);
             if pass.slots > 0 {
                 self.writes.proposals.pacing.on_frames_filled(self.storage.frames().open());
             }
@@ -121,7 +134,7 @@ impl Shard {
         dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
         self.writes.proposals.dirty = dirty;
         debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
-        pass.slots
+        pass
     }
 
     /// Closes a light group's next batch, and returns whether it could. A session's batch needs a slot of its own, so
@@ -146,7 +159,7 @@ impl Shard {
 
     /// Closes the batches of bulk groups by rank. No batch passes one that lacks room, which could otherwise starve.
     fn close_bulk(&mut self, mut ranked: Ranked, pass: &mut Pass) {
-        let (now_ns, light_slots) = (self.cx.now_ns, pass.slots);
+        let now_ns = self.cx.now_ns;
         while let Some(Reverse((rank, idx))) = ranked.pop() {
             let Some(bytes) = self.next_slot_bytes(idx, pass) else { continue };
             if !self.writes.proposals.sharing.admits(&self.groups[idx], now_ns) {
@@ -156,7 +169,7 @@ impl Shard {
                 continue;
             }
             // Light groups may fill every frame, so the first bulk slot always has room.
-            let is_first = pass.slots == light_slots;
+            let is_first = pass.slots == pass.light_slots;
             if !is_first && pass.slots >= SLOTS_PER_FRAME_MAX || !self.has_room(bytes, is_first) {
                 return;
             }
