@@ -1,4 +1,4 @@
-//! Chooses how the ring makes a small write durable: with `RWF_DSYNC`, or with a linked `fdatasync`.
+//! Chooses how the ring makes a write durable: with `RWF_DSYNC`, or with a linked `fdatasync`.
 //!
 //! The flag saves a kernel thread's wake-up, and a flush on a disk with FUA. But the kernel completes such a write in a
 //! worker on the core of the disk's interrupt, which can wait for a whole scheduler tick while that core is busy. That
@@ -11,11 +11,13 @@ const PAUSE_WRITES_MIN: u32 = 256;
 const PAUSE_WRITES_MAX: u32 = 32 << 10;
 /// While the flag is in use, one write in this many is linked, for comparison.
 const COMPARE_EVERY: u32 = 16;
-/// The credit at the start of a trial and its limit, in linked writes.
-const CREDIT_WRITES: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct SyncProbe {
+    /// The credit at the start of a trial and its limit, in linked writes.
+    credit_writes: u32,
+    /// The time that a write with the flag may take, in sixteenths of a linked write.
+    sixteenths: u32,
     /// The average latency of a linked write.
     linked: Duration,
     /// The time that the flag may still lose; `None` during a pause.
@@ -26,8 +28,19 @@ pub(super) struct SyncProbe {
 }
 
 impl SyncProbe {
-    pub(super) fn new() -> Self {
-        Self { linked: Duration::ZERO, credit: None, writes: 0, pause_writes: PAUSE_WRITES_MIN }
+    /// For writes whose latency is mostly the sync's. The flag has to save a sixteenth.
+    pub(super) fn for_small_writes() -> Self {
+        Self::new(4, 15)
+    }
+
+    /// For writes whose latency varies with their size, by far more than the flag can save. It only must not lose time.
+    pub(super) fn for_large_writes() -> Self {
+        Self::new(32, 16)
+    }
+
+    fn new(credit_writes: u32, sixteenths: u32) -> Self {
+        let (linked, pause_writes) = (Duration::ZERO, PAUSE_WRITES_MIN);
+        Self { credit_writes, sixteenths, linked, credit: None, writes: 0, pause_writes }
     }
 
     pub(super) fn prefers_flag(&self) -> bool {
@@ -38,7 +51,7 @@ impl SyncProbe {
     pub(super) fn choose(&mut self) -> bool {
         self.writes = self.writes.wrapping_add(1);
         if self.credit.is_none() && self.writes > self.pause_writes {
-            (self.credit, self.writes) = (Some(self.linked * CREDIT_WRITES), 1);
+            (self.credit, self.writes) = (Some(self.linked * self.credit_writes), 1);
         }
         self.prefers_flag() && !self.writes.is_multiple_of(COMPARE_EVERY)
     }
@@ -49,8 +62,8 @@ impl SyncProbe {
             let latency = latency.min(2 * self.linked + Duration::from_micros(100));
             self.linked = (self.linked * 7 + latency) / 8;
         } else if let Some(credit) = self.credit {
-            // The flag has to save a sixteenth.
-            self.credit = (credit.min(self.linked * CREDIT_WRITES) + self.linked * 15 / 16).checked_sub(latency);
+            let allowed = self.linked * self.sixteenths / 16;
+            self.credit = (credit.min(self.linked * self.credit_writes) + allowed).checked_sub(latency);
             if self.credit.is_none() {
                 let has_paid = std::mem::take(&mut self.writes) > 4 * PAUSE_WRITES_MIN;
                 self.pause_writes =
@@ -76,10 +89,26 @@ mod tests {
 
     #[test]
     fn the_flag_is_used_only_while_it_is_faster() {
-        let mut probe = SyncProbe::new();
+        let mut probe = SyncProbe::for_small_writes();
         assert!(flagged(&mut probe, 70) > 93_000);
         assert!(flagged(&mut probe, 4000) < 10, "the interrupt's core has become busy");
         assert!(flagged(&mut probe, 100) < 300);
         assert!(flagged(&mut probe, 70) > 60_000 && probe.prefers_flag());
+    }
+
+    #[test]
+    fn a_small_saving_is_found_among_large_writes_of_many_sizes() {
+        let flagged = |flag_percent: u64| {
+            let mut probe = SyncProbe::for_large_writes();
+            let write = |step: &u64| {
+                let (has_flag, linked_us) = (probe.choose(), 500 + step * step % 1009);
+                let percent = if has_flag { flag_percent } else { 100 };
+                probe.record(has_flag, Duration::from_micros(linked_us * percent / 100));
+                has_flag
+            };
+            (0..100_000).filter(write).count()
+        };
+        let counts = [93, 120, 400].map(flagged);
+        assert!(counts[0] > 85_000 && counts[1] < 2000 && counts[2] < 100, "{counts:?}");
     }
 }

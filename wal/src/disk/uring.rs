@@ -1,7 +1,7 @@
 //! The io_uring driver: a direct write linked to an fdatasync, on a dedicated ring.
 //!
 //! Invariants:
-//! - a small write may have `RWF_DSYNC` instead, and then succeeds only if it is whole;
+//! - a write may have `RWF_DSYNC` instead, and then succeeds only if it is whole;
 //! - any other succeeds only if its fdatasync does, which runs only after the whole write (a short write breaks the
 //!   link). Any other completion fails it, except that a write that hit ENOSPC is retried;
 //! - a ring that did not submit a write and its sync together is abandoned for blocking calls: a sync submitted
@@ -52,7 +52,8 @@ pub struct UringDisk {
     /// Writes that ran within `submit`, or failed before reaching the ring.
     completed: Vec<DiskDone>,
     blocking_policy: BlockingPolicy,
-    sync_probe: SyncProbe,
+    small_probe: SyncProbe,
+    large_probe: SyncProbe,
     open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
@@ -71,6 +72,8 @@ struct Pending {
     offset: u64,
     data: WriteData,
     call: WriteCall,
+    /// Another write was in flight when this one began.
+    is_queued: bool,
     since: Instant,
     /// Held open: the kernel looks up the file of a linked request only when that request starts.
     file: Arc<File>,
@@ -125,7 +128,8 @@ impl UringDisk {
             pending: Vec::with_capacity(WRITES_MAX),
             completed: Vec::new(),
             blocking_policy: BlockingPolicy::default(),
-            sync_probe: SyncProbe::new(),
+            small_probe: SyncProbe::for_small_writes(),
+            large_probe: SyncProbe::for_large_writes(),
             open: OpenSegment::default(),
             files,
             sync: config.sync,
@@ -149,19 +153,26 @@ impl UringDisk {
         self.abandoned_at.is_some() || alone && self.blocking_policy.block()
     }
 
-    /// Whether the probe chooses a write's sync. The latency of a large write depends on its size, and hardly on the sync.
-    fn is_probed(&self, data: &WriteData) -> bool {
-        self.sync == SyncMode::Durable
-            && self.files.ring_writes_can_sync()
-            && data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX
+    /// The probe that chooses the sync of a write, if any does. A large write that `is_queued` behind another would
+    /// measure that one's latency too.
+    fn probe_for(&mut self, data: &WriteData, is_queued: bool) -> Option<&mut SyncProbe> {
+        if self.sync != SyncMode::Durable || !self.files.ring_writes_can_sync() {
+            None
+        } else if data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX {
+            Some(&mut self.small_probe)
+        } else {
+            (!is_queued).then_some(&mut self.large_probe)
+        }
     }
 
     /// Submits a write to the ring.
     fn write(&mut self, ticket: u64, generation: u64, offset: u64, data: WriteData) -> Result<(), DiskError> {
         assert!(self.pending.len() < WRITES_MAX, "the writer has at most two frames and a header in flight");
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
-        let call = WriteCall::new(self.sync, self.is_probed(&data) && self.sync_probe.choose());
-        self.pending.push(Pending { ticket, generation, offset, data, call, since: Instant::now(), file });
+        let is_queued = !self.pending.is_empty();
+        let has_flag = self.probe_for(&data, is_queued).is_some_and(SyncProbe::choose);
+        let call = WriteCall::new(self.sync, has_flag);
+        self.pending.push(Pending { ticket, generation, offset, data, call, is_queued, since: Instant::now(), file });
         self.push();
         let taken = self.submit_queued();
         if taken.is_ok() && self.ring.submission().is_empty() {
@@ -264,8 +275,8 @@ impl UringDisk {
             let pending = self.pending.swap_remove(at);
             let latency = pending.since.elapsed();
             self.blocking_policy.record(pending.data.bytes().len(), latency);
-            if self.is_probed(&pending.data) {
-                self.sync_probe.record(pending.call == WriteCall::Synced, latency);
+            if let Some(probe) = self.probe_for(&pending.data, pending.is_queued) {
+                probe.record(pending.call == WriteCall::Synced, latency);
             }
             let result = self.outcome(&pending, entry.result(), of_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
@@ -352,7 +363,7 @@ impl Disk for UringDisk {
     fn lone_write(&self) -> &'static str {
         match (self.blocks(true), self.sync) {
             (true, _) => self.call().name(),
-            (false, SyncMode::Durable) if self.sync_probe.prefers_flag() => "ring, RWF_DSYNC",
+            (false, SyncMode::Durable) if self.small_probe.prefers_flag() => "ring, RWF_DSYNC",
             (false, SyncMode::Durable) => "ring, fdatasync",
             (false, SyncMode::Os) => "ring, no sync",
         }
@@ -474,7 +485,7 @@ mod tests {
         let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
         let mut disk = UringDisk::new(config).unwrap();
         execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
-        while !disk.sync_probe.choose() {}
+        while !disk.small_probe.choose() {}
         disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(7), alone: false });
         assert_eq!(disk.pending[0].call == WriteCall::Synced, disk.files.ring_writes_can_sync());
         if disk.files.ring_writes_can_sync() {
@@ -500,8 +511,16 @@ mod tests {
         execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         let (offset, since) = (PAGE_BYTES as u64, Instant::now());
         let file = disk.open.file(&disk.files, 1).unwrap();
-        let pending =
-            Pending { ticket: 1, generation: 1, offset, data: page(7), call: WriteCall::ThenSync, since, file };
+        let pending = Pending {
+            ticket: 1,
+            generation: 1,
+            offset,
+            data: page(7),
+            call: WriteCall::ThenSync,
+            is_queued: false,
+            since,
+            file,
+        };
         assert!(disk.outcome(&pending, -Errno::IO.raw_os_error(), false).is_err());
         assert!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), true).is_err(), "a failed sync stays failed");
         assert_eq!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), false), Ok(()));
