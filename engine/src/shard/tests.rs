@@ -3,10 +3,12 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use synod_core::{Ballot, Slot};
 use synod_transport::Decoder;
 use synod_transport::datagram::Datagram;
 use synod_transport::lane::LaneOffer;
 use synod_wal::ops::{DiskDone, DiskOp};
+use synod_wal::record::{RecordHeader, body_crc};
 use synod_wal::recover::SegmentSource;
 
 use super::Shard;
@@ -26,6 +28,7 @@ use crate::api::limits::*;
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
+use crate::codec::persist::incarnation_header;
 use crate::codec::wire::registrations::{REGISTRATIONS, encode};
 use crate::codec::wire::{self, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, UDP_OFFER};
 use crate::config::introductions::NodeRegistration;
@@ -130,8 +133,8 @@ fn preallocations(shard: &mut Shard) -> usize {
     shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
 
-#[test]
-fn a_turn_flushes_first_only_with_a_frame_and_never_after_a_failure() {
+/// Like [`opened`], with nothing left to write.
+fn at_rest() -> Shard {
     let mut shard = opened();
     shard.cx.now_ns += VOTE_WAIT_NS;
     assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
@@ -141,6 +144,40 @@ fn a_turn_flushes_first_only_with_a_frame_and_never_after_a_failure() {
             shard.on_disk(DiskDone::Written { ticket, result: Ok(()) }).unwrap();
         }
     }
+    shard
+}
+
+#[test]
+fn a_turn_flushes_first_with_a_vote_unless_a_caller_waits() {
+    let mut shard = at_rest();
+    connect(&mut shard, 2, 0);
+    assert!(!shard.flushes_first());
+    let ack = wire::Ack { uid: 1, ballot: Ballot::ZERO, up_to: Slot(1), stable: Slot(0), wal_us: 0 };
+    shard.peers[0].push_ack(&ack, 0);
+    assert!(shard.flushes_first());
+    shard.cx.stopping = true;
+    assert!(!shard.flushes_first());
+}
+
+#[test]
+fn beside_a_light_group_a_filled_frame_starts_before_callers_get_responses() {
+    let mut shard = at_rest();
+    let (idx, body) = (shard.groups.find(1).unwrap(), [7; 128 << 10]);
+    let header = incarnation_header(shard.groups[idx].ids.uid, 0);
+    let header = RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..header };
+    shard.storage.append_migrated(idx, &header, &body);
+    shard.cx.stopping = true;
+    assert!(!shard.flushes_first());
+    let light = shard.groups.indexes().find(|other| *other != idx).unwrap();
+    for (group, bytes) in [(idx, body.len()), (light, 1), (light, 1)] {
+        shard.writes.on_accepted(&mut shard.groups[group], bytes, shard.cx.now_ns);
+    }
+    assert!(shard.flushes_first());
+}
+
+#[test]
+fn a_turn_flushes_first_with_a_frame_but_never_after_a_failure() {
+    let mut shard = at_rest();
     assert!(!shard.flushes_first());
     shard.storage.probe_disk();
     assert!(shard.flushes_first());

@@ -151,7 +151,7 @@ impl Budget {
             return;
         }
         if took_ns < self.base_ns() {
-            // The path has become faster, and perhaps by more than this slot shows. The target is then too long a unit.
+            // The path has become faster, and perhaps by more than this slot shows. The latency is nearer to the new target.
             self.probes_ns[0] = Some(took_ns);
             self.probe_due_ns = self.probe_due_ns.min(now_ns + UNSETTLED_PROBE_EVERY * took_ns);
         }
