@@ -35,7 +35,8 @@ impl SyncProbe {
 
     /// For writes whose latency varies with their size, by far more than the flag can save. It only must not lose time.
     pub(super) fn for_large_writes() -> Self {
-        Self::new(32, 16)
+        // Such writes take longer, so the first trial comes after fewer of them.
+        Self { pause_writes: PAUSE_WRITES_MIN / 4, ..Self::new(32, 16) }
     }
 
     fn new(credit_writes: u32, sixteenths: u32) -> Self {
@@ -109,6 +110,6 @@ mod tests {
             (0..100_000).filter(write).count()
         };
         let counts = [93, 120, 400].map(flagged);
-        assert!(counts[0] > 85_000 && counts[1] < 2000 && counts[2] < 100, "{counts:?}");
+        assert!(counts[0] > 85_000 && counts[1] < 2000 && counts[2] < 200, "{counts:?}");
     }
 }

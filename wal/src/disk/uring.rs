@@ -72,8 +72,6 @@ struct Pending {
     offset: u64,
     data: WriteData,
     call: WriteCall,
-    /// Another write was in flight when this one began.
-    is_queued: bool,
     since: Instant,
     /// Held open: the kernel looks up the file of a linked request only when that request starts.
     file: Arc<File>,
@@ -153,26 +151,19 @@ impl UringDisk {
         self.abandoned_at.is_some() || alone && self.blocking_policy.block()
     }
 
-    /// The probe that chooses the sync of a write, if any does. A large write that `is_queued` behind another would
-    /// measure that one's latency too.
-    fn probe_for(&mut self, data: &WriteData, is_queued: bool) -> Option<&mut SyncProbe> {
-        if self.sync != SyncMode::Durable || !self.files.ring_writes_can_sync() {
-            None
-        } else if data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX {
-            Some(&mut self.small_probe)
-        } else {
-            (!is_queued).then_some(&mut self.large_probe)
-        }
+    /// The probe that chooses the sync of a write, if there is a choice.
+    fn probe_for(&mut self, data: &WriteData) -> Option<&mut SyncProbe> {
+        let is_small = data.bytes().len() <= BLOCKING_WRITE_BYTES_MAX;
+        let probe = if is_small { &mut self.small_probe } else { &mut self.large_probe };
+        (self.sync == SyncMode::Durable && self.files.ring_writes_can_sync()).then_some(probe)
     }
 
     /// Submits a write to the ring.
     fn write(&mut self, ticket: u64, generation: u64, offset: u64, data: WriteData) -> Result<(), DiskError> {
         assert!(self.pending.len() < WRITES_MAX, "the writer has at most two frames and a header in flight");
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
-        let is_queued = !self.pending.is_empty();
-        let has_flag = self.probe_for(&data, is_queued).is_some_and(SyncProbe::choose);
-        let call = WriteCall::new(self.sync, has_flag);
-        self.pending.push(Pending { ticket, generation, offset, data, call, is_queued, since: Instant::now(), file });
+        let call = WriteCall::new(self.sync, self.probe_for(&data).is_some_and(SyncProbe::choose));
+        self.pending.push(Pending { ticket, generation, offset, data, call, since: Instant::now(), file });
         self.push();
         let taken = self.submit_queued();
         if taken.is_ok() && self.ring.submission().is_empty() {
@@ -275,7 +266,7 @@ impl UringDisk {
             let pending = self.pending.swap_remove(at);
             let latency = pending.since.elapsed();
             self.blocking_policy.record(pending.data.bytes().len(), latency);
-            if let Some(probe) = self.probe_for(&pending.data, pending.is_queued) {
+            if let Some(probe) = self.probe_for(&pending.data) {
                 probe.record(pending.call == WriteCall::Synced, latency);
             }
             let result = self.outcome(&pending, entry.result(), of_sync);
@@ -511,16 +502,8 @@ mod tests {
         execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         let (offset, since) = (PAGE_BYTES as u64, Instant::now());
         let file = disk.open.file(&disk.files, 1).unwrap();
-        let pending = Pending {
-            ticket: 1,
-            generation: 1,
-            offset,
-            data: page(7),
-            call: WriteCall::ThenSync,
-            is_queued: false,
-            since,
-            file,
-        };
+        let pending =
+            Pending { ticket: 1, generation: 1, offset, data: page(7), call: WriteCall::ThenSync, since, file };
         assert!(disk.outcome(&pending, -Errno::IO.raw_os_error(), false).is_err());
         assert!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), true).is_err(), "a failed sync stays failed");
         assert_eq!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), false), Ok(()));
