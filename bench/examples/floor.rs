@@ -4,7 +4,7 @@
 //! cargo run --release -p synod-bench --example floor               # one entry at a time
 //! cargo run --release -p synod-bench --example floor -- --rate 5000  # entries that are due at fixed times
 //! cargo run --release -p synod-bench --example floor -- --rate 500 --bulk-kib 320  # beside a busy neighbour
-//! cargo run --release -p synod-bench --example floor -- --rtt 80 --bulk-kib 256 --depth 64  # 16 MiB on a long link
+//! cargo run --release -p synod-bench --example floor -- --rtt 80 --bulk-kib 1024 --depth 16  # 16 MiB on a long link
 //! ```
 //!
 //! There is no consensus or verification: the leader sends 256 bytes to two followers, all three write and sync a page

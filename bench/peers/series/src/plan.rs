@@ -176,7 +176,7 @@ pub fn tables() -> Vec<Table> {
             let flags = &format!("--rtt {ms}");
             let systems = SYSTEMS.map(|program| system(program, load, flags, RateAndLatency));
             let labels = [("round trip", Cell::Text(format!("{ms} ms"))), ("load", label(load))];
-            let bare = best_with(Floor, load, &format!("{flags} --bulk-kib 256 --depth 64"));
+            let bare = best_with(Floor, load, &format!("{flags} --bulk-kib 1024 --depth 16"));
             let bare = if load == wide { Cell::Figure(bare, ClassThroughput) } else { Cell::Empty };
             let last = [("Synod / best peer", lead(load, flags, flags)), ("bare loop", bare)];
             labels.into_iter().chain(systems).chain(last).collect()
