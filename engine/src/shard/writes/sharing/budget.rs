@@ -76,7 +76,7 @@ impl Budget {
     /// more than it gains for the bulk. The share of the base covers the jitter of a long link.
     fn allowance_ns(&self) -> u64 {
         let writes_ns = self.write_ns() / 2 * 5;
-        writes_ns.max(self.burst_ns()).max(self.path.light_interval_ns / 4 * 5) + self.base_ns() / 4
+        writes_ns.max(self.burst_ns()).max(self.path.light_interval_ns / 3 * 4) + self.base_ns() / 4
     }
 
     /// The average includes writes that waited behind the bulk of other shards, so the base limits it.
@@ -151,7 +151,7 @@ impl Budget {
             return;
         }
         if took_ns < self.base_ns() {
-            // The path has become faster, and perhaps by more than this slot shows. The latency is nearer to the new target.
+            // The path has become faster, perhaps by more than this slot shows, so the old target is too long a unit.
             self.probes_ns[0] = Some(took_ns);
             self.probe_due_ns = self.probe_due_ns.min(now_ns + UNSETTLED_PROBE_EVERY * took_ns);
         }
