@@ -133,8 +133,8 @@ fn a_leader_proposes_while_the_bulk_of_another_waits_for_its_disk() {
     cluster.world.run(100);
     cluster.world.nodes[1].sync_ms = 20;
     (0..300).for_each(|_| cluster.step());
-    // Too large for the rest of a frame with bulk.
-    let told = cluster.world.propose_in(LIGHT, 1, &[7; 10_000]);
+    // Too large for the rest of a frame with bulk, and for a light group, which would overtake the frames.
+    let told = cluster.world.propose_in(LIGHT, 1, &[7; 40_000]);
     (0..400).for_each(|_| cluster.step());
     assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
 }
