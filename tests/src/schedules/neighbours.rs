@@ -178,7 +178,7 @@ fn beside_the_bulk_of_another_leader() -> Neighbours {
 }
 
 fn many_light_groups_do_not_wait_for_the_bulk_of_another_leader_on_their_disk() {
-    // The entries arrive at all times between two frames, and also while a spare segment is allocated.
+    // The pauses vary the time since the last frame. The longest is first: the bulk's first window fills its links.
     let latencies_ms = commit_ms_on_a_slow_disk(beside_the_bulk_of_another_leader(), 2..=40, (20..50).rev());
     assert!(latencies_ms.iter().all(|ms| *ms <= 10), "{latencies_ms:?}");
 }
