@@ -95,7 +95,10 @@ impl Storage {
         let (GroupRepair { damage, search, .. }, uid) = (&mut *repair, group.ids.uid);
         let mut sources = peers.replica_peers(group);
         sources.retain(|peer| peers[*peer].is_up() && !peers.replica_of(group, *peer).is_witness());
-        let has_all = other_voters(group, cx).iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node));
+        // A replica that has yet to learn the voters cannot tell whether it has asked all of them.
+        let configuration = group.replica.configuration();
+        let has_all = (!configuration.voters.is_empty() || configuration.is_end())
+            && other_voters(group, cx).iter().all(|node| sources.iter().any(|peer| peers[*peer].node == *node));
         search.rounds = search.rounds.saturating_add(1);
         search.rounds_with_all_voters = if has_all { search.rounds_with_all_voters.saturating_add(1) } else { 0 };
         search.due_ns = cx.now_ns + if search.is_slow() { SLOW_ROUND_NS } else { ROUND_NS };
