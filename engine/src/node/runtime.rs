@@ -161,6 +161,7 @@ async fn serve(
         opened: Cell::new(Some(opened)),
         suspect,
         turn: Signal::default(),
+        tasks_have_run: Signal::default(),
         spawner: Spawner::default(),
         wake: Cell::new(Wake { at_ns: 0, proposals: ProposalsWake::AtOnce }),
         outputs: RefCell::default(),
@@ -196,6 +197,7 @@ async fn serve(
     while driver.end.borrow().is_none() {
         driver.drain_mailbox(&mailbox);
         tasks.run(&driver.spawner);
+        driver.tasks_have_run.set_if_awaited();
         if let Some(embedder_tasks) = &mut embedder_tasks {
             embedder_tasks.run(&mailbox, driver.may_have_embedder_tasks.take()).await;
         }
@@ -232,6 +234,8 @@ struct Driver {
     opened: Cell<Option<PersistOpened>>,
     suspect: PersistSuspect,
     turn: Signal,
+    /// Resumes a turn that waits for the ready tasks. Yielding would poll the reactor before the last of them has run.
+    tasks_have_run: Signal,
     spawner: Spawner,
     /// The shard's request after its last turn.
     wake: Cell<Wake>,

@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use synod::log::LogError;
 use synod::{Handle, ShardStream};
 use synod_sim::{Cluster, PATIENCE};
+use tokio::sync::oneshot;
 
 /// The client's end of a connection that a shard serves.
 fn connect<F: Future<Output = ()> + 'static>(
@@ -89,6 +90,34 @@ fn a_client_that_never_pauses_does_not_hold_up_the_shard() {
     end.shutdown(Shutdown::Both).unwrap();
     flood.join().unwrap();
     assert_eq!(commits, 20);
+}
+
+#[test]
+fn tasks_that_wake_each_other_after_a_commit_share_the_next_slot() {
+    // With two voters, the commit needs a message, and so begins a turn.
+    let cluster = Cluster::start(2, |c| c.groups = 1);
+    let node = cluster.leader(1);
+    let shares_a_slot = |_| {
+        let (first, mut woken) = oneshot::channel();
+        let mut relay = || {
+            let ((next, later), log) = (oneshot::channel(), node.clone());
+            let woken = std::mem::replace(&mut woken, later);
+            connect(&node, 0, async move |mut stream| {
+                woken.await.unwrap();
+                let (outcome, _) = (log.propose(1, b"next"), next.send(()));
+                stream.write_all(outcome.await.unwrap().slot.to_string().as_bytes()).await.unwrap();
+            })
+        };
+        let (clients, log) = ([(); 6].map(|()| relay()), node.clone());
+        let _head = connect(&node, 0, async move |_| {
+            log.propose(1, b"first").await.unwrap();
+            first.send(()).unwrap();
+        });
+        let slots = clients.map(rest_of);
+        slots.iter().all(|slot| !slot.is_empty() && *slot == slots[0])
+    };
+    // The scheduler interrupts a chain once it has polled as many tasks as it has.
+    assert!((0..20).any(shares_a_slot));
 }
 
 #[test]

@@ -55,6 +55,13 @@ impl Signal {
         }
     }
 
+    /// Sets the signal only for a task that already waits.
+    pub(super) fn set_if_awaited(&self) {
+        if self.waker.borrow().is_some() {
+            self.set();
+        }
+    }
+
     /// Waits until the signal is set, and clears it.
     pub(super) async fn wait(&self) {
         poll_fn(|context| {

@@ -37,9 +37,8 @@ impl Driver {
         loop {
             self.turn.wait().await;
             if self.streams.get() > 0 && !self.shard.borrow().flushes_first() && self.complete_early() {
-                // Yield once for the tasks that got responses, and once for the tasks that they wake.
-                yield_now().await;
-                yield_now().await;
+                // The tasks that got responses run first, and so do the tasks that they wake.
+                self.tasks_have_run.wait().await;
             }
             let is_cut_short = match self.run_turn() {
                 Ok(is_cut_short) => is_cut_short,
