@@ -245,6 +245,9 @@ impl Shard {
             self.deliver_completions();
         }
         self.finish_log_calls();
+
+        // Not in `flush`, where a vote or an Accept would wait for it.
+        self.storage.evict_cache(&self.cx, &mut self.groups);
         self.groups.recycle(|idx| self.catalog.is_arriving(idx));
         Ok(())
     }
@@ -258,7 +261,6 @@ impl Shard {
         // Close batches into slots, and submit WAL frames. Their Accepts are queued for the followers.
         self.storage.write_summaries(&self.groups);
         self.start_wal_frames();
-        self.storage.evict_cache(&self.cx, &mut self.groups);
 
         // Send: one batch of messages per peer.
         self.reads.send_read_index_requests(&self.cx, &self.groups, &mut self.peers);

@@ -3,14 +3,15 @@
 //! A peer whose WAL ends before this watermark has lost votes. Shards update the watermarks, and every handshake sends
 //! them to the peer.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustc_hash::FxHashMap;
 
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
 /// By local shard and peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
-type WatermarkTable = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
+type WatermarkTable = FxHashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
 
 /// The highest sequence number seen of each peer's WAL, shared by the node and its shards.
 #[derive(Default, Debug)]

@@ -118,6 +118,9 @@ impl Relays {
 
     /// Returns when to call this again, at the latest.
     pub(crate) fn step(&mut self, now_ns: u64) -> u64 {
+        if self.0.is_empty() && CHAINS.with_borrow(|chains| chains.begun.is_empty()) {
+            return u64::MAX;
+        }
         let due_ns = now_ns.saturating_add(RELAY_NS);
         CHAINS.with_borrow_mut(|chains| self.0.extend(chains.begun.drain(..).map(|relay| (due_ns, relay))));
         let over = self.0.iter().take_while(|(due_ns, relay)| *due_ns <= now_ns || relay.strong_count() == 0).count();

@@ -8,7 +8,7 @@
 use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
-use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, encode_frame};
+use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, append_frame_with, padded_len};
 use synod_transport::outbox::{Chunk, Outbox};
 use synod_wal::frame::SharedFrame;
 
@@ -300,9 +300,12 @@ impl Peer {
 
     fn flush_acks(&mut self, log_end: u64) {
         if !self.acks.is_empty() {
-            self.acks.splice(0..0, log_end.to_le_bytes());
-            let frame = encode_frame(ACKS, 0, &self.acks);
-            self.acks.clear();
+            let mut frame =
+                Vec::with_capacity(FRAME_HEADER_BYTES + padded_len(size_of_val(&log_end) + self.acks.len()));
+            append_frame_with(&mut frame, ACKS, 0, |body| {
+                body.extend_from_slice(&log_end.to_le_bytes());
+                body.append(&mut self.acks);
+            });
             self.send_stalled |= self.outbox.push_control(frame).is_err();
         }
     }

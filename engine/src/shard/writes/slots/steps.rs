@@ -99,9 +99,12 @@ impl Shard {
 
     /// Fills a WAL frame: first from the light groups in turn, then, if it `takes_bulk`, from the bulk groups.
     fn close_batches(&mut self, takes_bulk: bool) -> Pass {
-        let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
         let mut pass = self.begin_pass();
+        if self.writes.proposals.dirty.is_empty() {
+            return pass;
+        }
+        let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
             if pass.slots >= SLOTS_PER_FRAME_MAX {
