@@ -93,6 +93,8 @@ async fn stream(mut connection: Connection, mut writer: Writer, mut next: Positi
         connection.confirm(flushed).await?;
         loop {
             tokio::select! {
+                // Clients wait for a confirmation, so it goes before further WAL.
+                biased;
                 lsn = committed(&mut commits) => break flushed = lsn?,
                 wal = connection.next_wal() => {
                     let Some((lsn, data)) = wal? else { break };

@@ -78,7 +78,7 @@ impl Connection {
     }
 
     async fn send(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
-        let mut message = BytesMut::new();
+        let mut message = BytesMut::with_capacity(64);
         encode(&mut message)?;
         match &mut self.socket {
             Socket::Tokio(socket) => Ok(socket.write_all(&message).await?),
@@ -155,9 +155,12 @@ impl Connection {
 
     /// Reports a position as written and flushed, which lets the commits before it return.
     pub(crate) async fn confirm(&mut self, lsn: u64) -> Result<()> {
-        let mut status = vec![b'r'];
-        [lsn, lsn, 0, 0].into_iter().for_each(|number| status.put_u64(number));
-        status.put_u8(0);
-        self.send(|out| frontend::CopyData::new(&*status).map(|message| message.write(out))).await
+        // A tag, the written, flushed and applied positions, a clock, and whether a response is requested.
+        let mut status = [0; 34];
+        let mut fields = &mut status[..];
+        fields.put_u8(b'r');
+        fields.put_u64(lsn);
+        fields.put_u64(lsn);
+        self.send(|out| frontend::CopyData::new(&status[..]).map(|message| message.write(out))).await
     }
 }

@@ -88,7 +88,9 @@ impl Host {
             Node::init(&config).map_err(invalid)?;
             let file = self.path(&format!("node-{node}.toml"));
             fs::write(&file, toml::to_string(&config).map_err(invalid)?)?;
-            let child = Command::new(std::env::current_exe()?).arg("node").arg(file).stdin(Stdio::piped()).spawn()?;
+            // The receivers' file: as after an installation, all processes share one copy of the code in the CPU's caches.
+            let child =
+                Command::new(self.path("synod-postgres")).arg("node").arg(file).stdin(Stdio::piped()).spawn()?;
             self.nodes.push(Some(Process(child, Signal::KILL)));
         }
         Ok(())
