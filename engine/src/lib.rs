@@ -92,6 +92,7 @@ mod marks;
 mod metrics;
 pub mod monitoring;
 mod node;
+mod planted;
 mod platform;
 mod random;
 mod shard;

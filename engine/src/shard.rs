@@ -39,7 +39,6 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Action, Body, MemberId, Message, Record, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
@@ -54,6 +53,7 @@ use crate::data_dir::meta::MigratedGroup;
 use crate::data_dir::seen::PeerWatermarks;
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
+use crate::planted::{Bug, is};
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::is_command;
 use crate::state::large::SplitLimits;

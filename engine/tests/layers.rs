@@ -13,6 +13,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "clock",
             "random",
             "marks",
+            "planted",
             "metrics",
             "api",
             "config",

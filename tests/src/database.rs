@@ -28,21 +28,20 @@ mod writers;
 
 pub use features::{EXCLUSIONS, Feature};
 pub use script::{Report, run};
-use synod_core::planted::Bug;
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [Bug; 13] = [
-    Bug::MachinesOutliveTheirGroups,
-    Bug::DroppedMachinesKeepTheirData,
-    Bug::SubscriptionsFollowTheId,
-    Bug::StaleCatalogsAnswer,
-    Bug::CheckpointsForgetFences,
-    Bug::WritersLeaveGaps,
-    Bug::FirstIndexesGoBack,
-    Bug::SealsAdmitTheirWriter,
-    Bug::HalfRestoredGroupsAreRead,
-    Bug::OneCheckpointSuffices,
-    Bug::RestoresForgetRequests,
-    Bug::ClaimsAreIgnored,
-    Bug::DropsIgnoreClaims,
+pub const BUGS: [&str; 13] = [
+    "MachinesOutliveTheirGroups",
+    "DroppedMachinesKeepTheirData",
+    "SubscriptionsFollowTheId",
+    "StaleCatalogsAnswer",
+    "CheckpointsForgetFences",
+    "WritersLeaveGaps",
+    "FirstIndexesGoBack",
+    "SealsAdmitTheirWriter",
+    "HalfRestoredGroupsAreRead",
+    "OneCheckpointSuffices",
+    "RestoresForgetRequests",
+    "ClaimsAreIgnored",
+    "DropsIgnoreClaims",
 ];

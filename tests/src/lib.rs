@@ -13,6 +13,8 @@
 //! - [`Cluster`]: an in-process cluster on real disks and sockets. Waits have a generous timeout; no test asserts a
 //!   duration.
 
+#[cfg(feature = "planted")]
+pub mod bugs;
 pub mod chaos;
 pub mod check;
 #[cfg(test)]

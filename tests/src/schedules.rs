@@ -3,8 +3,6 @@
 //! They control a few [`Shards`](crate::shards::Shards) step by step. Behaviour that random runs reach is left to the
 //! simulator.
 
-use synod_core::planted::Bug;
-
 mod ballots;
 mod checkpoints;
 mod compression;
@@ -37,7 +35,7 @@ pub struct Schedule {
     /// Runs the scenario, and panics if the property is violated.
     pub run: fn(),
     /// The planted bugs that it catches.
-    pub shows: &'static [Bug],
+    pub shows: &'static [&'static str],
 }
 
 /// Runs a scenario.
@@ -57,7 +55,7 @@ macro_rules! schedules {
         &[$($crate::schedules::Schedule {
             name: stringify!($run),
             run: $run,
-            shows: &[$($(synod_core::planted::Bug::$bug,)+)?],
+            shows: &[$($(stringify!($bug),)+)?],
         },)+]
     };
 }

@@ -11,7 +11,19 @@ pub enum Bug {
     SegmentsAreReadAlone,
     /// Recovery accepts a frame even at the wrong location.
     FramesCountAnywhere,
+    /// A single unreadable page prevents the WAL from opening.
+    UnreadablePagesKeepShut,
 }
+
+/// All deliberate bugs of this crate.
+#[cfg(feature = "planted")]
+pub const ALL_BUGS: &[Bug] = &[
+    Bug::StaleFramesCount,
+    Bug::BodiesAreNotChecked,
+    Bug::SegmentsAreReadAlone,
+    Bug::FramesCountAnywhere,
+    Bug::UnreadablePagesKeepShut,
+];
 
 #[cfg(feature = "planted")]
 static PLANTED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
@@ -33,16 +45,4 @@ pub(crate) fn is(bug: Bug) -> bool {
 #[inline(always)]
 pub(crate) const fn is(_: Bug) -> bool {
     false
-}
-
-static UNREADABLE_PAGE_IS_FATAL: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
-
-/// Enables or disables a deliberate bug: a single unreadable page prevents the WAL from opening.
-#[cfg(feature = "planted")]
-pub fn plant_fatal_unreadable_page(is_planted: bool) {
-    UNREADABLE_PAGE_IS_FATAL.store(is_planted, std::sync::atomic::Ordering::Relaxed);
-}
-
-pub(crate) fn unreadable_page_is_fatal() -> bool {
-    cfg!(feature = "planted") && UNREADABLE_PAGE_IS_FATAL.load(std::sync::atomic::Ordering::Relaxed)
 }

@@ -8,10 +8,9 @@ use std::io;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
-use synod_core::planted::{Bug, is};
-
 use super::files::Files;
 use super::packs::{self, Member, number_of, pack_name};
+use crate::planted::{Bug, is};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Location {

@@ -8,10 +8,10 @@ use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
 use serde::{Deserialize, Serialize};
-use synod_core::planted::{Bug, is};
 
 use super::manifest::Manifest;
 use crate::api::backup::CheckpointFile;
+use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::compact;
 use crate::state::sessions::NUMBER_MAX;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::recover::is_lost;
 
 use super::contents::{Contents, Location, own_file_name};
@@ -25,6 +24,7 @@ use super::streams::StreamOp;
 use super::writing::{Unnamed, Writer, Written};
 use super::{CheckpointInfo, FetchId, StoreDone, StoreOp};
 use crate::api::machine::StateMachine;
+use crate::planted::{Bug, is};
 
 /// The checkpoints of one shard.
 pub(crate) struct Store {

@@ -1,11 +1,11 @@
 //! Group uids: 128-bit unique ids that, unlike group ids, are never reused. They are derived from the cluster id.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use super::Config;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
+use crate::planted::{Bug, is};
 
 /// An odd factor is invertible: it keeps one cluster's uids distinct, and scatters those of different clusters.
 const SCATTER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;

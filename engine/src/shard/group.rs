@@ -7,7 +7,6 @@
 use std::mem::offset_of;
 
 use smallvec::SmallVec;
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
 
@@ -35,6 +34,7 @@ use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, Over
 use crate::api::responses::Responder;
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
+use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::backup::RESTORER;
 use crate::state::indexes::Indexes;

@@ -18,7 +18,6 @@ pub(crate) mod udp_heartbeats;
 
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Message};
 use synod_transport::frame::encode_frame;
 
@@ -32,6 +31,7 @@ use crate::codec::wire;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::upgraded::UpgradedPeers;
+use crate::planted::{Bug, is};
 use crate::state::compact;
 use crate::state::payload::Payload;
 use counterparts::NodeTable;

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_transport::frame::Decoder;
 use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::recover::Recovery;
@@ -19,6 +18,7 @@ use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::upgraded::UpgradedPeers;
+use crate::planted::{Bug, is};
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
 use crate::shard::request::Notice;

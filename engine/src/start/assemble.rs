@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot};
 use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover, salvage};
 use synod_wal::writer::{Writer, WriterConfig};
@@ -19,6 +18,7 @@ use crate::config::Config;
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::data_dir::peers::Genesis;
 use crate::data_dir::seen::PeerWatermarks;
+use crate::planted::{Bug, is};
 use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
 use crate::shard::catch_up::limit::RateLimit;

@@ -3,7 +3,6 @@
 //! Slots are applied in order, and each yields an [`Effect`], such as entries with their indexes. Summary records
 //! persist the state, so that the log before them can be trimmed.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
 use synod_wal::crc32c_append;
 use synod_wal::record::body_crc;
@@ -11,6 +10,7 @@ use synod_wal::record::body_crc;
 use crate::api::keep::Retention;
 use crate::api::log::LogError;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
 use crate::state::configuration;

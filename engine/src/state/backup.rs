@@ -4,13 +4,13 @@
 //! restore that arrives twice or late does no harm.
 
 use serde::{Deserialize, Serialize};
-use synod_core::planted::{Bug, is};
 
 use super::control::LogControl;
 use super::kind::TAGGED_MAX;
 use super::sessions::NUMBER_MAX;
 use crate::api::backup::{Beginning, Claim, Opening};
 use crate::api::log::LogError;
+use crate::planted::{Bug, is};
 
 /// The writer epoch in the headers of restored entries. No fence reaches it.
 pub(crate) const RESTORER: u64 = TAGGED_MAX;

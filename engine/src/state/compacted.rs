@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::index::{Index, SlotLocation};
 
+use crate::planted::{Bug, is};
 use crate::state::anchors::{Anchor, Anchors};
 use crate::state::indexes::Indexes;
 

@@ -4,11 +4,11 @@
 //! twice or late does no harm.
 
 use serde::{Deserialize, Serialize};
-use synod_core::planted::{Bug, is};
 
 use super::kind::TAGGED_MAX;
 use crate::api::backup::Opening;
 use crate::api::log::LogError;
+use crate::planted::{Bug, is};
 
 /// A fenced writer learns which of its entries are in the log, unless more writers than this have followed it.
 const EPOCHS_KEPT: u64 = 8;

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use synod_core::ReplicaId;
-use synod_core::planted::{Bug, is};
 use synod_core::replica::VOTERS_MAX;
 
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
+use crate::planted::{Bug, is};
 use crate::state::compact;
 
 /// Marks a batch header as a fragment of a placement command, in the highest byte of its session field.

@@ -10,13 +10,13 @@
 use std::collections::BTreeMap;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
 use crate::api::backup::LastRequest;
 use crate::api::batch::Entries;
 use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::submit::RequestId;
+use crate::planted::{Bug, is};
 
 /// Marks a header's session field as a request's client id, in its top two bits. Sessions are lower, commands higher.
 const REQUEST_TAG: u64 = 0b10;

@@ -14,10 +14,10 @@ pub(crate) mod command;
 use std::collections::{BTreeMap, VecDeque};
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_MAX};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use command::Command;
 
 /// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
-use synod_core::planted::{ALL_BUGS, Bug, plant};
+use synod_sim::bugs::{self, plant};
 use synod_sim::database;
 use synod_sim::schedules::{self, Schedule};
 use synod_sim::sim::plan::Plan;
@@ -31,10 +31,10 @@ struct Args {
 }
 
 /// Runs a schedule with or without a bug, and returns why it failed, if it did.
-fn failure_of(schedule: &Schedule, bug: Option<Bug>) -> Option<String> {
-    plant_everywhere(bug);
+fn failure_of(schedule: &Schedule, bug: Option<&str>) -> Option<String> {
+    plant(bug);
     let failed = schedules::failure_of(schedule.run).err();
-    plant_everywhere(None);
+    plant(None);
     failed
 }
 
@@ -55,7 +55,7 @@ fn remembered() -> BTreeMap<String, u64> {
 }
 
 /// Runs a seed of the simulator that reaches the bug.
-fn run_seed(bug: Option<Bug>, seed: u64) -> Result<(), String> {
+fn run_seed(bug: Option<&str>, seed: u64) -> Result<(), String> {
     if bug.is_some_and(|bug| database::BUGS.contains(&bug)) {
         schedules::failure_of(|| drop(database::run(seed)))
     } else {
@@ -74,7 +74,7 @@ enum Caught {
 }
 
 /// Bugs that take exact timing must be caught by every schedule written for them, the others by seeds.
-fn catch(args: &Args, bug: Bug, remembered: Option<u64>) -> Caught {
+fn catch(args: &Args, bug: &str, remembered: Option<u64>) -> Caught {
     let mut shown_by = Vec::new();
     for schedule in schedules::all().filter(|schedule| schedule.shows.contains(&bug)) {
         if failure_of(schedule, Some(bug)).is_none() {
@@ -86,7 +86,7 @@ fn catch(args: &Args, bug: Bug, remembered: Option<u64>) -> Caught {
         return Caught::BySchedules(shown_by);
     }
     if let Some(seed) = remembered {
-        plant_everywhere(Some(bug));
+        plant(Some(bug));
         if let Err(failure) = run_seed(Some(bug), seed) {
             return Caught::BySeed(seed, failure);
         }
@@ -102,8 +102,8 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let began = Instant::now();
     let without_bugs = args.only == "none";
-    let bugs: Vec<Bug> = ALL_BUGS.iter().filter(|bug| format!("{bug:?}").contains(&args.only)).copied().collect();
-    let needed = |of: &&Schedule| without_bugs || of.shows.iter().any(|bug| bugs.contains(bug));
+    let bugs: Vec<String> = bugs::names().into_iter().filter(|bug| bug.contains(&args.only)).collect();
+    let needed = |of: &&Schedule| without_bugs || of.shows.iter().any(|bug| bug.contains(&args.only));
     let schedules: Vec<&Schedule> = schedules::all().filter(needed).collect();
     if unsound(&schedules) > 0 {
         return ExitCode::FAILURE;
@@ -121,9 +121,8 @@ fn main() -> ExitCode {
     let (mut by_schedule, mut escaped, mut needed) = (0, 0, Vec::new());
     let mut remembered = remembered();
     println!("{:<30} {:>6}  caught by", "bug", "seed");
-    for bug in bugs {
-        let name = format!("{bug:?}");
-        let (seed, how) = match catch(&args, bug, remembered.get(&name).copied()) {
+    for name in bugs {
+        let (seed, how) = match catch(&args, &name, remembered.get(&name).copied()) {
             Caught::BySchedules(names) => {
                 by_schedule += 1;
                 ("-".to_owned(), format!("the schedule {}", names.join(", ")))
@@ -160,23 +159,9 @@ fn main() -> ExitCode {
     if escaped == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Enables a bug in the core, the shard and the WAL.
-fn plant_everywhere(bug: Option<Bug>) {
-    use synod_wal::planted::Bug as WalBug;
-    plant(bug);
-    synod_wal::planted::plant_fatal_unreadable_page(bug == Some(Bug::UnreadablePagesKeepShut));
-    synod_wal::planted::plant(match bug {
-        Some(Bug::StaleFramesCount) => Some(WalBug::StaleFramesCount),
-        Some(Bug::BodiesAreNotChecked) => Some(WalBug::BodiesAreNotChecked),
-        Some(Bug::SegmentsAreReadAlone) => Some(WalBug::SegmentsAreReadAlone),
-        Some(Bug::FramesCountAnywhere) => Some(WalBug::FramesCountAnywhere),
-        _ => None,
-    });
-}
-
 /// The first seed that catches a bug, and its failure.
-fn hunt(args: &Args, bug: Option<Bug>) -> Option<(u64, String)> {
-    plant_everywhere(bug);
+fn hunt(args: &Args, bug: Option<&str>) -> Option<(u64, String)> {
+    plant(bug);
     let next = AtomicU64::new(args.from);
     let caught: Mutex<Option<(u64, String)>> = Mutex::new(None);
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get());

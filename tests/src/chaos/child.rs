@@ -44,7 +44,9 @@ pub fn run(config: &Path) -> Result<(), String> {
 #[cfg(feature = "planted")]
 fn plant() -> Result<(), String> {
     let Ok(name) = std::env::var("SYNOD_PLANTED") else { return Ok(()) };
-    let bug = synod_core::planted::ALL_BUGS.iter().find(|bug| format!("{bug:?}") == name);
-    synod_core::planted::plant(Some(*bug.ok_or_else(|| format!("no bug is called {name}"))?));
+    if !crate::bugs::names().contains(&name) {
+        return Err(format!("no bug is called {name}"));
+    }
+    crate::bugs::plant(Some(&name));
     Ok(())
 }

@@ -7,9 +7,9 @@
 //! faults pause for a while.
 
 use synod::GroupId;
+use synod::simulation::planted::{Bug, is};
 use synod::simulation::{SimFiles, SimPlace};
 use synod_core::ReplicaId;
-use synod_core::planted::{Bug, is};
 use synod_wal::recover::RecoverError;
 use synod_wal::{Expect, PAGE_BYTES, recover, salvage};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use synod::GroupId;
+use synod::simulation::planted::{Bug, is};
 use synod::simulation::{NoShard, SimShard, SimStoreOp, configuration_of, configurations, votes};
-use synod_core::planted::{Bug, is};
 use synod_wal::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use synod_wal::{DiskDone, DiskOp, Expect, Salvaged, Verdict, WriteData, salvage};
 

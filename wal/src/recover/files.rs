@@ -10,7 +10,7 @@ use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
-    planted::unreadable_page_is_fatal,
+    planted::{Bug, is},
     record::RecordHeader,
     segment::SegmentHeader,
 };
@@ -171,7 +171,7 @@ impl Window {
                 Err(error)
                     if is_lost(&error)
                         && is_readable_elsewhere(source, generation, file_bytes, at)
-                        && !unreadable_page_is_fatal() =>
+                        && !is(Bug::UnreadablePagesKeepShut) =>
                 {
                     tracing::warn!(file = source.name(generation), offset = at, %error, "a page cannot be read: it is damaged");
                     self.buf[have..end].fill(UNREADABLE);

@@ -13,7 +13,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot};
 
 use super::Applier;
@@ -26,6 +25,7 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch};
 use crate::shard::groups::Groups;

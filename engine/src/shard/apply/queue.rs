@@ -7,13 +7,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
-
 use super::job::{ApplyJob, Delivery, Query};
 use crate::api::answers::Answers;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
+use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 

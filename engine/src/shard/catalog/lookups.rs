@@ -8,12 +8,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use synod_core::planted::{Bug, is};
-
 use crate::api::groups::CATALOG_IDS_START;
 use crate::api::limits::SHARD_QUEUE_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::Consistency;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;

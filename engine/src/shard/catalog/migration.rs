@@ -31,7 +31,6 @@ pub(crate) mod steps;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
@@ -46,6 +45,7 @@ use crate::checkpoint::export::Exported;
 use crate::codec::persist::Summary;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;

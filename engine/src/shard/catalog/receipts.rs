@@ -8,11 +8,11 @@
 use std::collections::VecDeque;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::record::body_crc;
 
 use crate::api::batch::Entries;
 use crate::api::outcome::GroupId;
+use crate::planted::{Bug, is};
 
 /// Far more groups than a shard creates during an election.
 const RECEIPTS_MAX: usize = 4096;

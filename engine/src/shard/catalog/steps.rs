@@ -3,7 +3,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, ReplicaId, Slot};
 
 use super::Catalog;
@@ -16,6 +15,7 @@ use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Outcome, Overload, Rejection, TransferError};
 use crate::api::reads::ReadError;
 use crate::data_dir::peers::Genesis;
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind, PendingWork, ProposalReply, ProposalRun};

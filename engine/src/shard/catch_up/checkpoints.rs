@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{RecordSeq, Slot};
 
 use super::CatchUp;
@@ -23,6 +22,7 @@ use crate::checkpoint::writing::WriteRequest;
 use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::apply::Applier;
 use crate::shard::apply::job::{MachineSnapshot, take_snapshot};
 use crate::shard::context::Context;

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use super::CatchUp;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::format::FormatError;
 use crate::checkpoint::store::StartupDamage;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -11,9 +11,9 @@
 //!   differs.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use crate::codec::wire;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;

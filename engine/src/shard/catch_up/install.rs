@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use synod_core::planted::{Bug, is};
-
 use super::CatchUp;
 use crate::checkpoint::StoreOp;
+use crate::planted::{Bug, is};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;

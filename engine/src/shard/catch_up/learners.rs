@@ -6,10 +6,10 @@
 //!
 //! Invariant: notifications are only an optimization. A learner that misses one catches up at its next poll.
 
-use synod_core::planted::{Bug, is};
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;

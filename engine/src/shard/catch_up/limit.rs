@@ -14,7 +14,6 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Message, RecordSeq, Slot, Timer};
 use synod_wal::record::RecordHeader;
 
@@ -23,6 +22,7 @@ use super::learners::Redirects;
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -5,13 +5,12 @@
 //! - A replica that has the group's state can take a checkpoint without a quorum.
 //! - A checkpoint is deleted only when a restart would not need it.
 
-use synod_core::planted::{Bug, is};
-
 use super::CatchUp;
 use super::checkpoints::{SERVED_NS, retain_for_peer};
 use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -3,13 +3,13 @@
 //! Invariant: at most one step is in flight.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::PAGE_BYTES;
 
 use super::CatchUp;
 use crate::api::limits::MIB;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::scrub::{STEP_BYTES, ScrubStep};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 

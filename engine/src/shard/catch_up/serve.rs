@@ -1,6 +1,5 @@
 //! Serves a lagging peer: chosen values from memory or the WAL, else a checkpoint or the apply state.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot, Value};
 use synod_wal::ops::DiskError;
 
@@ -13,6 +12,7 @@ use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::persist::base_of;
 use crate::codec::wire::{self, value_with};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

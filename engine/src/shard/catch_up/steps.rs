@@ -1,7 +1,6 @@
 //! The catch-up steps that drive a replica or span components: handling checkpoint messages and store completions,
 //! installing checkpoints and apply states, and sending and serving learn requests.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
@@ -20,6 +19,7 @@ use crate::checkpoint::{CheckpointInfo, FetchId, StoreDone};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::ReplicaPlacement;
 use crate::shard::context::events::Event;

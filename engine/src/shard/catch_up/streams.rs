@@ -4,7 +4,6 @@
 //! Invariant: a restored group takes entries only after a majority of its data voters has offered the checkpoint.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use super::CatchUp;
 use super::fetch::send_checkpoint;
@@ -12,6 +11,7 @@ use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::streams::{StreamOp, StreamReply};
 use crate::codec::checkpoints::CheckpointMessage;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;

@@ -2,9 +2,8 @@
 //!
 //! Nodes may use different values: the duration of a [lease grant](crate::shard::peers::grants) is fixed.
 
-use synod_core::planted::{Bug, is};
-
 use crate::config::LEADER_TIMEOUT_MS_MIN;
+use crate::planted::{Bug, is};
 
 /// A leader steps down after this long without a response from a phase-2 quorum.
 pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;

@@ -12,12 +12,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Timer, Vote};
 
 use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
 use crate::api::limits::WINDOW_BYTES;
+use crate::planted::{Bug, is};
 use crate::shard::catch_up::learners::polls_rarely;
 use crate::shard::context::Context;
 use crate::shard::group::Group;

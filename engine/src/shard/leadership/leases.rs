@@ -15,11 +15,11 @@
 //! - A restarted voter promises no ballot until any lease promise from before the restart has expired.
 //! - A leader that gives up its lease has none for the rest of its ballot. A former leader has none.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message, Timer, Vote};
 
 use super::Leadership;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::grants::LEASE_GRANT_NS;

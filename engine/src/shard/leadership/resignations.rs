@@ -8,10 +8,10 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message};
 
 use super::Leadership;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

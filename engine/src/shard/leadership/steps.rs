@@ -1,7 +1,6 @@
 //! The leadership steps that drive a replica or span components: commit announcements, timers and elections, quorum
 //! checks, membership changes, heartbeats, leadership transfers and graceful shutdown.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{MemberId, Timer};
 
 use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
@@ -18,6 +17,7 @@ use crate::api::placement::{Move, NodeLayout};
 use crate::codec::wire::placement::PlacementMessage;
 use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catch_up::divergence::broadcast_final_checksum;
 use crate::shard::catch_up::learners::notify_learners;

@@ -17,7 +17,6 @@ pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
 pub(crate) mod stalled_machines;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message, Slot};
 
 use super::Leadership;
@@ -27,6 +26,7 @@ use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::codec::wire::condition::{Condition, DiskSpeed};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
 use crate::shard::group::Group;

@@ -9,13 +9,13 @@
 //! - A node's active peers all have the same shard count; retired peers have no shard and no connection.
 
 use rustc_hash::FxHashMap;
-use synod_core::planted::{Bug, is};
 
 use super::Peers;
 use super::grants::IssuedGrant;
 use super::peer::Peer;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 

@@ -4,10 +4,10 @@
 //! - A short link has a round trip of zero, so only the fixed windows and the configured timeouts apply to it.
 //! - A measured window follows delivered bytes, never offered ones: a slow link or disk does not widen it.
 
-use synod_core::planted::{Bug, is};
 use synod_core::replica::VOTERS_MAX;
 
 use super::Peers;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 

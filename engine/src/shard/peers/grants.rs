@@ -1,9 +1,8 @@
 //! The lease grants between this shard and each peer. Heartbeats renew them for all groups at once;
 //! [`leases`](crate::shard::leadership::leases) builds each group's lease on them.
 
-use synod_core::planted::{Bug, is};
-
 use super::Peers;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.

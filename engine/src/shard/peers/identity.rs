@@ -4,12 +4,12 @@
 //! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
 //! votes do not count.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, MemberId, ReplicaId, Value};
 
 use super::Peers;
 use super::peer::Peer;
 use crate::codec::wire;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::{Group, GroupIds};

@@ -2,10 +2,9 @@
 //!
 //! Heartbeats name the nodes that their sender cannot reach. Safety never depends on these reports.
 
-use synod_core::planted::{Bug, is};
-
 use super::Peers;
 use crate::codec::wire::condition::NodeFilter;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 

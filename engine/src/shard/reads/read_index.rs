@@ -13,7 +13,6 @@
 //! - `waiting` counts the reads of all groups, and is at most `POINT_READS_MAX`.
 
 use synod_core::Ballot;
-use synod_core::planted::{Bug, is};
 
 use super::Reads;
 use crate::api::limits::POINT_READS_MAX;
@@ -23,6 +22,7 @@ use crate::client::protocol::ReplyV1;
 use crate::codec::wire::read_index;
 use crate::codec::wire::read_index::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;

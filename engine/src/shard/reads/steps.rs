@@ -1,7 +1,6 @@
 //! The read path's steps that span components: starting, serving and failing log reads and linearizable reads, and
 //! handling ReadIndex messages.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Slot};
 
 use super::entries::{read_memory, response_to};
@@ -20,6 +19,7 @@ use crate::client::texts::RESTORING;
 use crate::codec::wire::read_index::{ListEntry, ListHeader};
 use crate::codec::wire::{Malformed, read_index};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::apply::delivery::ahead_of_history;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synod_core::Voter;
-use synod_core::planted::{Bug, is};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::groups::name_of;
@@ -14,6 +13,7 @@ use crate::api::reads::ReadError;
 use crate::client::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::client::protocol::{GroupInfoV1, SHARDS};
 use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::apply::Applier;
 use crate::shard::group::{Group, GroupKind};

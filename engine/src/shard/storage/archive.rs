@@ -1,8 +1,7 @@
 //! Retains the entries that an [archive](crate::backup::Claim) has yet to store, and measures how long they wait.
 
-use synod_core::planted::{Bug, is};
-
 use super::Storage;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 

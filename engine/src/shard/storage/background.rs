@@ -9,8 +9,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use synod_core::planted::{Bug, is};
 use synod_wal::ops::{DiskOp, RecordPlace};
+
+use crate::planted::{Bug, is};
 
 /// Reads overlap with writes for at most one part in this many of the time.
 const SHARE: u64 = 3;

@@ -2,12 +2,12 @@
 //!
 //! Invariant: a read's limit applies to the decompressed bytes, although the WAL index knows only the stored ones.
 
-use synod_core::planted::{Bug, is};
 use synod_wal::ops::DiskError;
 
 use super::records::split_value_record;
 use crate::api::batch::{Batch, Entries};
 use crate::api::reads::ReadError;
+use crate::planted::{Bug, is};
 use crate::state::compression;
 
 /// The result of a read from the WAL.

@@ -6,13 +6,13 @@
 //! Invariant: a value is evicted only after it is applied and can be read back from the WAL.
 
 use smallvec::SmallVec;
-use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
 
 use super::Storage;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -14,7 +14,6 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Slot};
 use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
@@ -27,6 +26,7 @@ use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
 use crate::codec::persist::{base_of, base_record, kept_header};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -5,13 +5,13 @@
 //!   changes, so nothing needs invalidation when a log is trimmed or compacted, or a group leaves the shard.
 //! - There are at most `READS_AHEAD_MAX` such reads, each of at most `READ_BYTES_MAX` bytes or one batch.
 
-use synod_core::planted::{Bug, is};
 use synod_wal::ops::{DiskError, RecordPlace};
 
 use super::Storage;
 use super::batches::{Expansion, entries_of};
 use crate::api::batch::Entries;
 use crate::api::limits::READ_BYTES_MAX;
+use crate::planted::{Bug, is};
 use crate::shard::request::ReadPurpose;
 
 /// Maximum reads ahead per shard. Further readers wait for the disk.

@@ -4,7 +4,6 @@
 
 use std::rc::Rc;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
 use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
@@ -19,6 +18,7 @@ use crate::api::machine::StateMachine;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -304,7 +304,7 @@ impl Storage {
     ) {
         let group = &groups[idx];
         let early = match &vote {
-            Vote::Prepare { .. } => is(Bug::PrepareLeavesEarly),
+            Vote::Prepare { .. } => synod_core::planted::is(synod_core::planted::Bug::PrepareLeavesEarly),
             Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
             Vote::Promise { .. } | Vote::Report { .. } => is(Bug::PromiseLeavesEarly),
         };

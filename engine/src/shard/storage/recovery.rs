@@ -13,7 +13,6 @@ pub(crate) mod salvage;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Record, Recovered, Slot, Value};
 use synod_wal::PAGE_BYTES;
 use synod_wal::frame::FRAME_HEADER_BYTES;
@@ -25,6 +24,7 @@ use crate::api::groups::name_of;
 use crate::codec::persist::{Summary, base_of, is_interim, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
+use crate::planted::{Bug, is};
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::compacted::{CompactedValue, CompactedValues, LogStart};

@@ -10,7 +10,6 @@
 use std::cell::Cell;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use super::Storage;
 use super::archive::ArchiveLag;
@@ -20,6 +19,7 @@ use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;

@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_wal::PAGE_BYTES;
 use synod_wal::ops::RecordPlace;
 
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 
 /// The records and their locations take at most the cache's size divided by this.
 const CACHE_DIVISOR: usize = 16;

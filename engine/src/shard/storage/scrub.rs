@@ -3,11 +3,11 @@
 //! Invariants: at most one read is in flight, and only of durable records.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::PAGE_BYTES;
 use synod_wal::ops::RecordPlace;
 
 use super::Storage;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;

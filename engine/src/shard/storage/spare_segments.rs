@@ -4,12 +4,12 @@
 //! - No more spare segments are requested than configured.
 //! - On a nearly full disk, user values never consume the space reserved for reclaiming space.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Body, Message};
 
 use super::Storage;
 use super::retention::largest_group;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;

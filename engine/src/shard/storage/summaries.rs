@@ -9,7 +9,6 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
@@ -17,6 +16,7 @@ use super::retention::TrimBlocker;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::codec::persist::interim_header;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use synod_core::Message;
-use synod_core::planted::{Bug, is};
 
 use super::Storage;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::state::payload::Payload;

@@ -4,13 +4,12 @@
 //! - A rejected entry was never proposed.
 //! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
 
-use synod_core::planted::{Bug, is};
-
 use super::Writes;
 use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{GroupId, Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, GroupKind, OpenBatch};
 use crate::shard::groups::Groups;

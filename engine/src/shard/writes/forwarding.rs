@@ -21,7 +21,6 @@ mod window;
 
 use std::collections::BTreeMap;
 
-use synod_core::planted::{Bug, is};
 use synod_transport::frame::append_frame_with;
 use synod_transport::outbox::Chunk;
 
@@ -32,6 +31,7 @@ use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;

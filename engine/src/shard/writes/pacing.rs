@@ -16,9 +16,8 @@ mod disk;
 mod refill;
 mod rounds;
 
-use synod_core::planted::{Bug, is};
-
 use crate::metrics::SlotTimes;
+use crate::planted::{Bug, is};
 use crate::shard::storage::frames::WalFrames;
 use arrivals::Arrivals;
 use disk::DiskLatency;

@@ -7,7 +7,6 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Slot};
 
 use super::Writes;
@@ -21,6 +20,7 @@ use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
 use crate::metrics::{Repeats, SlotTimes};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::{Group, InFlightBatch, OpenBatch, PREFIX_SHIFT, ProposalReply, ProposalRun, ProposalRuns};
 use crate::shard::groups::Groups;

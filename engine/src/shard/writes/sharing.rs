@@ -14,10 +14,9 @@ mod budget;
 mod bursts;
 mod overtaking;
 
-use synod_core::planted::{Bug, is};
-
 use super::pacing::Pacing;
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
+use crate::planted::{Bug, is};
 use crate::shard::group::{Group, Ticket};
 use crate::shard::peers::Peers;
 use budget::{Budget, Path};

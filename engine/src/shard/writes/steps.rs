@@ -3,8 +3,6 @@
 
 use std::rc::Rc;
 
-use synod_core::planted::{Bug, is};
-
 use super::deferred::{age_and_bytes, awaits_rewrite_hook};
 use super::large::LargeEntry;
 use super::sessions::SessionRequest;
@@ -13,6 +11,7 @@ use crate::api::limits::{LARGE_ENTRIES_MAX, PARTS_MAX, SESSION_BYTES};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun, is_restored};
 use crate::shard::request::ShardRequest;

@@ -2,9 +2,8 @@
 //!
 //! Invariant: a group with nothing in flight never waits here, whatever the other groups do.
 
-use synod_core::planted::{Bug, is};
-
 use crate::api::limits::{ENTRY_BYTES_MAX, PARTS_IN_FLIGHT_MAX, WIDE_WINDOW_BYTES, WINDOW_BYTES, WINDOW_SLOTS};
+use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::peers::flow::Throughput;

@@ -4,13 +4,13 @@
 
 use std::{collections::VecDeque, io, rc::Rc};
 
-use synod_core::planted::{Bug, is};
 use synod_wal::{DiskDone, DiskError, DiskOp, RecordPlace, segment_name};
 
 use super::{
     Data, OpId, OpKind, Outcome, SimDisk,
     directory::{Directory, Name},
 };
+use crate::planted::{Bug, is};
 
 /// One step of an operation: a crash may come before or after it, not during it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

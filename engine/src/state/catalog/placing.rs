@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 use synod_wal::frame::FRAME_BYTES_MAX;
 
 use super::{CatalogState, InitialConfig, ListedGroup};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::planted::{Bug, is};
 use crate::state::compact;
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
 

@@ -1,6 +1,5 @@
 //! The target shard's side of a migration.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Recovered, ReplicaId, Slot};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
@@ -12,6 +11,7 @@ use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;

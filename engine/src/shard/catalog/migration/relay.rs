@@ -7,12 +7,12 @@
 //! Invariant: no vote is relayed. Chosen values and checkpoints are true whichever replica sends them.
 
 use synod_core::Message;
-use synod_core::planted::{Bug, is};
 
 use super::{MigrationBody, migration_message, post_message};
 use crate::api::outcome::NodeId;
 use crate::codec::wire::{Incoming, REPAIR_REQUEST_BYTES};
 use crate::config::uids::Origin;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// Passes on a node's record for a group that is not on this shard, if a repair may need the record.

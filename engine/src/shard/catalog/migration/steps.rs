@@ -4,7 +4,6 @@
 use std::collections::HashSet;
 use std::collections::btree_map::Entry;
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Replica, Slot};
 
 use super::arrive::{ArrivalStage, Arriving};
@@ -23,6 +22,7 @@ use crate::checkpoint::format::FormatError;
 use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catch_up::checkpoints::GroupCheckpoints;
 use crate::shard::context::events::Event;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
 
 use super::profile;
 use crate::api::groups::{CATALOG_IDS_START, GroupError};
@@ -15,6 +14,7 @@ use crate::api::outcome::{GroupId, NodeId, Outcome, ProposeError, Rejection};
 use crate::api::placement::choice::Counts;
 use crate::api::placement::{NodeLayout, PlacementCommand, PlacementError, PlacementOutcome};
 use crate::api::shard_map::ShardMap;
+use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;

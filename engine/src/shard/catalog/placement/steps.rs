@@ -3,7 +3,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot, Voter};
 
 use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
@@ -22,6 +21,7 @@ use crate::api::reads::ReadError;
 use crate::client::texts::ALREADY_MOVING;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::PlacementMessage;
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;

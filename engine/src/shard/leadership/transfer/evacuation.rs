@@ -3,10 +3,9 @@
 //! A sweep queues the groups that have a successor, and a bounded number are transferred at a time. The next sweep
 //! retries failed transfers, ranking the failed target lower.
 
-use synod_core::planted::{Bug, is};
-
 use super::FAILBACK_LAG_MAX;
 use crate::codec::wire::condition::DiskSpeed;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;

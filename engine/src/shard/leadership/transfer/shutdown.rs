@@ -8,10 +8,9 @@
 
 use std::time::Duration;
 
-use synod_core::planted::{Bug, is};
-
 use super::evacuation::{Evacuation, TRANSFER_TIMEOUT_NS};
 use crate::codec::wire::condition::Condition;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::leadership::Leadership;

@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
-use synod_core::planted::{Bug, is};
-
 use crate::clock::time_text;
 use crate::codec::wire::condition::DiskSpeed;
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synod_core::Ballot;
-use synod_core::planted::{Bug, is};
 
 use crate::api::outcome::NodeId;
 use crate::clock::time_text;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::read_index::{self, APPLY_DELAYS, LIST_ENTRIES_MAX, ListEntry, ListHeader};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -1,11 +1,10 @@
 //! A shard's part in forgetting (permanently removing) a node: see `docs/internals/network.md`.
 
-use synod_core::planted::{Bug, is};
-
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
 use crate::client::log_requests::AdminReply;
 use crate::config::introductions::{NodeRegistration, RegisterError};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::shard::request::{AdminResult, Notice, retry};

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot};
 use synod_wal::index::{Index, SlotLocation};
 use synod_wal::ops::RecordPlace;
@@ -13,6 +12,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 use super::RecoveredGroup;
 use crate::codec::persist::base_of;
 use crate::codec::wire::{kind, value_with};
+use crate::planted::{Bug, is};
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Slot};
 use synod_wal::index::Index;
 use synod_wal::ops::RecordPlace;
@@ -19,6 +18,7 @@ use crate::api::outcome::GroupId;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;
+use crate::planted::{Bug, is};
 use crate::shard::storage::repair::damage::{DamagedValue, GroupDamage};
 use crate::state::catalog::CatalogState;
 use crate::state::payload::{BATCH, PART};

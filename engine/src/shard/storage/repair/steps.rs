@@ -1,6 +1,5 @@
 //! The repair steps that involve other components: peers, state machines, checkpoints and readers.
 
-use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
 use synod_wal::record::RecordHeader;
 
@@ -9,6 +8,7 @@ use super::fetch::other_voters;
 use super::{GroupRepair, RepairState};
 use crate::client::protocol::ReplyV1;
 use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::request::ReadPurpose;
 use crate::shard::storage::retention::{TrimBlocker, retention_policy};

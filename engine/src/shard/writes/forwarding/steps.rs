@@ -1,8 +1,6 @@
 //! Forwarding's steps that span components: sending the submitters' attempts, handling peers' messages, and proposing
 //! an attempt on the leader.
 
-use synod_core::planted::{Bug, is};
-
 use super::relay::{CallRequest, Caller};
 use super::serving::{ForwardedAttempt, cached_responses, has_applied, obstacle_to_request};
 use super::submitter::Submitter;
@@ -14,6 +12,7 @@ use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::{MigrationBody, forward_calls};
 use crate::shard::group::{ProposalReply, ProposalRun};

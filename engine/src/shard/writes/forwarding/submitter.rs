@@ -12,7 +12,6 @@
 use std::collections::VecDeque;
 
 use smallvec::SmallVec;
-use synod_core::planted::{Bug, is};
 
 use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
@@ -23,6 +22,7 @@ use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::groups::prefetch::{fetch_end, fetch_one, fetch_start};
 use crate::shard::writes::proposals::rewind;
 use crate::state::requests::RequestKey;

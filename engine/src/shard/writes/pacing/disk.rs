@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use synod_core::planted::{Bug, is};
+use crate::planted::{Bug, is};
 
 /// On a faster disk, a second frame would save less time than it costs the replicas' CPUs.
 const SLOW_NS: u64 = 1_000_000;
