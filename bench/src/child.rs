@@ -5,6 +5,9 @@
 use std::io::{BufRead, Write};
 use std::sync::mpsc::{Receiver, channel};
 
+use tracing::Level;
+use tracing_subscriber::{filter::Targets, prelude::*};
+
 use crate::messages::{Request, Response};
 
 /// The exit status when the controller is gone or sends a malformed request.
@@ -39,7 +42,14 @@ pub fn respond(response: &Response) {
 
 /// Logs to stderr, which the controller redirects to a file. `RUST_LOG` sets the level.
 pub fn log() {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+    log_at(Level::INFO);
+}
+
+/// Logs to stderr at this level, unless `RUST_LOG` has levels such as `info,synod=debug`.
+pub(crate) fn log_at(level: Level) {
+    // `EnvFilter` would add a regex engine to the build.
+    let wanted = std::env::var("RUST_LOG").ok().and_then(|text| text.parse().ok());
+    let filter = wanted.unwrap_or_else(|| Targets::new().with_default(level));
+    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    tracing_subscriber::registry().with(lines).with(filter).init();
 }

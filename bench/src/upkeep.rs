@@ -93,8 +93,7 @@ enum Mode {
 /// # Errors
 /// When a node fails, a wait times out, or the WAL outgrows its budget.
 pub fn run(Args { dir, mode }: &Args) -> Result {
-    let filter = tracing_subscriber::EnvFilter::from_default_env();
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    crate::child::log_at(tracing::Level::ERROR);
     match *mode {
         Mode::Curve { groups, seconds, retain_mib } => curve(dir, groups, seconds, retain_mib),
         Mode::Idle { groups, seconds, learner } => idle(dir, groups, seconds, learner),

@@ -914,6 +914,8 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    // Boxed, so that the start of a thread is compiled once and not for each closure.
+    let run: Box<dyn FnOnce() + Send> = Box::new(run);
     std::thread::Builder::new().name(name.into()).spawn(run).expect("the system starts a thread")
 }
 

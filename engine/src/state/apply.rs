@@ -415,7 +415,7 @@ impl ApplyState {
     }
 
     /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
-    pub(crate) fn decode(numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn decode(numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let slot = Slot(numbers.next()?);
         let next_index = numbers.next()?;
         let chain = u32::try_from(numbers.next()?).ok()?;

@@ -224,7 +224,7 @@ impl BackupState {
     }
 
     /// The inverse of [`Self::numbers`]; `None` if the numbers are invalid for a log with this next index.
-    pub(super) fn take(next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(super) fn take(next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let mut up_to = |max: u64| numbers.next().filter(|number| *number <= max);
         Some(Self {
             phase: [Phase::Unused, Phase::Loading, Phase::Filling, Phase::Open][up_to(3)? as usize],

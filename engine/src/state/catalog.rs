@@ -321,7 +321,7 @@ impl CatalogState {
     }
 
     /// Decodes a catalog; `None` if commands up to `slot` could not have produced it.
-    pub(crate) fn decode_words(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn decode_words(slot: Slot, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         match numbers.next()? {
             placing::COMPACT => Self::decode_with_placements(slot, numbers),
             count if count > GROUPS_MADE_MAX as u64 => None,
@@ -329,7 +329,7 @@ impl CatalogState {
         }
     }
 
-    fn decode_plain(slot: Slot, count: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    fn decode_plain(slot: Slot, count: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let mut catalog = Self::default();
         let mut last = Slot::ZERO;
         for _ in 0..count {

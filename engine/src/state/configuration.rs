@@ -27,7 +27,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Configuration> {
 }
 
 /// Decodes a configuration from the next words.
-pub(crate) fn take(numbers: &mut impl Iterator<Item = u64>) -> Option<Configuration> {
+pub(crate) fn take(numbers: &mut dyn Iterator<Item = u64>) -> Option<Configuration> {
     let (version, next_member) = (numbers.next()?, u16::try_from(numbers.next()?).ok()?);
     let (phase_2, count) = (u16::try_from(numbers.next()?).ok()?, numbers.next()?);
     if count > synod_core::replica::VOTERS_MAX as u64 || version > i64::MAX as u64 {

@@ -117,7 +117,7 @@ impl LogControl {
     }
 
     /// The inverse of [`Self::numbers`]; `None` if the numbers are invalid for a log with this next index.
-    pub(crate) fn take(next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn take(next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let mut up_to = |max: u64| numbers.next().filter(|number| *number <= max);
         let (epoch, token, first_index) = (up_to(TAGGED_MAX)?, up_to(u64::MAX)?, up_to(next_index)?);
         let mut control = Self { epoch, token, first_index, is_sealed: up_to(1)? == 1, ..Self::UNUSED };

@@ -153,7 +153,7 @@ impl Requests {
     }
 
     /// Decodes the table; `None` if it is invalid for a state at `slot` with this next index.
-    pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
         let (mut requests, mut before) = (Self::default(), (0, 0));
         for _ in 0..count {

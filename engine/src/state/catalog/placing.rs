@@ -122,7 +122,7 @@ impl CatalogState {
         Some(head.into_iter().chain(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)).collect())
     }
 
-    pub(super) fn decode_with_placements(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(super) fn decode_with_placements(slot: Slot, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let length = usize::try_from(numbers.next()?).ok().filter(|length| *length <= FRAME_BYTES_MAX)?;
         let words: Vec<u64> = numbers.take(length.div_ceil(8)).collect();
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();

@@ -39,7 +39,7 @@ impl Sessions {
     }
 
     /// The inverse of [`Sessions::encode`]; `None` if the table is invalid for this slot and next index.
-    pub(crate) fn decode(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn decode(slot: Slot, next_index: u64, numbers: &mut dyn Iterator<Item = u64>) -> Option<Self> {
         let (count, length) = (numbers.next()?, numbers.next()?);
         if count > SESSIONS_MAX as u64 || length > SESSIONS_BYTES_MAX as u64 {
             return None;
