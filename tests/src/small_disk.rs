@@ -26,20 +26,20 @@ impl SmallDisk {
         Ok(Self(at))
     }
 
-    /// Like [`mount`](Self::mount), but prints a skip message and returns `None` if mounting is impossible.
-    pub fn mount_or_skip(at: PathBuf, mib: u64) -> Option<Self> {
-        or_skip(Self::mount(at, mib))
+    /// Like [`mount`](Self::mount), but panics if mounting is impossible.
+    pub fn tmpfs(at: PathBuf, mib: u64) -> Self {
+        or_panic(Self::mount(at, mib))
     }
 
-    /// Like [`mount_or_skip`](Self::mount_or_skip), for a copy-on-write file system (btrfs) in an image beside the
+    /// Like [`tmpfs`](Self::tmpfs), for a copy-on-write file system (btrfs) in an image beside the
     /// mount point.
-    pub fn copying_or_skip(at: PathBuf, mib: u64) -> Option<Self> {
-        or_skip(Self::mount_copying(at, mib))
+    pub fn btrfs(at: PathBuf, mib: u64) -> Self {
+        or_panic(Self::mount_copying(at, mib))
     }
 
-    /// Like [`mount_or_skip`](Self::mount_or_skip), for an overlayfs backed by the parent directory's file system.
-    pub fn overlay_or_skip(at: PathBuf) -> Option<Self> {
-        or_skip(Self::mount_overlay(at))
+    /// Like [`tmpfs`](Self::tmpfs), for an overlayfs backed by the parent directory's file system.
+    pub fn overlay(at: PathBuf) -> Self {
+        or_panic(Self::mount_overlay(at))
     }
 
     fn mount_copying(at: PathBuf, mib: u64) -> Result<Self, String> {
@@ -110,8 +110,8 @@ impl Drop for SmallDisk {
     }
 }
 
-fn or_skip(mounted: Result<SmallDisk, String>) -> Option<SmallDisk> {
-    mounted.inspect_err(|why| eprintln!("skipped: no such file system can be mounted here: {why}")).ok()
+fn or_panic(mounted: Result<SmallDisk, String>) -> SmallDisk {
+    mounted.unwrap_or_else(|why| panic!("cannot mount the file system: {why}"))
 }
 
 fn run(command: &mut Command) -> Result<(), String> {

@@ -4,7 +4,6 @@ mod compare;
 mod readers;
 mod sweep;
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -62,9 +61,4 @@ fn write_generator(dir: &Path, name: &str, label: &str, latency_us: u64) {
 
 fn read_json(path: &Path) -> Option<Value> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
-}
-
-/// Not `eprintln!`, whose output the test harness would hide.
-fn skip(reason: &str) {
-    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
 }

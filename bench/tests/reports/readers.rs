@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::{START, bench, skip, write_generator};
+use crate::{START, bench, write_generator};
 
 const READ_LOG: &str = "
 import json, sys
@@ -19,11 +19,9 @@ print(json.dumps([
 ";
 
 #[test]
+#[ignore = "needs Python's hdrhistogram"]
 fn python_reads_the_interval_log() {
     let packages = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("applications");
-    if !packages.join("hdrh").is_dir() {
-        return skip("`.ci/applications` installs hdrhistogram");
-    }
     let root = tempfile::tempdir().unwrap();
     write_generator(root.path(), "a.json", "a", 100);
     write_generator(root.path(), "b.json", "b", 900);
@@ -60,10 +58,8 @@ onload = () => document.body.textContent = "FOUND" + JSON.stringify(Array.from(f
 </script>"#;
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_pages_fit_a_phone_load_nothing_and_keep_text_as_text() {
-    if Command::new("chromium").arg("--version").output().is_err() {
-        return skip("no `chromium` is installed here");
-    }
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     write_generator(dir, "a.json", MARKUP, 100);

@@ -1,4 +1,4 @@
-//! Runs the checker. Its generic code is instantiated in this crate, which CI optimises, and not in a test binary.
+//! Runs the checker. Its generic code is instantiated in this crate, which is optimised, and not in a test binary.
 
 use std::collections::BTreeMap;
 

@@ -94,11 +94,9 @@ fn a_directory_survives_kills_and_the_loss_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs SeaweedFS and curl"]
 fn a_bucket_survives_kills_and_the_loss_of_the_cluster() {
     let weed = Path::new(SYNOD).with_file_name("../seaweedfs/bin/weed");
-    if !weed.exists() {
-        return writeln!(std::io::stderr(), "skipped: `.ci/seaweedfs` installs the S3 server").unwrap();
-    }
     let (dir, addresses, mut server) = (temporary(), free_addresses(8), Command::new(weed));
     let ip = addresses[0].ip();
     server.args([
@@ -188,9 +186,10 @@ fn a_store_without_conditional_writes_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_store_shows_as_lag_until_it_has_space() {
     let (dir, address) = (temporary(), free_addresses(1)[0]);
-    let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 16) else { return };
+    let disk = SmallDisk::tmpfs(dir.path().join("disk"), 16);
     let cluster = TestCluster::start_with(1, 1, 1, |config| config.metrics = Some(MetricsConfig::new(address)));
     let lags =
         || !http_get(address, "/metrics", "").unwrap().1.contains("synod_archive_lag_seconds{shard=\"0\"} 0.0\n");

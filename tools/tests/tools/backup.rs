@@ -385,9 +385,15 @@ fn an_export_that_fails_or_is_killed_harms_no_file() {
     }
     export(&cluster, 1, &["--out", arg(&file.join("x"))]).check_failure(&[arg(&file)]);
     export(&cluster, 1, &["--out", "-", "--from", "9"]).check_failure(&["ends with index 6", "no index 9"]);
+}
 
+#[test]
+#[ignore = "needs root"]
+fn an_export_to_a_full_disk_harms_no_file() {
+    let cluster = TestCluster::start(1, 1, 1);
+    append(&cluster, 1, &vec![vec![3; 1 << 20]; 6]);
     let mount = temporary();
-    let Some(disk) = SmallDisk::mount_or_skip(mount.path().to_owned(), 4) else { return };
+    let disk = SmallDisk::tmpfs(mount.path().to_owned(), 4);
     let file = disk.path().join("all.export");
     fs::write(&file, "before").unwrap();
     export(&cluster, 1, &["--out", arg(&file)]).check_failure(&[arg(&file), "No space left on device", "is deleted"]);

@@ -11,7 +11,7 @@ use synod::MetricsConfig;
 use synod_sim::{free_addresses, http_get};
 
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, Running, arg, is_installed, temporary, wait_for};
+use crate::process::{PATIENCE, Running, arg, temporary, wait_for};
 
 /// A tab, driven by the DevTools protocol.
 struct Browser {
@@ -57,10 +57,8 @@ impl Browser {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_status_page_fits_a_phone_has_names_for_all_and_keeps_text_as_text() {
-    if !is_installed("chromium") {
-        return;
-    }
     let (address, name) = (free_addresses(1)[0], "<img src=x onerror='alert(1)'>&amp;");
     let mut cluster = TestCluster::start_with(3, 1, 1, |config| {
         config.preferred_leader = Some(1);

@@ -6,7 +6,7 @@ use std::process::Command;
 use synod::{Cluster, TlsConfig};
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, arg, check, check_refused, is_installed, output, run, temporary, wait_for};
+use crate::process::{Running, arg, check, check_refused, output, run, temporary, wait_for};
 
 #[test]
 fn a_trial_has_private_keys_and_keeps_what_is_there() {
@@ -26,10 +26,8 @@ fn a_trial_has_private_keys_and_keeps_what_is_there() {
 }
 
 #[test]
+#[ignore = "needs OpenSSL"]
 fn the_certificates_of_the_page_work_and_weak_or_revoked_ones_do_not() {
-    if !is_installed("openssl") {
-        return;
-    }
     let mut cluster = TestCluster::prepare(1, 1, 1, |config| {
         config.tls.insert(TlsConfig::new("node-1.pem", "node-1.key", "ca.pem")).revoked = Some("revoked".into());
     });

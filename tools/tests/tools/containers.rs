@@ -16,7 +16,7 @@ use synod_sim::chaos::Namespaces;
 use synod_sim::http_get;
 use synod_sim::small_disk::SmallDisk;
 
-use crate::process::{Running, SYNOD, arg, is_installed, temporary, wait_for};
+use crate::process::{Running, SYNOD, arg, temporary, wait_for};
 use crate::seccomp::without_uring;
 use manifests::{Container, Probe};
 
@@ -50,14 +50,13 @@ struct Deployment {
 }
 
 impl Deployment {
-    fn new(containers: Vec<Container>) -> Option<Self> {
-        ["unshare", "setpriv", "curl"].into_iter().all(is_installed).then_some(())?;
-        let network = Namespaces::make().inspect_err(|why| eprintln!("skipped: {why}")).ok()?;
+    fn new(containers: Vec<Container>) -> Self {
+        let network = Namespaces::make().unwrap();
         let dir = temporary();
-        let volumes = SmallDisk::mount_or_skip(dir.path().join("volumes"), 2048)?;
+        let volumes = SmallDisk::tmpfs(dir.path().join("volumes"), 2048);
         fs::write(volumes.path().join("nsswitch.conf"), "hosts: files\n").unwrap();
         fs::write(volumes.path().join("hosts"), "").unwrap();
-        Some(Self { containers, network, volumes, _dir: dir })
+        Self { containers, network, volumes, _dir: dir }
     }
 
     fn address(index: usize, port: u16) -> SocketAddr {
@@ -116,7 +115,7 @@ impl Deployment {
 }
 
 fn survives_a_rolling_restart_and_a_lost_volume(containers: Vec<Container>) {
-    let Some(deployment) = Deployment::new(containers) else { return };
+    let deployment = Deployment::new(containers);
     let mut nodes = [0, 1, 2].map(|index| Some(deployment.start(index)));
     let first = &deployment.containers[0];
     nodes[0].as_mut().unwrap().wait_stderr(&format!("{} cannot be looked up", deployment.containers[2].dns_name));
@@ -156,16 +155,19 @@ fn survives_a_rolling_restart_and_a_lost_volume(containers: Vec<Container>) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and curl"]
 fn the_log_under_compose() {
     survives_a_rolling_restart_and_a_lost_volume(manifests::compose(include_str!("../../deploy/compose/log.yaml")));
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and curl"]
 fn the_store_under_compose() {
     survives_a_rolling_restart_and_a_lost_volume(manifests::compose(include_str!("../../deploy/compose/store.yaml")));
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and curl"]
 fn the_log_under_kubernetes() {
     survives_a_rolling_restart_and_a_lost_volume(manifests::kubernetes(include_str!(
         "../../deploy/kubernetes/log.yaml"
@@ -173,6 +175,7 @@ fn the_log_under_kubernetes() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and curl"]
 fn the_store_under_kubernetes() {
     survives_a_rolling_restart_and_a_lost_volume(manifests::kubernetes(include_str!(
         "../../deploy/kubernetes/store.yaml"

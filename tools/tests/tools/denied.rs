@@ -90,14 +90,14 @@ fn too_little_lockable_memory_leads_to_the_portable_driver() {
 
 #[test]
 fn an_unprivileged_node_starts_with_a_low_limit_of_locked_memory() {
-    let Some(denying) = Denying::new() else { return };
+    let denying = Denying::new();
     denying.set_mode("", 0o777);
     let config = denying.path("node.toml");
     let four_shards = Config { shards: 4, groups: 4, segment_mib: 4, ..Config::new(7, 1, "data", members(1)) };
     fs::write(&config, toml::to_string(&four_shards).unwrap()).unwrap();
-    Running::start_with(&["init", "--config", arg(&config)], |command| denying.change(command)).finish().success();
+    denying.start(&["init", "--config", arg(&config)]).finish().success();
     let mut shell = Command::new("sh");
-    shell.args(["-c", "ulimit -l 512; exec \"$0\" serve --config \"$1\"", SYNOD, arg(&config)]);
+    shell.args(["-c", "ulimit -l 512; exec \"$0\" serve --config \"$1\"", arg(&denying.path("synod")), arg(&config)]);
     Running::spawn(shell, |command| denying.change(command)).wait_stdout("is ready");
 }
 
@@ -109,22 +109,20 @@ struct Denying {
 }
 
 impl Denying {
-    /// `None`, with a message, when there is no such user here.
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let dir = temporary();
         let denying = Self { dir, nobody: geteuid().is_root() };
         denying.set_mode("", 0o755);
-        // Checks that we may become this user, and that it can reach the program and the directory.
-        let mut probe = Command::new(SYNOD);
-        probe.arg("--version").current_dir(denying.dir.path());
-        denying.change(&mut probe);
-        match probe.output() {
-            Ok(output) if output.status.success() => Some(denying),
-            other => {
-                eprintln!("skipped: user {NOBODY} cannot run {SYNOD} here: {other:?}");
-                None
-            }
-        }
+        // The user may have no access to the checkout. A file that this process had open for writing might not be executable
+        // yet, because other tests fork meanwhile.
+        assert!(Command::new("install").arg(SYNOD).arg(denying.path("synod")).status().unwrap().success());
+        denying
+    }
+
+    fn start(&self, args: &[&str]) -> Running {
+        let mut command = Command::new(self.path("synod"));
+        command.args(args);
+        Running::spawn(command, |command| self.change(command))
     }
 
     fn change(&self, command: &mut Command) {
@@ -146,7 +144,7 @@ impl Denying {
         let path = self.path(file);
         let before = fs::metadata(&path).unwrap().permissions();
         self.set_mode(file, mode);
-        let finished = Running::start_with(args, |command| self.change(command)).finish_refused();
+        let finished = self.start(args).finish_refused();
         fs::set_permissions(&path, before).unwrap();
         finished.check_failure(words);
     }
@@ -163,7 +161,7 @@ impl Drop for Denying {
 
 #[test]
 fn files_without_permission_are_named() {
-    let Some(denying) = Denying::new() else { return };
+    let denying = Denying::new();
     let config = node(denying.dir.path());
     check_starts(&config);
     let data = denying.path("data");
@@ -191,7 +189,7 @@ fn files_without_permission_are_named() {
 
 #[test]
 fn a_log_without_permission_is_named() {
-    let Some(denying) = Denying::new() else { return };
+    let denying = Denying::new();
     let config = node(denying.dir.path());
     let mut serve = Running::start(&["serve", "--config", arg(&config)]);
     serve.wait_stderr("the log is open");

@@ -6,17 +6,15 @@ use serde_json::Value;
 use synod::Config;
 use synod_sim::{free_addresses, http_get};
 
-use crate::process::{Running, SYNOD, arg, is_installed, output, temporary, wait_for};
+use crate::process::{Running, SYNOD, arg, output, temporary, wait_for};
 
 fn tool(program: &str, args: &[&str]) -> Running {
     Running::start_as(program.as_ref(), args)
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn prometheus_scrapes_a_cluster_with_tls_and_has_data_for_every_panel_and_alert() {
-    if !is_installed("prometheus") || !is_installed("promtool") {
-        return;
-    }
     tool("promtool", &["test", "rules", "tests/alerts.yml"]).finish().success();
     let dir = temporary();
     let [demo, settings, data, scraped] =
@@ -59,10 +57,8 @@ fn prometheus_scrapes_a_cluster_with_tls_and_has_data_for_every_panel_and_alert(
 }
 
 #[test]
+#[ignore = "needs systemd"]
 fn systemd_has_nothing_to_say_about_the_unit() {
-    if !is_installed("systemd-analyze") {
-        return;
-    }
     let dir = temporary();
     let unit = dir.path().join("synod.service");
     std::fs::write(&unit, include_str!("../../deploy/synod.service").replace("/usr/local/bin/synod", SYNOD)).unwrap();

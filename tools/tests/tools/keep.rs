@@ -134,10 +134,11 @@ fn part_of_what_was_copied_can_be_trimmed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disks_and_starts_on_them_lose_nothing() {
     let dir = temporary();
-    let mount = |node: u64| SmallDisk::mount_or_skip(dir.path().join(format!("disk-{node}")), 64 + 32);
-    let Some(disks) = (1..=3).map(mount).collect::<Option<Vec<_>>>() else { return };
+    let mount = |node: u64| SmallDisk::tmpfs(dir.path().join(format!("disk-{node}")), 64 + 32);
+    let disks = [1, 2, 3].map(mount);
     let other_files = Vec::from_iter(disks.iter().map(|disk| disk.path().join("other")));
     other_files.iter().for_each(|file| std::fs::write(file, vec![1; 32 << 20]).unwrap());
     let mut cluster = TestCluster::start_with(3, 2, 1, |config| {
@@ -180,9 +181,10 @@ fn full_disks_and_starts_on_them_lose_nothing() {
 /// On a copy-on-write disk, each write needs new blocks, even in a segment that was prepared before the disk was full: so
 /// segments are kept in place.
 #[test]
+#[ignore = "needs root and btrfs-progs"]
 fn a_full_disk_that_copies_on_write_is_waited_out() {
     let dir = temporary();
-    let Some(disk) = SmallDisk::copying_or_skip(dir.path().join("disk"), 300) else { return };
+    let disk = SmallDisk::btrfs(dir.path().join("disk"), 300);
     let mut cluster = TestCluster::start_with(1, 1, 1, |config| {
         config.dir = disk.path().join("data");
         (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
@@ -209,6 +211,7 @@ fn a_full_disk_that_copies_on_write_is_waited_out() {
 
 /// A file system that passes writes on to another one may not pass on that they must be durable.
 #[test]
+#[ignore = "needs root and strace"]
 fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() {
     // strace does not see the writes of a ring, but it sees those of the writer thread.
     check_syncs(synod::IoDriver::Auto, LoneWrite::Blocking);
@@ -216,11 +219,8 @@ fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() 
 }
 
 fn check_syncs(io: synod::IoDriver, lone_write: LoneWrite) {
-    if Command::new("strace").arg("--version").output().is_err() {
-        return eprintln!("skipped: there is no strace here");
-    }
     let dir = temporary();
-    let Some(disk) = SmallDisk::overlay_or_skip(dir.path().join("disk")) else { return };
+    let disk = SmallDisk::overlay(dir.path().join("disk"));
     let mut cluster = TestCluster::start_with(1, 1, 1, |config| {
         (config.dir, config.io, config.lone_write) = (disk.path().join("data"), io, lone_write);
     });
@@ -242,11 +242,12 @@ fn check_syncs(io: synod::IoDriver, lone_write: LoneWrite) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_group_that_moves_on_a_full_disk_loses_nothing() {
     // The room left in the other shard's log is enough for the first case, but not for the second.
     for (count, says) in [(10_000_u32, "cannot record a migration"), (50_000, "migration aborted")] {
         let dir = temporary();
-        let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 160) else { return };
+        let disk = SmallDisk::tmpfs(dir.path().join("disk"), 160);
         let mut cluster = TestCluster::start_with(1, 2, 2, |config| {
             config.dir = disk.path().join("data");
             (config.keep, config.retain_mib) = (Retention::UntilTrimmed, config.segment_mib);
@@ -319,9 +320,10 @@ fn a_log_is_trimmed_in_small_steps() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_group_that_leaves_a_full_node_frees_its_disk() {
     let dir = temporary();
-    let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 48) else { return };
+    let disk = SmallDisk::tmpfs(dir.path().join("disk"), 48);
     let mut cluster = TestCluster::start_with(4, 1, 1, |config| {
         (config.keep, config.segment_mib) = (Retention::UntilTrimmed, 4);
         if config.node == 1 {

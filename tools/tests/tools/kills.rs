@@ -106,7 +106,7 @@ fn append_across_handover(mut client: Client) -> u64 {
 }
 
 /// The other two nodes run `others`.
-fn check_clean_stop(others: &Path) {
+pub(crate) fn check_clean_stop(others: &Path) {
     let mut cluster = TestCluster::prepare(3, 8, 2, |config| config.preferred_leader = Some(1));
     cluster.serve(1);
     for node in [2, 3] {
@@ -131,12 +131,4 @@ fn check_clean_stop(others: &Path) {
 #[test]
 fn a_leader_that_gets_sigterm_hands_over_and_answers_every_append() {
     check_clean_stop(Path::new(SYNOD));
-}
-
-#[test]
-fn a_leader_that_gets_sigterm_hands_over_to_an_earlier_release() {
-    match std::env::var_os("SYNOD_RELEASED") {
-        Some(released) => check_clean_stop(Path::new(&released)),
-        None => eprintln!("skipped: SYNOD_RELEASED names no `synod` of an earlier release; `.ci/released` makes one"),
-    }
 }

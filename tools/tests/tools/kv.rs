@@ -231,11 +231,9 @@ fn a_store_refuses_a_plain_port_beside_tls() {
 
 /// The replicas of the older release get only writes, whoever leads.
 #[test]
+#[ignore = "needs the earlier releases"]
 fn scripts_and_expiry_work_beside_released_nodes() {
-    let Some(released) = std::env::var_os("SYNOD_RELEASED").map(|dir| Path::new(&dir).join("synod-3b0b169")) else {
-        eprintln!("skipped: SYNOD_RELEASED is not set; `.ci/released` builds the earlier releases");
-        return;
-    };
+    let released = crate::released::releases().second;
     let (cluster, addresses) = (TestCluster::unpack_stopped("store-3b0b169.tar.xz"), free_addresses(3));
     let start = |(program, node): (&Path, u64)| {
         let clients = addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));

@@ -79,10 +79,11 @@ fn a_truncation_frees_a_full_wal_and_outlives_all_its_nodes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_truncation_frees_full_disks() {
     let dir = temporary();
-    let mount = |node: u64| SmallDisk::mount_or_skip(dir.path().join(format!("disk-{node}")), 64);
-    let Some(disks) = (1..=3).map(mount).collect::<Option<Vec<_>>>() else { return };
+    let mount = |node: u64| SmallDisk::tmpfs(dir.path().join(format!("disk-{node}")), 64);
+    let disks = [1, 2, 3].map(mount);
     let cluster = TestCluster::start_with(3, 1, 1, |config| {
         (config.dir, config.keep) = (disks[config.node as usize - 1].path().join("data"), Retention::UntilTrimmed);
     });

@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process_group};
 use synod_sim::{SEGMENT_MIB, free_addresses, panics};
 
-use crate::process::{Running, SYNOD, is_installed, temporary};
+use crate::process::{Running, SYNOD, temporary};
 
 /// A fenced block of commands, and the output lines that the page shows.
 #[derive(Default)]
@@ -60,18 +60,13 @@ impl Drop for Group {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn the_page_for_operators_does_what_it_says() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
-    if !path.is_file() {
-        return eprintln!("skipped: a package has no pages");
-    }
     // Small files, and addresses that no other process has.
     let keep = "keep = \"until_trimmed\"\n";
     let mut page =
         std::fs::read_to_string(path).unwrap().replace(keep, &format!("{keep}segment_mib = {SEGMENT_MIB}\n"));
-    if !is_installed("redis-cli") {
-        page.truncate(page.find("## Back up and restore a key-value store").unwrap());
-    }
     for shown in (7000..7100).chain(9417..9430).map(|port| format!("127.0.0.1:{port}")) {
         if page.contains(&shown) {
             page = page.replace(&shown, &free_addresses(1)[0].to_string());

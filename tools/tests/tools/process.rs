@@ -248,15 +248,6 @@ pub(crate) fn output(args: &[&str]) -> String {
     String::from_utf8(run(args).success()).unwrap()
 }
 
-/// Whether a program is installed. If not, says that a test is skipped, also when output is captured.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let is_there = std::env::split_paths(&std::env::var_os("PATH").unwrap()).any(|dir| dir.join(program).is_file());
-    if !is_there {
-        let _ = writeln!(std::io::stderr(), "skipped: no `{program}` is installed here");
-    }
-    is_there
-}
-
 /// A path as an argument.
 pub(crate) fn arg(path: &Path) -> &str {
     path.to_str().expect("paths of tests are plain text")

@@ -17,26 +17,25 @@ use synod::log::LogError;
 
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
-use crate::process::{SYNOD, arg, is_installed, output, run_as};
+use crate::process::{SYNOD, arg, output, run_as};
 use crate::shards::set_shards;
 
 /// The `synod` of each earlier release.
-struct Releases {
+pub(crate) struct Releases {
     bb8ef8d: PathBuf,
     /// 3b0b169.
-    second: PathBuf,
+    pub(crate) second: PathBuf,
     /// 4b983c3.
+    third: PathBuf,
+    /// 3e7a3fe.
     previous: PathBuf,
 }
 
-fn releases() -> Option<Releases> {
-    let Some(dir) = std::env::var_os("SYNOD_RELEASED").map(PathBuf::from) else {
-        eprintln!("skipped: SYNOD_RELEASED is not set; `.ci/released` builds the earlier releases");
-        return None;
-    };
-    let [bb8ef8d, second, previous] =
-        ["bb8ef8d", "3b0b169", "4b983c3"].map(|commit| dir.join(format!("synod-{commit}")));
-    Some(Releases { bb8ef8d, second, previous })
+pub(crate) fn releases() -> Releases {
+    let dir = PathBuf::from(std::env::var_os("SYNOD_RELEASED").expect("set SYNOD_RELEASED=$(.ci/released)"));
+    let [bb8ef8d, second, third, previous] =
+        ["bb8ef8d", "3b0b169", "4b983c3", "3e7a3fe"].map(|commit| dir.join(format!("synod-{commit}")));
+    Releases { bb8ef8d, second, third, previous }
 }
 
 fn this_release() -> &'static Path {
@@ -77,9 +76,6 @@ fn sha256(dir: &Path, bytes: &[u8]) -> String {
 
 #[test]
 fn what_a_release_has_written_is_all_there() {
-    if !is_installed("xz") {
-        return;
-    }
     let mut cluster = TestCluster::unpack("log-bb8ef8d.tar.xz");
     cluster.wait_whole();
     let dir = cluster.cluster_file().parent().unwrap().to_owned();
@@ -109,8 +105,9 @@ fn what_a_release_has_written_is_all_there() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn the_async_client_reads_from_older_nodes_and_submits_once_all_are_upgraded() {
-    let Some(Releases { second, .. }) = releases() else { return };
+    let Releases { second, .. } = releases();
     let mut cluster = TestCluster::unpack_as(&second, "log-bb8ef8d.tar.xz");
     cluster.wait_whole();
     let client = client_of(&cluster);
@@ -127,9 +124,10 @@ fn the_async_client_reads_from_older_nodes_and_submits_once_all_are_upgraded() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn a_log_is_fenced_only_once_all_replicas_are_upgraded() {
-    let Some(Releases { previous, .. }) = releases() else { return };
-    let mut cluster = TestCluster::unpack_as(&previous, "log-bb8ef8d.tar.xz");
+    let Releases { third, .. } = releases();
+    let mut cluster = TestCluster::unpack_as(&third, "log-bb8ef8d.tar.xz");
     for node in cluster.nodes() {
         cluster.wait_whole();
         let log = client_of(&cluster).open_log(4);
@@ -146,16 +144,17 @@ fn a_log_is_fenced_only_once_all_replicas_are_upgraded() {
     }
     cluster.wait_whole();
     cluster.run("log fence --group 4").success();
-    assert!(!cluster.append_as(&previous, 4, b"late\n").status.success());
+    assert!(!cluster.append_as(&third, 4, b"late\n").status.success());
     let (leader, _) = cluster.leader(4);
     cluster.stop(leader);
-    let refused = run_as(&previous, &["serve", "--config", arg(&cluster.config_file(leader))], b"");
+    let refused = run_as(&third, &["serve", "--config", arg(&cluster.config_file(leader))], b"");
     assert!(!refused.status.success() && refused.stderr.contains("synod.writers"), "{refused:?}");
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
-    let Some(Releases { bb8ef8d: released, .. }) = releases() else { return };
+    let Releases { bb8ef8d: released, .. } = releases();
     let mut cluster = TestCluster::unpack_as(&released, "log-bb8ef8d.tar.xz");
     cluster.wait_whole();
     let mut expected = cluster.tail(1, 4, &[]);
@@ -188,8 +187,9 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn status_tells_this_release_from_the_previous_one() {
-    let Some(Releases { previous, .. }) = releases() else { return };
+    let Releases { previous, .. } = releases();
     let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
     [1, 2].into_iter().for_each(|node| cluster.serve_as(&previous, node));
     cluster.serve(3);
@@ -201,8 +201,9 @@ fn status_tells_this_release_from_the_previous_one() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
-    let Some(Releases { bb8ef8d, second, .. }) = releases() else { return };
+    let Releases { bb8ef8d, second, .. } = releases();
     let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
     cluster.serve_as(&bb8ef8d, 1);
     cluster.serve_as(&second, 3);
@@ -213,15 +214,16 @@ fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn compression_waits_for_the_last_upgrade_and_then_prevents_a_rollback() {
-    let Some(Releases { bb8ef8d, previous, .. }) = releases() else { return };
+    let Releases { bb8ef8d, third, .. } = releases();
     let mut cluster = TestCluster::prepare(3, 1, 1, |config| {
         (config.compression, config.preferred_leader) = (config.node < 3, Some(1))
     });
     [1, 2].into_iter().for_each(|node| cluster.serve(node));
     let (rows, dir) = ("the same row\n".repeat(1000), cluster.node_dir(3));
     let dump = || output(&["wal", "dump", "--entries", arg(&dir)]);
-    for (round, program) in [(1, &*previous), (2, this_release())] {
+    for (round, program) in [(1, &*third), (2, this_release())] {
         cluster.serve_as(program, 3);
         cluster.wait_whole();
         cluster.append_all(1, rows.as_bytes()).success();
@@ -231,8 +233,14 @@ fn compression_waits_for_the_last_upgrade_and_then_prevents_a_rollback() {
     }
     assert!(dump().matches("the same row").count() >= 2000);
     let (config, file) = (cluster.config_file(3), cluster.cluster_file());
-    let refused = run_as(&previous, &["serve", "--config", arg(&config)], b"");
+    let refused = run_as(&third, &["serve", "--config", arg(&config)], b"");
     assert!(!refused.status.success() && refused.stderr.contains("synod.compression"), "{refused:?}");
     let tail = ["tail", "--cluster", arg(&file), "--node", "1", "--group", "1", "--until-end"];
     assert_eq!(run_as(&bb8ef8d, &tail, b"").success(), rows.repeat(2).as_bytes());
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn a_leader_that_gets_sigterm_hands_over_to_an_earlier_release() {
+    crate::kills::check_clean_stop(&releases().previous);
 }

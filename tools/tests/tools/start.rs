@@ -104,9 +104,15 @@ fn a_volume_that_cannot_be_used_is_refused_and_left_alone() {
         let unmounted = Running::start(&["start", "--config", arg(&cluster.config_file(1))]);
         unmounted.finish_refused().check_failure(&["may not be mounted", "--allow-root-disk"]);
     }
-    let Some(disk) = SmallDisk::mount_or_skip(dir, 1) else { return };
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_read_only_volume_is_refused() {
+    let cluster = TestCluster::prepare(3, 1, 1, |_| {});
+    let disk = SmallDisk::tmpfs(cluster.node_dir(1), 1);
     assert!(Command::new("mount").args(["-o", "remount,ro"]).arg(disk.path()).status().unwrap().success());
-    refused(&["Read-only", "read-write"]);
+    start(&cluster, 1, &[]).finish_refused().check_failure(&["Read-only", "read-write"]);
 }
 
 #[test]

@@ -248,9 +248,10 @@ fn a_full_log_serves_only_readers_and_no_node_can_be_stopped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_serves_only_readers_and_takes_no_import() {
     let mount = temporary();
-    let Some(disk) = SmallDisk::mount_or_skip(mount.path().to_owned(), 40) else { return };
+    let disk = SmallDisk::tmpfs(mount.path().to_owned(), 40);
     let cluster = TestCluster::start_with(1, 2, 1, |config| {
         with_metrics(config);
         (config.dir, config.keep, config.segment_mib) = (disk.path().join("node"), Retention::UntilTrimmed, 4);

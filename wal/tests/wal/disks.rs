@@ -505,10 +505,7 @@ fn unfinished_files_of_an_earlier_process_are_deleted() {
 
 #[test]
 fn a_directory_in_memory_works_and_says_so() {
-    let Ok(directory) = tempfile::tempdir_in("/dev/shm") else {
-        eprintln!("skipped: there is no /dev/shm");
-        return;
-    };
+    let directory = tempfile::tempdir_in("/dev/shm").expect("Linux has /dev/shm");
     assert!(synod_wal::disk::is_in_memory(directory.path()).expect("it exists"));
     for (earlier, open) in drivers().into_iter().enumerate() {
         RealLog::open(open, directory.path(), SyncMode::Durable).append_all(&bodies(20));

@@ -1,6 +1,7 @@
 //! Uses libsynod as its users do: installed under a prefix, from programs outside the checkout.
 
 mod package;
+mod released;
 mod service;
 
 use std::path::Path;
@@ -28,10 +29,9 @@ fn the_header_is_generated_from_the_code() {
 }
 
 #[test]
+#[ignore = "needs pkg-config and the sanitizers"]
 fn c_programs_get_errors_for_bad_input_and_each_callback_once() {
-    let Some(package) = Package::install("pkg-config --version && echo 'int main(){}' | cc $CFLAGS -x c -") else {
-        return;
-    };
+    let package = Package::install();
     let authority = DevAuthority::open(&package.path("certs")).unwrap();
     for holder in [Principal::Node(1), Principal::Client(Access::Write), Principal::Client(Access::Read)] {
         authority.issue(9, holder).unwrap();
@@ -41,16 +41,16 @@ fn c_programs_get_errors_for_bad_input_and_each_callback_once() {
 }
 
 #[test]
+#[ignore = "needs CMake and a C++ compiler"]
 fn cpp_programs_get_errors_for_their_exceptions() {
-    let Some(package) = Package::install("cmake --version && echo 'int main(){}' | c++ $CFLAGS -x c++ -") else {
-        return;
-    };
+    let package = Package::install();
     package.run("cmake -S \"$SOURCE/tests/cpp\" -B build && cmake --build build && build/wrapper $HOST");
 }
 
 #[test]
+#[ignore = "needs a C++ compiler"]
 fn the_programs_of_the_manual_compile() {
-    let Some(package) = Package::install("c++ --version") else { return };
+    let package = Package::install();
     for (language, compiler) in [("c", "cc -std=c99"), ("cpp", "c++ -std=c++17")] {
         let mut blocks = include_str!("../../../../docs/c.md").split("```");
         let program = blocks.find_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).unwrap();
@@ -60,8 +60,9 @@ fn the_programs_of_the_manual_compile() {
 }
 
 #[test]
+#[ignore = "needs Go and pkg-config"]
 fn a_go_program_takes_over_a_log() {
-    let Some(package) = Package::install("pkg-config --version && go version") else { return };
+    let package = Package::install();
     let config = synod::Config::from_settings(
         None,
         &[

@@ -1,7 +1,6 @@
 //! A temporary directory with an installed libsynod, and a shell in it.
 
 use std::ffi::OsStr;
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,19 +16,13 @@ pub(crate) struct Package {
 }
 
 impl Package {
-    /// Returns `None` if the shell command `probe` fails, because a tool is missing.
-    pub(crate) fn install(probe: &str) -> Option<Self> {
+    pub(crate) fn install() -> Self {
         static NEXT: AtomicU8 = AtomicU8::new(200);
         let [.., high, low] = std::process::id().to_be_bytes();
         let host = Ipv4Addr::new(127, NEXT.fetch_add(1, Ordering::Relaxed), high, low);
         let package = Self { dir: tempfile::tempdir().unwrap(), host };
-        if !package.command("sh").args(["-c", probe]).output().unwrap().status.success() {
-            // Unlike `eprintln`, this is not captured.
-            let _ = writeln!(std::io::stderr(), "skipped, because this fails: {probe}");
-            return None;
-        }
         package.run("\"$SOURCE/install\" --from \"$BUILT\" prefix");
-        Some(package)
+        package
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

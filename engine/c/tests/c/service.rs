@@ -102,9 +102,9 @@ impl Drop for Service {
 }
 
 #[test]
+#[ignore = "needs RocksDB and CMake"]
 fn the_rocksdb_service_survives_kills_and_a_replaced_node() {
-    let probe = "cmake --version && pkg-config rocksdb && echo 'int main(){}' | c++ $CFLAGS -x c++ -";
-    let Some(package) = Package::install(probe) else { return };
+    let package = Package::install();
     package.run("cp -r \"$SOURCE/examples/kv\" . && cmake -S kv -B build && cmake --build build");
     let members = [1, 2, 3].map(|node| format!("{node}={}", package.address(7000 + node))).join(",");
     let mut service = Service { package, members, processes: Default::default(), keys: 0 };

@@ -10,7 +10,7 @@ use synod_sqlite::cluster::{self, Cluster};
 use synod_sqlite::protocol::{Fresh, Reply, Request};
 use synod_sqlite::{Content, Outcome, Statement, Transaction, Value};
 
-#[path = "../../../../tests/tests/system/archiver.rs"]
+#[path = "../../../../tests/system/tests/archiver.rs"]
 #[expect(dead_code, reason = "the system tests use more of it")]
 mod archiver;
 
@@ -185,10 +185,6 @@ fn a_transaction_takes_effect_once_whoever_leads() {
 /// In the fixture, node 4 is no longer a voter, and node 1 lags behind the start of the other nodes' logs.
 #[test]
 fn checkpoints_and_sessions_of_a_release_go_on() {
-    if Command::new("xz").arg("--version").output().is_err() {
-        eprintln!("skipped: there is no xz here");
-        return;
-    }
     let mut nodes = Nodes::unpack("sqlite-bb8ef8d.tar.xz");
     // The last request is repeated in its session: it had already taken effect.
     let transaction = Transaction::one("INSERT INTO t VALUES (?1, ?2)", [120.into(), "after 120".into()]);

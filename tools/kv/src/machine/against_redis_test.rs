@@ -27,12 +27,12 @@ impl Drop for Redis {
 }
 
 impl Redis {
-    fn start() -> Option<Self> {
+    fn start() -> Self {
         let address = free_addresses(1)[0];
         let (host, port) = (address.ip().to_string(), address.port().to_string());
         let mut command = Command::new("redis-server");
         command.args(["--bind", &host, "--save", "", "--appendonly", "no", "--port", &port]);
-        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
+        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("redis-server is installed");
         let begin = Instant::now();
         let stream = loop {
             match TcpStream::connect(address) {
@@ -41,7 +41,7 @@ impl Redis {
             }
             std::thread::sleep(Duration::from_millis(10));
         };
-        Some(Self { process, stream: BufReader::new(stream) })
+        Self { process, stream: BufReader::new(stream) }
     }
 
     fn call(&mut self, argv: &[&[u8]]) -> Parsed {
@@ -110,16 +110,6 @@ ZCOUNT K R R|ZLEXCOUNT names L L|ZRANGE K N N|ZRANGE K N N WITHSCORES|ZRANGE K N
 ZRANGE names L L BYLEX|ZADD names 0 M 0 M|ZREVRANGE K N N WITHSCORES|ZRANGEBYSCORE K R R WITHSCORES LIMIT N N|ZREVRANGEBYSCORE K R R|ZRANGEBYLEX names L L
 ZREVRANGEBYLEX names L L LIMIT 0 3|ZREMRANGEBYRANK K N N|ZREMRANGEBYSCORE K R R|ZREMRANGEBYLEX names L L|ZPOPMIN K|ZPOPMAX K 2|SPOP K 0|SRANDMEMBER K 0
 TOUCH K K|UNLINK K|GET|SET K|SET K M EX|NOTHING K M|LPOP K M|ZADD K M M|EXPIRE K M|SETRANGE K -1 M|GETRANGE K M N|EXPIRETIME M|DBSIZE";
-
-/// Starts a Redis, or prints that none is installed.
-fn start() -> Option<Redis> {
-    let redis = Redis::start();
-    if redis.is_none() {
-        // Seen even if the test passes.
-        let _ = writeln!(std::io::stderr(), "skipped: no `redis-server` is installed here to compare with");
-    }
-    redis
-}
 
 /// With two keys, `k1` and `k2`, and the arguments 3 and `x`.
 const SCRIPTS: &[&str] = &[
@@ -191,8 +181,9 @@ const SCRIPTS: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "needs Redis"]
 fn scripts_come_to_the_same_as_in_redis() {
-    let Some(mut redis) = start() else { return };
+    let mut redis = Redis::start();
     let mut machine = Machine::new(usize::MAX);
     for (index, script) in SCRIPTS.iter().enumerate() {
         let argv = [b"eval", script.as_bytes(), b"2", b"k1", b"k2", b"3", b"x"];
@@ -207,8 +198,9 @@ fn scripts_come_to_the_same_as_in_redis() {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn replies_are_those_of_redis() {
-    let Some(mut redis) = start() else { return };
+    let mut redis = Redis::start();
     let lines: Vec<&str> = LINES.split(['|', '\n']).collect();
     let mut machine = Machine::new(usize::MAX);
     let rng = Store::default();

@@ -147,13 +147,12 @@ impl Drop for Redis {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn a_copy_takes_the_keys_of_a_redis_or_of_a_cluster() {
     let from = free_addresses(1)[0];
     let mut server = Command::new("redis-server");
     server.args(["--bind", &from.ip().to_string(), "--port", &from.port().to_string(), "--save", ""]);
-    let Ok(_redis) = server.stdout(Stdio::null()).spawn().map(Redis) else {
-        return eprintln!("skipped: no `redis-server`");
-    };
+    let _redis = Redis(server.stdout(Stdio::null()).spawn().expect("redis-server is installed"));
     wait_until("Redis", || Client::connect(from).is_ok());
     fill(from);
     let expected = contents(from);

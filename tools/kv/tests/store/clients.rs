@@ -1,21 +1,10 @@
-//! Third-party Redis clients against a three-node store. Clients that are not installed are skipped with a message.
+//! Third-party Redis clients against a three-node store.
 
-use std::io::Write;
 use std::process::Command;
 
 use redis::cluster::ClusterClient;
 
 use crate::nodes::Cluster;
-
-/// Whether a program is installed.
-fn has(program: &str, args: &[&str]) -> bool {
-    let is_there = Command::new(program).args(args).output().is_ok_and(|output| output.status.success());
-    if !is_there {
-        // Seen even if the test passes.
-        let _ = writeln!(std::io::stderr(), "skipped: `{program} {}` does not work here", args.join(" "));
-    }
-    is_there
-}
 
 fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output().unwrap();
@@ -25,10 +14,8 @@ fn run(program: &str, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn redis_cli_and_redis_benchmark() {
-    if !has("redis-cli", &["--version"]) || !has("redis-benchmark", &["--version"]) {
-        return;
-    }
     let cluster = Cluster::start(3, 3);
     cluster.ask("get ready");
     let (host, port) = (cluster.clients[&2].ip().to_string(), cluster.clients[&2].port().to_string());
@@ -81,10 +68,14 @@ print('fine')
 ";
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_plain_and_for_clusters() {
     // The system's one has the system's packages.
     let pythons = ["python3", "/usr/bin/python3"];
-    let Some(python) = pythons.into_iter().find(|python| has(python, &["-c", "import redis.cluster"])) else { return };
+    let has_redis = |python: &&str| {
+        Command::new(python).args(["-c", "import redis.cluster"]).output().is_ok_and(|ran| ran.status.success())
+    };
+    let python = pythons.into_iter().find(has_redis).expect("redis-py is installed");
     for forwards in [false, true] {
         let cluster = Cluster::start_with(3, 3, forwards);
         (1..=3).for_each(|node| drop(cluster.client(node)));

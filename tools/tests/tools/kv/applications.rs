@@ -1,4 +1,4 @@
-//! Job queues from PyPI, unchanged. `.ci/applications` installs them.
+//! Job queues from PyPI, unchanged. `.ci/tools` installs them.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,11 +10,9 @@ use crate::process::{Running, wait_for};
 const JOBS: usize = 1000;
 
 #[test]
+#[ignore = "needs Celery and Huey"]
 fn celery_and_huey_run_each_job_once_while_the_leader_is_killed() {
     let packages = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("applications");
-    if !packages.join("celery").is_dir() {
-        return eprintln!("skipped: `.ci/applications` installs Celery and Huey");
-    }
     let cluster = TestCluster::prepare(3, 3, 1, |config| config.preferred_leader = Some(1));
     let (mut nodes, addresses) = serve_all(&cluster, &["--forward"]);
     cluster.wait_whole();

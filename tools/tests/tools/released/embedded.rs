@@ -3,7 +3,7 @@
 //! The fixture is one node with a [`Shelf`]. It has committed requests 1 and 2, taken a checkpoint, and committed request 3.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use synod::{
@@ -14,7 +14,7 @@ use synod::{
 use super::{releases, this_release};
 use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, arg, is_installed, output};
+use crate::process::{PATIENCE, arg, output};
 
 /// Its checkpoint has a file for each entry, which is named for the index.
 struct Shelf {
@@ -74,9 +74,6 @@ fn submit(node: &Node, number: u64) -> u64 {
 
 #[test]
 fn request_ids_and_the_files_of_a_checkpoint_are_all_there() {
-    if !is_installed("xz") {
-        return;
-    }
     let cluster = TestCluster::unpack_stopped("embedded-4b983c3.tar.xz");
     let shown = output(&["meta", "show", arg(&cluster.node_dir(1))]);
     assert!(shown.contains("synod.checkpoint version 6") && shown.contains("synod.requests version 1"), "{shown}");
@@ -88,12 +85,17 @@ fn request_ids_and_the_files_of_a_checkpoint_are_all_there() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn requests_take_effect_once_across_an_upgrade_and_a_rollback() {
-    let Some(releases) = releases() else { return };
-    let mut cluster = TestCluster::unpack_as(&releases.previous, "log-bb8ef8d.tar.xz");
+    let releases = releases();
+    check_requests(&releases.third);
+    check_requests(&releases.previous);
+}
+
+fn check_requests(released: &Path) {
+    let mut cluster = TestCluster::unpack_as(released, "log-bb8ef8d.tar.xz");
     let (mut expected, client) = (cluster.tail(1, 4, &[]), client_of(&cluster));
-    let steps =
-        [this_release(), &releases.previous].into_iter().flat_map(|program| [1, 2, 3].map(|node| (program, node)));
+    let steps = [this_release(), released].into_iter().flat_map(|program| [1, 2, 3].map(|node| (program, node)));
     cluster.wait_whole();
     for ((program, node), (id, entry)) in steps.zip((1..).map(request)) {
         let submit = || block_on(client.submit_once(4, id, &entry)).unwrap().committed.first_index;

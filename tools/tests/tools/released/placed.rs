@@ -1,7 +1,8 @@
-//! Four killed nodes of release 3b0b169 or 4b983c3, with TLS and groups placed on three nodes each.
+//! Four killed nodes of a release, with TLS and groups placed on three nodes each.
 //!
 //! Group 2 is trimmed, the logs are compacted, group 3 has a large entry, group 9 has moved and has a named reader, group 10
-//! is empty, and group 11 was dropped.
+//! is empty, and group 11 was dropped. With 3e7a3fe, batches are compressed, group 1 is sealed, group 2 is truncated and
+//! fenced, and the directory `archive` claims all groups.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -9,7 +10,7 @@ use std::path::Path;
 use super::rollback::check_none_set_aside;
 use super::{releases, serve_all, this_release};
 use crate::cluster::TestCluster;
-use crate::process::{arg, is_installed};
+use crate::process::{arg, output};
 
 fn lines(numbers: RangeInclusive<u32>, width: usize) -> Vec<u8> {
     numbers.flat_map(|number| format!("{number:0width$}\n").into_bytes()).collect()
@@ -38,9 +39,6 @@ fn check_logs(cluster: &TestCluster) {
 
 #[test]
 fn logs_readers_and_exports_are_all_there() {
-    if !is_installed("xz") {
-        return;
-    }
     check_logs(&start("4b983c3", this_release()));
     let cluster = start("3b0b169", this_release());
     check_logs(&cluster);
@@ -52,18 +50,50 @@ fn logs_readers_and_exports_are_all_there() {
 }
 
 #[test]
-fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
-    let Some(releases) = releases() else { return };
-    upgrade_and_roll_back("3b0b169", &releases.second);
+fn compressed_batches_fences_seals_claims_and_the_archive_are_all_there() {
+    let cluster = start("3e7a3fe", this_release());
+    let shown = output(&["meta", "show", arg(&cluster.node_dir(1))]);
+    for format in ["compression", "writers", "backups"] {
+        assert!(shown.contains(&format!("synod.{format} version 1")), "{shown}");
+    }
+    check_logs(&cluster);
+    check_writers_and_archive(&cluster);
+}
+
+fn check_writers_and_archive(cluster: &TestCluster) {
+    cluster.append_all(1, b"late\n").check_failure(&["sealed"]);
+    cluster.append_all(2, b"late\n").check_failure(&["writer"]);
+    // The archive continues only if the claims are still there.
+    let archive = cluster.cluster_file().with_file_name("archive");
+    cluster.append_all(9, &lines(1001..=1010, 0)).success();
+    cluster.run(&format!("archive run --once --to {}", arg(&archive))).success();
+    assert!(output(&["archive", "verify", arg(&archive)]).contains("intact"));
+    let restored = TestCluster::start(1, 3, 1);
+    restored.run(&format!("archive restore --from {}", arg(&archive))).success();
+    restored.check_tails(9, &lines(1..=1010, 0));
+    assert!(restored.tail(1, 2, &["--from", "39001"]) == lines(39_001..=40_000, 999));
+    restored.append_all(1, b"late\n").check_failure(&["sealed"]);
 }
 
 #[test]
-fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
-    let Some(releases) = releases() else { return };
-    upgrade_and_roll_back("4b983c3", &releases.previous);
+#[ignore = "needs the earlier releases"]
+fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
+    upgrade_and_roll_back("3b0b169", &releases().second);
 }
 
-fn upgrade_and_roll_back(commit: &str, released: &Path) {
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
+    upgrade_and_roll_back("4b983c3", &releases().third);
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
+    check_writers_and_archive(&upgrade_and_roll_back("3e7a3fe", &releases().previous));
+}
+
+fn upgrade_and_roll_back(commit: &str, released: &Path) -> TestCluster {
     let mut cluster = start(commit, released);
     let mut expected = Vec::new();
     for (program, group) in [(this_release(), 20), (released, 21)] {
@@ -88,4 +118,5 @@ fn upgrade_and_roll_back(commit: &str, released: &Path) {
     check_none_set_aside(&cluster);
     cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
     assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    cluster
 }

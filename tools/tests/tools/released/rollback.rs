@@ -52,8 +52,9 @@ fn run_once(cluster: &mut TestCluster, program: &Path) -> [Vec<u8>; 5] {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn the_first_release_runs_again_after_an_upgrade() {
-    let Some(releases) = releases() else { return };
+    let releases = releases();
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     // This release also repairs the segments that 3b0b169 truncates.
     run_once(&mut cluster, &releases.second);
@@ -67,8 +68,9 @@ fn the_first_release_runs_again_after_an_upgrade() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn the_first_release_refuses_logs_with_commands_that_it_would_ignore() {
-    let Some(releases) = releases() else { return };
+    let releases = releases();
     for command in ["group keep --group 4 until_trimmed", "group place --group 4 --nodes 1,2"] {
         let mut cluster = TestCluster::unpack(FIRST);
         cluster.wait_whole();
@@ -107,8 +109,9 @@ impl StateMachine for NewMachine {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn the_first_two_releases_refuse_a_marked_directory_and_leave_it_untouched() {
-    let Some(releases) = releases() else { return };
+    let releases = releases();
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     [2, 3].into_iter().for_each(|node| cluster.serve(node));
     let options = Options { machines: Some(Arc::new(|_| Ok(Some(Box::new(NewMachine))))), ..Options::default() };
@@ -143,8 +146,9 @@ fn lose_logs(cluster: &mut TestCluster, bb8ef8d: &Path, nodes: &[NodeId]) {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn repair_brings_back_the_logs_that_the_first_release_has_set_aside() {
-    let Some(releases) = releases() else { return };
+    let releases = releases();
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     let logs = run_once(&mut cluster, &releases.second);
     repair(&cluster, 1, &["--bring-back"]).check_failure(&["has no log that can be brought back"]);
@@ -184,8 +188,9 @@ fn repair_brings_back_the_logs_that_the_first_release_has_set_aside() {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn logs_come_back_as_the_replicas_that_they_were_but_never_over_newer_votes() {
-    let Some(releases) = releases() else { return };
+    let releases = releases();
     let mut cluster = TestCluster::unpack_stopped(FIRST);
     // Logs of a second era, with a group away from its home shard.
     cluster.nodes().into_iter().for_each(|node| set_shards(&cluster, node, 3));

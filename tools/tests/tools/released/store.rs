@@ -12,7 +12,7 @@ use synod_sim::free_addresses;
 use super::rollback::check_none_set_aside;
 use super::{releases, sha256, stop_all, this_release};
 use crate::cluster::TestCluster;
-use crate::process::{PATIENCE, arg, is_installed, run_as, wait_for};
+use crate::process::{PATIENCE, arg, run_as, wait_for};
 
 struct Fixture {
     archive: &'static str,
@@ -27,8 +27,10 @@ const SECOND: Fixture =
     Fixture { archive: "store-3b0b169.tar.xz", keys: 384, digest: "c77b312983ea49fdfbb8e80fc98342f8", token: 419 };
 /// The time of two groups was set back from 2093, which has marked the directories (`meta` 9). Group 1 has that time in a
 /// checkpoint of version 5, and group 2 in an entry of version 2. Each then got a key that expires in 2090.
-const PREVIOUS: Fixture =
+const THIRD: Fixture =
     Fixture { archive: "store-4b983c3.tar.xz", keys: 386, digest: "aa085c0a093cd067f91a49f6e82c5c28", token: 420 };
+const PREVIOUS: Fixture =
+    Fixture { archive: "store-3e7a3fe.tar.xz", keys: 384, digest: "69e51971e5edf4e784a4bc44e50eec3e", token: 420 };
 
 struct Store {
     fixture: Fixture,
@@ -197,26 +199,30 @@ fn open(fixture: Fixture) -> Store {
 
 #[test]
 fn keys_locks_and_backups_are_all_there() {
-    if !is_installed("xz") {
-        return;
-    }
     open(SECOND);
-    let store = open(PREVIOUS);
+    open(PREVIOUS);
+    let store = open(THIRD);
     let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store-4b983c3.backup");
     store.transfer(this_release(), "restore", &backup);
     store.check_stored();
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn nodes_of_3b0b169_are_upgraded_one_by_one_and_rolled_back_again() {
-    let Some(releases) = releases() else { return };
-    upgrade_and_roll_back(SECOND, &releases.second);
+    upgrade_and_roll_back(SECOND, &releases().second);
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn nodes_of_4b983c3_are_upgraded_one_by_one_and_rolled_back_again() {
-    let Some(releases) = releases() else { return };
-    upgrade_and_roll_back(PREVIOUS, &releases.previous);
+    upgrade_and_roll_back(THIRD, &releases().third);
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn nodes_of_3e7a3fe_are_upgraded_one_by_one_and_rolled_back_again() {
+    upgrade_and_roll_back(PREVIOUS, &releases().previous);
 }
 
 fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
@@ -242,20 +248,30 @@ fn upgrade_and_roll_back(fixture: Fixture, released: &Path) {
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn release_3b0b169_restores_the_checkpoints_of_this_one() {
-    let Some(releases) = releases() else { return };
-    roll_back_to_checkpoints(&mut Store::start(SECOND, this_release()), &releases.second);
+    roll_back_to_checkpoints(&mut Store::start(SECOND, this_release()), &releases().second);
 }
 
 #[test]
+#[ignore = "needs the earlier releases"]
 fn release_4b983c3_restores_the_checkpoints_and_backups_of_this_one() {
-    let Some(releases) = releases() else { return };
-    let mut store = Store::start(PREVIOUS, this_release());
+    roll_back_to_backup(THIRD, &releases().third);
+}
+
+#[test]
+#[ignore = "needs the earlier releases"]
+fn release_3e7a3fe_restores_the_checkpoints_and_backups_of_this_one() {
+    roll_back_to_backup(PREVIOUS, &releases().previous);
+}
+
+fn roll_back_to_backup(fixture: Fixture, released: &Path) {
+    let mut store = Store::start(fixture, this_release());
     let backup = store.cluster.cluster_file().with_file_name("backup");
     store.connect(1);
     store.transfer(this_release(), "backup", &backup);
-    roll_back_to_checkpoints(&mut store, &releases.previous);
-    store.transfer(&releases.previous, "restore", &backup);
+    roll_back_to_checkpoints(&mut store, released);
+    store.transfer(released, "restore", &backup);
     store.check_stored();
 }
 

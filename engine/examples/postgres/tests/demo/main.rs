@@ -2,15 +2,11 @@
 
 mod receiver;
 
-use std::path::Path;
 use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_synod-postgres");
 
 fn check_demo(name: &str, lines: &[&str]) {
-    if !Path::new("/usr/lib/postgresql").exists() && Command::new("initdb").arg("--version").output().is_err() {
-        return eprintln!("skipped: PostgreSQL is not installed");
-    }
     let output = Command::new(PROGRAM).arg(name).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success() && !text.contains("panicked"), "{text}");
@@ -20,6 +16,7 @@ fn check_demo(name: &str, lines: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgres_loses_no_acknowledged_commit() {
     check_demo(
         "demo",
@@ -28,6 +25,7 @@ fn postgres_loses_no_acknowledged_commit() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgres_comes_back_from_the_archive() {
     check_demo("disaster", &["server 2 has 0 tellers", "server 3 has 10 tellers"]);
 }

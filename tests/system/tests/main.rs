@@ -1,4 +1,4 @@
-//! Tests across crates. They are one program, which links once and overlaps the waits of all tests.
+//! Tests of real nodes, on real disks and sockets. They are one program, which links once and overlaps the waits of all tests.
 
 mod answers;
 mod archive;
@@ -6,9 +6,7 @@ mod archiver;
 mod async_client;
 mod calls;
 mod chaos;
-mod checkers;
 mod checkpoints;
-mod cluster;
 mod database;
 mod distant_clients;
 mod embedding;
@@ -18,13 +16,13 @@ mod formats;
 mod groups;
 mod growth;
 mod hostile;
+mod kernel;
 mod lane;
 mod lane_hostile;
 mod large;
 mod leadership;
 mod limits;
 mod log_store;
-mod model;
 mod monitoring;
 mod moving;
 mod producers;
@@ -32,16 +30,11 @@ mod quorums;
 mod recreated;
 mod repair;
 mod router;
-mod schedules;
 mod shard_streams;
 mod shards;
 mod shutdown;
-mod simulator;
 mod testing;
 mod timeouts;
 mod tls;
 mod transport;
-mod wal_crash;
-mod wal_recycling;
-mod wal_rot;
 mod writers;

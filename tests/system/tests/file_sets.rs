@@ -121,9 +121,7 @@ fn files_on_another_file_system_are_copied() {
     let shelves = tempfile::tempdir_in("/dev/shm").unwrap();
     let mut behind = Behind::new(Some(shelves.path()));
     let device = |path: &Path| fs::metadata(path).unwrap().dev();
-    if device(shelves.path()) == device(behind.cluster.dir()) {
-        return eprintln!("skipped: the nodes' directories are in /dev/shm too");
-    }
+    assert_ne!(device(shelves.path()), device(behind.cluster.dir()), "set TMPDIR to a directory outside /dev/shm");
     behind.catch_up();
 }
 

@@ -10,6 +10,8 @@ const SCOPE: Scope =
     Scope { proposers: 2, ballots: 2, proposals: 2, crashes: 1, retries: 1, heartbeats: true, bug: None };
 
 /// How many states each of the two searches visits by default.
+const FEW_STATES: usize = 1_000_000;
+/// With this many, which `.ci/full model` asks for, the searches must reach every situation.
 const STATES: usize = 12_000_000;
 
 /// Fails with the schedule if a property does not hold.
@@ -25,7 +27,7 @@ fn check(search: Search, scope: Scope, states: usize) -> Found {
 #[test]
 fn the_core_holds_in_a_small_scope() {
     let asked = std::env::var("SYNOD_MODEL_STATES").ok();
-    let states = asked.map_or(STATES, |states| states.parse().expect("SYNOD_MODEL_STATES is a number"));
+    let states = asked.map_or(FEW_STATES, |states| states.parse().expect("SYNOD_MODEL_STATES is a number"));
     let [wide, deep] = [Search::BreadthFirst, Search::DepthFirst].map(|search| check(search, SCOPE, states));
     assert!(
         wide.states + deep.states > states / 4,

@@ -1,4 +1,4 @@
-//! Real processes under real faults, a short run of each plan. `cargo run --release -p synod-sim --bin chaos` runs more of
+//! Real processes under real faults, a short run of each plan. `cargo run --release -p synod-system` runs more of
 //! each.
 
 use std::path::{Path, PathBuf};
@@ -9,8 +9,7 @@ use synod_sim::chaos::{Plan, Report, Settings, Verdict, run};
 /// One cluster at a time: three nodes and their clients have enough to do.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Runs a plan; `None`, with the reason on stderr, where it cannot be run.
-fn check(plan: Plan) -> Option<Report> {
+fn check(plan: Plan) -> Report {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let settings = Settings {
         program: PathBuf::from(env!("CARGO_BIN_EXE_chaos")),
@@ -28,19 +27,16 @@ fn check(plan: Plan) -> Option<Report> {
             // Everything that was judged as acknowledged had been acknowledged to a client, and the other way round.
             assert_eq!(report.checked.acknowledged, report.told.acknowledged(), "{report}");
             assert_eq!(report.checked.reads, report.told.reads, "{report}");
-            Some(*report)
+            *report
         }
-        Ok(Verdict::Skipped(why)) => {
-            eprintln!("plan {plan}: SKIPPED: {why}");
-            None
-        }
+        Ok(Verdict::Skipped(why)) => panic!("plan {plan} cannot run here: {why}"),
         Err(failure) => panic!("{failure}"),
     }
 }
 
 #[test]
 fn nothing_is_lost_when_nodes_are_killed() {
-    let report = check(Plan::Kills).expect("every machine can kill");
+    let report = check(Plan::Kills);
     assert!(15_000 <= report.told.acknowledged(), "a thousand entries for each kill: {report}");
     for kind in ["a leader", "any node", "all at once", "two at once", "a recovering node"] {
         assert!(report.faults.kinds.contains_key(kind), "{kind}: {report}");
@@ -49,33 +45,36 @@ fn nothing_is_lost_when_nodes_are_killed() {
 
 #[test]
 fn nothing_is_lost_when_nodes_stand_still() {
-    check(Plan::Pauses).expect("every machine can pause");
+    check(Plan::Pauses);
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn nothing_is_lost_between_partitions() {
-    if let Some(report) = check(Plan::Partitions) {
-        assert!(7 <= report.faults.kinds.len(), "every kind of partition: {report}");
-    }
+    let report = check(Plan::Partitions);
+    assert!(7 <= report.faults.kinds.len(), "every kind of partition: {report}");
 }
 
 #[test]
 fn nothing_is_lost_over_a_bad_wire() {
-    let report = check(Plan::Relay).expect("every machine can relay");
+    let report = check(Plan::Relay);
     assert!(6 <= report.faults.kinds.len(), "every kind of disturbance: {report}");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_is_lost_on_a_full_disk() {
     check(Plan::FullDisk);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_node_stops_when_its_disk_fails() {
     check(Plan::IoErrors);
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn others_lead_when_a_disk_is_slow() {
     check(Plan::SlowDisk);
 }

@@ -172,9 +172,10 @@ fn a_log_at_its_limit_refuses_and_takes_proposals_again_when_it_may_be_trimmed()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
     let disks = tempfile::tempdir().expect("a temporary directory");
-    let Some(disk) = SmallDisk::mount_or_skip(disks.path().join("small"), 30) else { return };
+    let disk = SmallDisk::tmpfs(disks.path().join("small"), 30);
     let mut cluster = Cluster::start(3, |config| {
         small(config);
         // Only the disk's size is a limit here.
@@ -213,9 +214,10 @@ fn a_full_disk_refuses_proposals_before_it_is_met_and_trimming_frees_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_checkpoint_that_the_disk_has_no_room_for_is_taken_later() {
     let disks = tempfile::tempdir().expect("a temporary directory");
-    let Some(disk) = SmallDisk::mount_or_skip(disks.path().join("small"), 60) else { return };
+    let disk = SmallDisk::tmpfs(disks.path().join("small"), 60);
     let mut cluster = Cluster::prepare(1, |config| {
         small(config);
         config.dir = disk.path().join("node-1");
@@ -347,9 +349,10 @@ fn a_state_machine_that_cannot_be_made_keeps_its_node_from_starting() {
 }
 
 #[test]
+#[ignore = "needs root and btrfs-progs"]
 fn where_writes_take_new_blocks_a_segment_is_prepared_while_there_is_room_for_three() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let Some(disk) = SmallDisk::copying_or_skip(dir.path().join("small"), 300) else { return };
+    let disk = SmallDisk::btrfs(dir.path().join("small"), 300);
     // Compressed data cannot be overwritten in place.
     let compresses = std::process::Command::new("chattr").arg("+c").arg(disk.path()).status();
     assert!(compresses.expect("it comes with mkfs").success());

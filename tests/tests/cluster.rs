@@ -1,5 +1,6 @@
 //! Clusters that commit, stop, start again and lose a node.
 
+use std::io::Write;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
@@ -344,7 +345,8 @@ fn a_batch_that_the_state_machine_refuses_does_not_stop_its_session() {
 #[test]
 fn tasks_that_embedders_start_on_a_shard_run_there() {
     if let Err(why) = synod::IoDriver::Uring.resolve(1) {
-        return eprintln!("skipped: {why}");
+        // Unlike `eprintln`, this shows although the test passes. It speaks for the tests of all crates.
+        return writeln!(std::io::stderr(), "only the portable driver is tested here: {why}").unwrap();
     }
     let cluster = Cluster::start(1, |config| config.io = synod::IoDriver::Uring);
     let (tell, told) = mpsc::channel();

@@ -25,9 +25,9 @@ A plan that cannot run on this host prints SKIPPED and the reason. A failed run 
 with the nodes' logs and the histories in Porcupine's format.
 
 Examples:
-  cargo run --release -p synod-sim --bin chaos -- --plan kills --kills 100
-  cargo run --release -p synod-sim --bin chaos -- --plan all --seconds 12
-  RUST_LOG=synod=debug cargo run --release -p synod-sim --bin chaos -- --plan relay --keep";
+  cargo run --release -p synod-system -- --plan kills --kills 100
+  cargo run --release -p synod-system -- --plan all --seconds 12
+  RUST_LOG=synod=debug cargo run --release -p synod-system -- --plan relay --keep";
 
 /// Runs real clusters of three processes under real faults, and checks the clients' histories.
 #[derive(Parser)]
