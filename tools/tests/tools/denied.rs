@@ -110,11 +110,11 @@ struct Denying {
 
 impl Denying {
     fn new() -> Self {
-        let dir = temporary();
+        // The user may have no access to the checkout, so the files and the program are outside.
+        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let denying = Self { dir, nobody: geteuid().is_root() };
         denying.set_mode("", 0o755);
-        // The user may have no access to the checkout. A file that this process had open for writing might not be executable
-        // yet, because other tests fork meanwhile.
+        // Not `fs::copy`: a process that another test forks meanwhile would keep the file open, and so unexecutable.
         assert!(Command::new("install").arg(SYNOD).arg(denying.path("synod")).status().unwrap().success());
         denying
     }
@@ -126,6 +126,7 @@ impl Denying {
     }
 
     fn change(&self, command: &mut Command) {
+        command.current_dir(self.dir.path());
         if self.nobody {
             command.uid(NOBODY).gid(NOBODY);
         }
