@@ -63,7 +63,6 @@ fn compressed_batches_fences_seals_claims_and_the_archive_are_all_there() {
 fn check_writers_and_archive(cluster: &TestCluster) {
     cluster.append_all(1, b"late\n").check_failure(&["sealed"]);
     cluster.append_all(2, b"late\n").check_failure(&["writer"]);
-    // The archive continues only if the claims are still there.
     let archive = cluster.cluster_file().with_file_name("archive");
     cluster.append_all(9, &lines(1001..=1010, 0)).success();
     cluster.run(&format!("archive run --once --to {}", arg(&archive))).success();
