@@ -101,7 +101,8 @@ pub struct Config {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<NodeId>,
     /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Retention`]. It
-    /// may differ between nodes, and change at a restart.
+    /// may differ between nodes, and change at a restart. It does not apply to the log of an exclusive writer, which
+    /// is kept until it is truncated.
     #[doc(alias = "retention")]
     #[serde(default)]
     pub keep: Retention,

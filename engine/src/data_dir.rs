@@ -9,5 +9,5 @@ pub(crate) mod peers;
 pub(crate) mod pins;
 pub(crate) mod sealed;
 pub(crate) mod seen;
-pub(crate) mod upgraded;
+pub(crate) mod superblock;
 pub(crate) mod volume;

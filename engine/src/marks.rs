@@ -65,6 +65,10 @@ synod_core::marks!(
         SegmentReleased,
         /// Compaction copies the oldest segment's live records to the WAL's tail.
         SegmentCleaned,
+        /// Compaction began a log between two anchors.
+        BaseDerived,
+        /// A running shard found a segment's file missing.
+        SegmentMissing,
         /// Compaction takes a record from memory.
         CompactedFromMemory,
         /// A full WAL rewrites the summaries of its groups' states.

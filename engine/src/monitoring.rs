@@ -106,6 +106,10 @@ pub struct ShardMetrics {
     pub log_bytes: u64,
     /// The WAL size at which proposals are rejected.
     pub log_bytes_max: u64,
+    /// The size of the records that are still needed.
+    pub(crate) log_live_bytes: u64,
+    /// With `lacks_room`: the cause and the remedy.
+    pub(crate) space_advice: Option<String>,
     /// Whether a WAL write is stalled.
     pub log_stuck: bool,
     /// The typical sync times of this disk and of the peers', while this one is so slow that they take over leadership.
@@ -291,6 +295,11 @@ impl Metrics {
         self.shards.iter().filter(|shard| shard.groups_refusing_writes > 0).map(of_shard).collect()
     }
 
+    /// For each shard that is out of space, the cause and the remedy.
+    pub(crate) fn space_advice(&self) -> Vec<String> {
+        self.shards.iter().filter_map(|shard| shard.space_advice.clone()).collect()
+    }
+
     pub(crate) fn groups_at_risk(&self) -> u64 {
         self.shards.iter().map(|shard| shard.groups_at_risk).sum()
     }
@@ -321,8 +330,14 @@ impl Metrics {
 
     /// All problems that need an operator's attention.
     pub fn problems(&self) -> Vec<String> {
-        let mut all =
-            [self.read_obstacles(), self.write_obstacles(), self.slow_disks(), self.unrepaired_damage()].concat();
+        let mut all = [
+            self.read_obstacles(),
+            self.write_obstacles(),
+            self.space_advice(),
+            self.slow_disks(),
+            self.unrepaired_damage(),
+        ]
+        .concat();
         all.extend(
             self.shards
                 .iter()

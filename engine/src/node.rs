@@ -28,7 +28,6 @@ use crate::data_dir::meta::{self, DataDir, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::PeerWatermarks;
-use crate::data_dir::upgraded::UpgradedPeers;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
 use crate::node::dialers::{DialerEvent, Dialers};
@@ -67,6 +66,7 @@ pub(crate) mod registration;
 pub(crate) mod runtime;
 mod shard_pairs;
 pub(crate) mod shard_stream;
+mod superblock_thread;
 pub(crate) mod thread_start;
 mod yielding;
 
@@ -185,7 +185,6 @@ struct Shared {
     /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
     seen: Arc<PeerWatermarks>,
-    upgraded: Arc<UpgradedPeers>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
@@ -344,7 +343,6 @@ impl Node {
         let logs = own_logs.unwrap_or_else(|| Arc::new(config.disk));
         let placement = Placement::new(config.shard_map(), directory.snapshot().places(&config));
         let shared = Arc::new(Shared {
-            upgraded: Arc::new(UpgradedPeers::open(&config.dir, directory.boot())),
             cluster,
             directory,
             peers,
@@ -405,7 +403,6 @@ impl Node {
         };
         // A shard may need the watchdog before its WAL is open: see `MailSender::rescue`.
         node.start_watchdog();
-        node.persist_upgraded_peers();
         node.serve_metrics();
         node.watch_certificates();
         node.start_registrar(registrar_queue);
@@ -476,14 +473,7 @@ impl Node {
                     );
                     Ok((built, disk, spares, store))
                 }),
-                opened: {
-                    let dir = self.shared.directory.logs();
-                    Box::new(move || meta::mark_opened(&dir, shard))
-                },
-                suspect: {
-                    let dir = self.shared.directory.logs();
-                    Box::new(move |reason| meta::mark_suspect(&dir, shard, reason))
-                },
+                logs: self.shared.directory.logs(),
                 mailbox,
                 spin: Duration::from_micros(self.shared.config.spin_us),
                 senders: self.senders.clone(),
@@ -506,6 +496,11 @@ impl Node {
                 Ok(Err(reason)) => reason,
                 Err(_) => "its thread ended before it was ready".into(),
             };
+            let Config { dir, segment_mib, .. } = &self.shared.config;
+            let disk = rustix::fs::statvfs(self.shared.config.wal_disk(shard));
+            let is_full = disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >> 20 < *segment_mib);
+            let advice = meta::aside_advice(dir, shard).into_iter().filter(|_| is_full);
+            let reason = advice.fold(reason, |reason, advice| format!("{reason}. {advice}"));
             return Err(StartError::Shard { shard, reason });
         }
         Ok(())
@@ -533,14 +528,6 @@ impl Node {
                     *turn = sender.rescue(*turn);
                 }
             }
-        }));
-    }
-
-    fn persist_upgraded_peers(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        self.threads.push(spawn("synod-upgraded", move || {
-            let has_ended = || shared.ended.load(Ordering::Relaxed);
-            shared.upgraded.run_writer(&shared.config.dir, shared.directory.boot(), has_ended);
         }));
     }
 
@@ -899,7 +886,6 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
     let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
     assembled.set_registrations(introduced.now().list().to_vec());
-    assembled.share_upgraded_peers(Arc::clone(&shared.upgraded));
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");

@@ -226,8 +226,6 @@ synod_core::bugs! {
     FollowersTakeTheReserve,
     /// A follower reserves WAL space only after a segment allocation has failed.
     FreeSpaceIsIgnored,
-    /// A node with a full disk copies whole segments right after each restart.
-    FullDisksCompactAtStart,
     /// A witness drops the leader's Commit messages that arrive before it may vote.
     WitnessesMissTheirLeader,
     /// A proposer is answered while an apply thread has yet to apply its entry.
@@ -276,4 +274,22 @@ synod_core::bugs! {
     BulkFramesIgnoreLightSlots,
     /// Compaction reads each small record between bulk records from the disk.
     ScatteredRecordsAreRead,
+    /// Recovery does not compare a WAL with its superblock.
+    ExtentsAreIgnored,
+    /// A segment's file is reused while the superblock still names it.
+    SegmentsGoBeforeTheSuperblock,
+    /// A running shard does not react to a deleted segment.
+    MissingSegmentsAreIgnored,
+    /// A restart forgets how far the peers' WALs reached.
+    WatermarksAreForgotten,
+    /// A restart forgets a trim whose space is not freed yet.
+    TrimsAreForgotten,
+    /// Interim summaries are written only under a heavy load.
+    IdleShardsWriteNoSummaries,
+    /// Compaction begins a log only at an anchor, and copies the dead records after it.
+    LogsBeginOnlyAtAnchors,
+    /// A follower's WAL grows beyond its limit.
+    FollowersIgnoreTheLimit,
+    /// The log of an exclusive writer has the node's default retention.
+    WritersLogsHaveAWindow,
 }

@@ -134,6 +134,8 @@ struct Shutdown {
     began_ns: u64,
     /// The id of the newest WAL frame when shutdown began.
     last_frame: u64,
+    /// How often the summaries may be repeated because records have followed them.
+    repeats: u8,
 }
 
 /// One core's share of a node: its groups, WAL and connections. See the [module](self) for how they work together.
@@ -190,7 +192,7 @@ impl Shard {
         self.ticked_ns = self.cx.now_ns;
         self.storage.wait_before_voting(&self.cx);
         self.leadership.wait_before_promising(&self.cx, &self.peers, &self.storage);
-        self.storage.open_wal(spares);
+        self.storage.open_wal(spares, &self.groups);
         self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
@@ -260,6 +262,9 @@ impl Shard {
 
         // Close batches into slots, and submit WAL frames. Their Accepts are queued for the followers.
         self.storage.write_summaries(&self.groups);
+        if self.storage.is_compaction_urgent() {
+            self.storage.step_compaction(self.catalog.is_migrating(), &self.cx, &mut self.groups);
+        }
         self.start_wal_frames();
 
         // Send: one batch of messages per peer.
@@ -270,7 +275,7 @@ impl Shard {
 
     /// Packs the messages for a peer into wire frames. Replication to the peer pauses while its outbox is full.
     fn flush_peer(&mut self, peer: usize) {
-        let log_end = self.storage.writer().durable_through();
+        let log_end = self.storage.essential_end();
         let fits = self.peers[peer].flush(log_end);
         if let (true, Some(connection)) = (self.peers[peer].send_stalled, self.peers[peer].connection) {
             self.peers[peer].close_reason = Some("send stalled: the peer is connected but is not reading");
@@ -536,6 +541,7 @@ impl Shard {
                     self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
                 }
                 Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
+                Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
                 Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Vote(vote, _)
                     if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
@@ -677,13 +683,20 @@ impl Shard {
         if self.cx.started {
             self.storage.queue_interim_summaries(&self.groups);
         }
-        self.shutdown = Shutdown { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest() };
+        self.shutdown = Shutdown { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest(), repeats: 2 };
     }
 
     /// Whether a stopping shard has completed its proposals and persisted all records appended before shutdown began.
     /// Readers may have seen those records, and with a witness they may be the only other copy. Later records are not
     /// awaited: under load shutdown would never finish.
     pub(crate) fn is_drained(&mut self) -> bool {
+        if self.shutdown.repeats > 0
+            && self.storage.has_unsummarized_votes()
+            && self.storage.are_interim_summaries_durable()
+        {
+            self.shutdown.repeats -= 1;
+            self.storage.queue_interim_summaries(&self.groups);
+        }
         self.writes.is_idle(&self.groups)
             && (self.storage.is_durable(self.shutdown.last_frame) && self.storage.are_interim_summaries_durable()
                 || is(Bug::StopsWriteNothing))

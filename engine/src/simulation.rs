@@ -486,6 +486,11 @@ impl SimShard {
         self.shard.pin(group, name.to_owned(), index).map_err(|error| error.to_string())
     }
 
+    /// Whether the shard rejects all proposals for lack of space.
+    pub fn is_full(&self) -> bool {
+        self.shard.probe().storage.is_full()
+    }
+
     /// The size of the WAL's live segments.
     pub fn log_bytes(&self) -> u64 {
         self.shard.probe().storage.writer().bytes_live()

@@ -378,7 +378,7 @@ fn a_group_moves_although_a_record_has_rotted() {
     cluster.world.run(2000);
     (0..SHARDS).for_each(|at| cluster.world.kill(at));
     let node = &mut cluster.world.nodes[0];
-    let stored = records(&node.disk, Expect { shard: 0, incarnation: node.replica, segment_bytes: 64 << 10 });
+    let stored = records(&node.disk, Expect::new(0, node.replica, 64 << 10));
     let first = stored.iter().find(|of| of.header.body_len as usize > entry(1).len()).expect("an entry's record");
     Harm::BodyBit.apply(&mut node.disk, first, &mut Dice::new(1));
     cluster.run_until("the others do not migrate", |cluster| {

@@ -7,9 +7,11 @@ mod ballots;
 mod checkpoints;
 mod compression;
 mod damage;
+mod dead_ends;
 mod elections;
 pub(crate) mod embedding;
 mod epochs;
+mod extents;
 mod frames;
 mod growth;
 mod idle;
@@ -71,6 +73,8 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             compression::SCHEDULES,
             neighbours::SCHEDULES,
             damage::SCHEDULES,
+            dead_ends::SCHEDULES,
+            extents::SCHEDULES,
             elections::SCHEDULES,
             embedding::SCHEDULES,
             incarnations::SCHEDULES,

@@ -476,6 +476,15 @@ impl Shards {
         self.ended(at);
     }
 
+    /// Ends a node's process as a graceful shutdown does, but without a transfer of leadership.
+    pub fn stop(&mut self, at: usize) {
+        self.shard(at).stop();
+        self.turn(at);
+        let Node { shard, disk, .. } = &mut self.nodes[at];
+        shard.iter().for_each(|shard| shard.close(disk));
+        self.kill(at);
+    }
+
     /// Cuts a node's power. `choice` decides which unsynced WAL writes survive; unsynced checkpoint writes survive at
     /// random. Its peers see their connections close.
     pub fn cut_power(&mut self, at: usize, choice: &mut dyn CrashChoice) {
@@ -547,7 +556,7 @@ impl Shards {
         let (disk_ops, store_ops) = (shard.take_disk_ops(), shard.take_store_ops());
         let asked = !disk_ops.is_empty() || !store_ops.is_empty() || shard.wants_turn();
         for op in disk_ops {
-            if let DiskOp::Write { data, .. } = &op {
+            if let DiskOp::Write { generation: 1.., data, .. } = &op {
                 node.written += data.bytes().len() as u64;
                 node.writes += 1;
             }
@@ -681,6 +690,9 @@ impl Shards {
         if let Some(shard) = node.shard.as_mut().filter(|_| !node.paused) {
             shard.set_now(now_ns);
             shard.tick();
+            if (now_ns / MS).is_multiple_of(1000) {
+                shard.check_segments(&node.disk);
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 mod clock;
 mod datagrams;
+mod dead_ends;
 mod drills;
 mod faults;
 mod groups;
@@ -17,6 +18,7 @@ mod jobs;
 mod kept;
 mod links;
 pub mod load;
+mod losses;
 mod lost;
 pub mod machine;
 mod members;

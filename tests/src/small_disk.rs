@@ -34,7 +34,15 @@ impl SmallDisk {
     /// Like [`tmpfs`](Self::tmpfs), for a copy-on-write file system (btrfs) in an image beside the
     /// mount point.
     pub fn btrfs(at: PathBuf, mib: u64) -> Self {
-        or_panic(Self::mount_copying(at, mib))
+        // With the default nodes of 16 KiB, a few operations reserve all 8 MiB of a small disk's metadata, and any write may fail
+        // while the disk is nearly empty.
+        let options = ["-q", "--metadata", "single", "--nodesize", "4096"];
+        or_panic(Self::mount_image(at, mib, Command::new("mkfs.btrfs").args(options)))
+    }
+
+    /// Like [`btrfs`](Self::btrfs), for ext4.
+    pub fn ext4(at: PathBuf, mib: u64) -> Self {
+        or_panic(Self::mount_image(at, mib, Command::new("mkfs.ext4").args(["-q", "-b", "4096", "-m", "0"])))
     }
 
     /// Like [`tmpfs`](Self::tmpfs), for an overlayfs backed by the parent directory's file system.
@@ -42,13 +50,11 @@ impl SmallDisk {
         or_panic(Self::mount_overlay(at))
     }
 
-    fn mount_copying(at: PathBuf, mib: u64) -> Result<Self, String> {
+    fn mount_image(at: PathBuf, mib: u64, mkfs: &mut Command) -> Result<Self, String> {
         let image = at.with_extension("image");
         let made = fs::create_dir_all(&at).and_then(|()| File::create(&image)?.set_len(mib << 20));
         made.map_err(|error| error.to_string())?;
-        // With the default nodes of 16 KiB, a few operations reserve all 8 MiB of a small disk's metadata, and any write may fail
-        // while the disk is nearly empty.
-        run(Command::new("mkfs.btrfs").args(["-q", "--metadata", "single", "--nodesize", "4096"]).arg(&image))?;
+        run(mkfs.arg(&image))?;
         // Deleted files free their space only with the next commit.
         run(Command::new("mount").args(["-o", "loop,commit=1"]).arg(&image).arg(&at))?;
         Ok(Self(at))

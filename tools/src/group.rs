@@ -40,7 +40,8 @@ group, which gets a new uid.
                  proposals are rejected
   window         keep the newest entries, up to an equal share of `retain_mib`
 
-By default, each node uses `keep` from its own config. `synod status` shows the setting.
+By default, each node uses `keep` from its own config, but a group with an exclusive writer has `until_trimmed`. \
+`synod status` shows the setting.
 
 `move` relieves a busy shard (thread) by migrating a group to another shard, on every node. The assignment holds until \
 any node's shard count differs. Nodes that are down migrate the group later. A replica is unavailable while its node \

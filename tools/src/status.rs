@@ -188,8 +188,9 @@ impl LogStatus {
     }
 }
 
-/// One message per node that rejects proposals for lack of space: the duration, the largest group, and the remedy.
-fn out_of_space_messages(logs: &Logs) -> Vec<String> {
+/// One message per node that rejects proposals for lack of space: the duration, and a remedy unless the node
+/// `advises` itself.
+fn out_of_space_messages(logs: &Logs, advises: impl Fn(NodeId) -> bool) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
         let logs = || logs.range((node, 0)..(node, catalog_group(0))).map(|((_, group), log)| (*group, log));
@@ -200,11 +201,13 @@ fn out_of_space_messages(logs: &Logs) -> Vec<String> {
             Overload::Index => ("its log has more slots than fit into `index_mib`", "raise `index_mib`"),
             _ => ("its log has reached `wal_mib_max`", "raise `wal_mib_max`"),
         };
+        let (time, mib) = (time_text(Duration::from_secs(seconds)), bytes >> 20);
+        let text = format!("node {node} has rejected proposals of group {refused} for {time}");
+        if advises(node) {
+            return Some(text);
+        }
         Some(format!(
-            "node {node} has rejected proposals of group {refused} for {}: {what}. Group {largest} is the largest, {} \
-             MiB: trim old entries (`synod trim`), or {remedy}",
-            time_text(Duration::from_secs(seconds)),
-            bytes >> 20
+            "{text}: {what}. Group {largest} is the largest, {mib} MiB: trim old entries (`synod trim`), or {remedy}"
         ))
     };
     nodes.into_iter().filter_map(of_node).collect()
@@ -390,7 +393,7 @@ mod tests {
         let held = |mib: u64, refuses| LogStatus { bytes: mib << 20, refuses, ..LogStatus::default() };
         let full = Some((Overload::Disk, 31));
         let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
-        let lines = out_of_space_messages(&logs);
+        let lines = out_of_space_messages(&logs, |_| false);
         assert_eq!(lines.len(), 1);
         for words in ["node 2", "for 31 s", "disk is full", "Group 2 is the largest, 812 MiB", "`synod trim`"] {
             assert!(lines[0].contains(words), "{} should say {words}", lines[0]);

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use synod::client::Client;
+
 use crate::error::ToolError;
 use crate::target::Replica;
 use crate::terminal::say;
 use crate::waiting::{WaitFor, Waiting};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -14,7 +18,8 @@ Examples:
 Deletes the entries of group 1 before index 1000001 on node 2. Each node has its own log, so trim every node.
 
 Space is reclaimed in whole WAL segments, which the groups of a shard share, so the log may still start below the \
-requested index. Entries that a reader, crash recovery or another replica still needs are not deleted. The node \
+requested index: the rest goes once its space is needed. \
+Entries that a reader, crash recovery or another replica still needs are not deleted. The node \
 checkpoints the state machine if that allows more trimming.
 
 With retention `until_trimmed`, only this and `synod log truncate` delete entries. With `window`, old entries are \
@@ -38,10 +43,23 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
     let mut client = args.replica.client()?;
     let _waiting = Waiting::new(client.connector(), WaitFor::Node(args.replica.node), "to trim its log");
-    let first_index = client.trim(args.replica.node, args.replica.group, args.before, wait)?;
-    say(format_args!(
-        "the log of group {} on node {} begins at index {first_index}\n",
-        args.replica.group, args.replica.node
-    ));
+    let (node, group) = (args.replica.node, args.replica.group);
+    let before = end_of_lagging_log(&mut client, args).unwrap_or(args.before);
+    let first_index = client.trim(node, group, before, wait)?;
+    say(format_args!("the log of group {group} on node {node} begins at index {first_index}\n"));
+    if before < args.before {
+        say(format_args!(
+            "node {node} had only the entries before index {before}: repeat this once it has caught up\n"
+        ));
+    }
     Ok(())
+}
+
+/// The end of the node's log, if only other nodes have reached the requested index. A full node needs a trim before it
+/// can catch up.
+fn end_of_lagging_log(client: &mut Client, args: &Args) -> Option<u64> {
+    let nodes = Vec::from_iter(client.cluster().members.iter().map(|member| member.node));
+    let mut end_at = |node| Some(client.log(node, args.replica.group, QUERY_TIMEOUT).ok()??.next_index);
+    let end = end_at(args.replica.node).filter(|end| *end < args.before)?;
+    nodes.into_iter().any(|node| end_at(node) >= Some(args.before)).then_some(end)
 }

@@ -109,6 +109,24 @@ impl Index {
         })
     }
 
+    /// The total size of the records of group `uid`'s slots from `first` to `last`.
+    pub fn bytes_of(&self, uid: u128, first: u64, last: u64) -> u64 {
+        let Some(slots) = self.groups.get(&uid).filter(|_| first <= last) else { return 0 };
+        let keys = first / CHUNK_SLOTS..=last / CHUNK_SLOTS;
+        let open = slots.open.iter().map(|(key, chunk)| (key, chunk)).filter(|(key, _)| keys.contains(key));
+        let bytes = |(key, chunk): (&u64, &Chunk)| {
+            let start = key * CHUNK_SLOTS;
+            let places =
+                &chunk.places[first.saturating_sub(start) as usize..=(last - start).min(CHUNK_SLOTS - 1) as usize];
+            if places.len() == chunk.places.len() {
+                chunk.bytes
+            } else {
+                places.iter().map(|at| u64::from(at.bytes)).sum()
+            }
+        };
+        slots.chunks.range(keys.clone()).chain(open).map(bytes).sum()
+    }
+
     /// Removes group `uid`'s slots up to and including `up_to`. Later inserts of these slots are ignored.
     pub fn trim(&mut self, uid: u128, up_to: u64) {
         self.chunks -= self.groups.entry(uid).or_default().trim(up_to);
@@ -189,6 +207,8 @@ struct GroupSlots {
 struct Chunk {
     /// A bitmap of the occupied entries.
     occupied: u64,
+    /// The total size of their records.
+    bytes: u64,
     places: Box<ChunkLocations>,
 }
 
@@ -196,6 +216,10 @@ type ChunkLocations = [PackedLoc; CHUNK_SLOTS as usize];
 
 impl Chunk {
     fn set(&mut self, index: usize, place: PackedLoc) {
+        if self.occupied & 1 << index != 0 {
+            self.bytes -= u64::from(self.places[index].bytes);
+        }
+        self.bytes += u64::from(place.bytes);
         self.occupied = self.occupied & !(1 << index) | u64::from(!place.is_vacant()) << index;
         self.places[index] = place;
     }
@@ -223,7 +247,7 @@ impl GroupSlots {
         self.chunks.extend(self.open.take_if(|(open, _)| *open != key));
         let vacant = || {
             added = 1;
-            Chunk { occupied: 0, places: Box::new([PackedLoc::VACANT; CHUNK_SLOTS as usize]) }
+            Chunk { occupied: 0, bytes: 0, places: Box::new([PackedLoc::VACANT; CHUNK_SLOTS as usize]) }
         };
         let (_, chunk) = self.open.get_or_insert_with(|| (key, self.chunks.remove(&key).unwrap_or_else(vacant)));
         chunk.set((slot % CHUNK_SLOTS) as usize, place);

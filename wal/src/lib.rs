@@ -23,13 +23,12 @@
 //! - Records are opaque numbers and bytes: the WAL knows nothing of Paxos.
 //! - Frames are reported durable in order, and frame n is submitted only once frame n-2 is durable.
 //! - No block that holds acknowledged data is overwritten; a segment is recycled only after the caller releases it.
-//! - Nothing is written after the first failure. Every start opens a new segment; old ones get no more frames.
+//! - Nothing is written after the first failure. A segment with a successor gets no more frames.
 //! - Recovery never guesses: unreadable acknowledged data is an error, not a shorter log.
 //!
 //! # Out of scope
-//! Clocks, commit delay timers, threads outside the drivers, compaction, and in-place repair. Losing the last two
-//! frames after they were acknowledged looks like a torn tail here; peers detect that (see
-//! `docs/internals/wal_format.md`).
+//! Clocks, commit delay timers, threads outside the drivers, compaction, and in-place repair. The caller stores the
+//! [`Extent`]; losing frames beyond it looks like a torn tail here (see `docs/internals/wal_format.md`).
 
 // Unsafe code is allowed only to allocate memory, pass it to the kernel, and use the CPU's checksum instructions.
 #![deny(unsafe_code)]
@@ -67,7 +66,7 @@ pub use record::{
     record_bytes,
 };
 pub use recover::{
-    Expect, RecoverError, Recovery, Salvaged, SegmentInfo, SegmentSource, Verdict, Visit, recover, salvage,
+    Expect, Extent, RecoverError, Recovery, Salvaged, SegmentInfo, SegmentSource, Verdict, Visit, recover, salvage,
 };
 pub use segment::{End, SEGMENT_BYTES, SegmentError, SegmentHeader, segment_generation, segment_name, wal_tag};
 pub use writer::{Appended, WalError, WalEvent, Writer, WriterConfig};

@@ -42,6 +42,8 @@ marks! {
     WrittenOutOfOrder,
     /// A segment is full while frames are in flight.
     RollWaits,
+    /// A start continued the newest segment.
+    Resumed,
     /// The disk had no space for the next segment.
     NoRoom,
     /// A failed preallocation is retried.

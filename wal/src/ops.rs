@@ -10,6 +10,9 @@ use thiserror::Error;
 
 use crate::{buf::AlignedBuf, frame::SharedFrame, record::Records};
 
+/// Set in the id of a [`DiskOp::Read`] that must reach the device, because a cache would hide damage.
+pub const UNCACHED_READ: u64 = 1 << 63;
+
 /// A request to the disk.
 #[derive(Debug)]
 pub enum DiskOp {
@@ -37,7 +40,7 @@ pub enum DiskOp {
     },
     /// Read records and verify their checksums.
     Read {
-        /// Identifies the request in its completion.
+        /// Identifies the request in its completion. If the top bit is set, the read should bypass caches.
         request: u64,
         /// The records' locations.
         places: Vec<RecordPlace>,
@@ -54,7 +57,7 @@ pub enum DiskOp {
 pub enum WriteData {
     /// A sealed WAL frame, which the network and the cache may share.
     Frame(Rc<SharedFrame>),
-    /// A segment's header page.
+    /// A segment's header page, or pages of zeros that erase a torn tail.
     Page(AlignedBuf),
 }
 

@@ -13,6 +13,8 @@ pub enum Bug {
     FramesCountAnywhere,
     /// A single unreadable page prevents the WAL from opening.
     UnreadablePagesKeepShut,
+    /// Every start opens a new segment, even on a full disk.
+    StartsNeedASegment,
 }
 
 /// All deliberate bugs of this crate.
@@ -23,6 +25,7 @@ pub const ALL_BUGS: &[Bug] = &[
     Bug::SegmentsAreReadAlone,
     Bug::FramesCountAnywhere,
     Bug::UnreadablePagesKeepShut,
+    Bug::StartsNeedASegment,
 ];
 
 #[cfg(feature = "planted")]

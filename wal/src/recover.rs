@@ -19,10 +19,12 @@ use crate::{
     segment::{End, SegmentError, SegmentHeader, wal_tag},
 };
 
+mod extent;
 mod files;
 mod salvage;
 mod scan;
 
+pub use extent::Extent;
 pub use files::is_lost;
 use files::{Files, PAGE};
 pub use salvage::{Salvaged, find_strays, salvage};
@@ -65,6 +67,22 @@ pub struct Expect {
     pub incarnation: u128,
     /// Size of a segment file, in bytes: unused files of another size are not reused.
     pub segment_bytes: u64,
+    /// The WAL is damaged if it lacks a part of this.
+    pub extent: Extent,
+}
+
+impl Expect {
+    /// A WAL whose extent is unknown.
+    pub const fn new(shard: u32, incarnation: u128, segment_bytes: u64) -> Self {
+        let extent = Extent { oldest: 0, newest: 0, essential: 0, durable: 0, is_from_last_run: false };
+        Self { shard, incarnation, segment_bytes, extent }
+    }
+
+    /// The same WAL, with a recorded extent.
+    #[must_use]
+    pub fn with(self, extent: Extent) -> Self {
+        Self { extent, ..self }
+    }
 }
 
 /// A live WAL segment: one that has been opened and not yet reclaimed.
@@ -88,7 +106,7 @@ pub enum Verdict {
     /// Nothing was discarded.
     Clean,
     /// The bytes after the last intact frame were discarded. They were never reported durable, unless the last frame
-    /// was corrupted later, which only peers can detect.
+    /// was corrupted later and is beyond the [`Extent`].
     TornTail {
         /// The segment file with the torn tail.
         file: String,
@@ -100,7 +118,7 @@ pub enum Verdict {
 /// The result of recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
-    /// Live segments, oldest first; all are sealed, since every start opens a new one.
+    /// Live segments, oldest first; all count as sealed.
     pub segments: Vec<SegmentInfo>,
     /// The generations of preallocated but unused segment files, ascending.
     pub free: Vec<u64>,
@@ -116,6 +134,8 @@ pub struct Recovery {
     pub verdict: Verdict,
     /// The last frame's sequence number. It and all before it are durable once the recovered tail is synced.
     pub durable_through: u64,
+    /// Whether the newest segment is fit for more frames.
+    pub is_resumable: bool,
 }
 
 impl Recovery {
@@ -130,6 +150,7 @@ impl Recovery {
             next_sequence: 1,
             verdict: Verdict::Clean,
             durable_through: 0,
+            is_resumable: false,
         }
     }
 
@@ -137,7 +158,9 @@ impl Recovery {
         if has_right_size { self.free.push(generation) } else { self.useless.push(generation) }
     }
 
-    fn end_at(&mut self, end: End) {
+    fn end_at(&mut self, end: End, extent: &Extent) {
+        // New frames must not take the place of lost ones that the extent calls redundant.
+        self.is_resumable = extent.durable <= end.sequence;
         self.last = Some(end);
         self.next_generation = end.generation + 1;
         self.next_sequence = end.sequence + 1;
@@ -263,7 +286,18 @@ pub fn recover(
     let newest = recovery.segments.last().expect("there is a live segment");
     let end =
         End { generation: newest.generation, sequence: chain.sequence, offset: newest.bytes_used, crc: chain.crc };
-    recovery.end_at(end);
+    let damaged = |generation, offset, sequence, why| {
+        Err(RecoverError::Damaged { file: files.name(generation), offset, sequence, uid: None, why })
+    };
+    if end.sequence < expect.extent.essential {
+        let Extent { essential, newest, .. } = expect.extent;
+        let why = format!("the WAL ends there, but its superblock records frame {essential} and segment {newest}");
+        return damaged(end.generation, end.offset, end.sequence + 1, why);
+    }
+    if let Some(oldest) = expect.extent.missing_start(first.generation..=end.generation) {
+        return damaged(oldest, 0, before.sequence, "the file is missing, but the superblock records it".into());
+    }
+    recovery.end_at(end, &expect.extent);
     Ok(recovery)
 }
 

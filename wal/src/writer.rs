@@ -20,9 +20,11 @@ use thiserror::Error;
 
 use crate::{
     PAGE_BYTES,
+    buf::AlignedBuf,
     frame::{FrameMeta, SharedFrame},
     marks::{Mark, mark},
     ops::{DiskDone, DiskError, DiskOp, WriteData},
+    planted::{Bug, is},
     recover::{Recovery, SegmentInfo},
     segment::{End, SEGMENT_BYTES, SEGMENT_BYTES_MIN, SegmentHeader, frame_bytes_max, sealed_disk_usage, wal_tag},
 };
@@ -109,6 +111,10 @@ pub struct Writer {
     state: State,
     /// Whether a segment has been opened since the start.
     opened: bool,
+    /// Whether the start may still continue the newest recovered segment.
+    is_resumable: bool,
+    /// Whether the open segment is filled to its end: see [`Self::make_room`].
+    is_packing: bool,
     /// Live segments, oldest first; the last is the open one unless `state` says otherwise.
     segments: VecDeque<SegmentInfo>,
     /// The disk usage of `segments`. Cached, because each proposal needs it and restarts leave many small segments.
@@ -138,6 +144,8 @@ enum State {
     Rolling,
     /// The header of this segment is being written.
     Opening { ticket: u64, generation: u64 },
+    /// The torn tail of the newest segment is being erased, so that the segment can take more frames.
+    Resuming { ticket: u64 },
     /// Frames may be appended.
     Open,
 }
@@ -172,10 +180,17 @@ impl Writer {
     pub fn new(config: WriterConfig, recovery: &Recovery) -> Self {
         assert!(config.segment_bytes.is_multiple_of(PAGE_BYTES as u64), "segment_bytes must be a multiple of 4096");
         assert!(SEGMENT_BYTES_MIN <= config.segment_bytes, "segment_bytes must be at least {SEGMENT_BYTES_MIN}");
+        let has_room = |newest: &SegmentInfo| {
+            newest.segment_bytes == config.segment_bytes && disk_usage(newest) < newest.segment_bytes
+        };
         Self {
             tag: wal_tag(config.incarnation, config.shard),
             state: State::New,
             opened: false,
+            is_resumable: recovery.is_resumable
+                && recovery.segments.last().is_some_and(has_room)
+                && !is(Bug::StartsNeedASegment),
+            is_packing: false,
             segments: recovery.segments.iter().copied().collect(),
             bytes_live: recovery.segments.iter().map(disk_usage).sum(),
             spares: BTreeMap::new(),
@@ -208,6 +223,34 @@ impl Writer {
             self.reuse(generation, self.surplus(), ops);
         }
         self.keep_spares(self.config.spare_segments, ops);
+    }
+
+    /// Continues the newest segment, so that a start on a full disk uses no space.
+    fn resume(&mut self, ops: &mut Vec<DiskOp>) {
+        let (segment_bytes, frame_bytes) = (self.config.segment_bytes, self.frame_bytes_max() as u64);
+        let newest = self.segments.back_mut().expect("the segment was recovered");
+        mark(Mark::Resumed);
+        self.bytes_live += segment_bytes - disk_usage(newest);
+        newest.sealed = false;
+        let (generation, offset) = (newest.generation, newest.bytes_used);
+        // A frame that was in flight at the crash could otherwise reappear behind a new one.
+        let torn_bytes = (FRAMES_IN_FLIGHT_MAX as u64 * frame_bytes).min(segment_bytes - offset) as usize;
+        let mut zeros = AlignedBuf::new(torn_bytes);
+        zeros.resize(torn_bytes);
+        let ticket = self.ticket();
+        self.state = State::Resuming { ticket };
+        ops.push(DiskOp::Write { ticket, generation, offset, data: WriteData::Page(zeros), alone: false });
+    }
+
+    /// Returns whether a frame of `bytes` fits into the open segment, and ends the segment if not. For a caller that
+    /// asks this before every frame, the segments of a full disk stay open although the largest frame would not fit.
+    pub fn make_room(&mut self, bytes: usize, ops: &mut Vec<DiskOp>) -> bool {
+        self.is_packing = self.out_of_space.is_some();
+        let fits = self.segments.back().is_some_and(|open| open.bytes_used + bytes as u64 <= open.segment_bytes);
+        if !fits {
+            self.seal_segment(ops);
+        }
+        fits
     }
 
     /// Whether [`append`](Self::append) may be called now.
@@ -278,7 +321,7 @@ impl Writer {
         assert!(bytes <= frame_bytes_max, "a frame of {bytes} bytes; segments of this size take {frame_bytes_max}");
         segment.bytes_used += bytes as u64;
         assert!(segment.bytes_used <= segment_bytes);
-        if segment_bytes - segment.bytes_used < frame_bytes_max as u64 {
+        if segment_bytes - segment.bytes_used < frame_bytes_max as u64 && !self.is_packing {
             self.state = State::Rolling;
         }
         if !self.in_flight.is_empty() {
@@ -314,6 +357,8 @@ impl Writer {
             Err(cause) if self.poison.is_none() => match done {
                 DiskDone::Prepared { generation, .. } if self.tolerate_full_disk(generation, &cause) => {
                     self.move_spare_up(ops);
+                    self.roll(ops);
+                    self.drop_failed_surplus();
                     return Ok(());
                 }
                 _ => {
@@ -336,6 +381,7 @@ impl Writer {
                     self.out_of_space = None;
                 }
                 self.move_spare_up(ops);
+                self.drop_failed_surplus();
             }
             DiskDone::Read { .. } => unreachable!("refused above"),
         }
@@ -358,7 +404,7 @@ impl Writer {
         spare.state = Preparation::Failed;
         self.out_of_space = Some(cause.clone());
         let none = self.spares.values().all(|spare| spare.state == Preparation::Failed);
-        self.opened || self.state != State::Rolling || !none
+        self.opened || self.is_resumable || self.state != State::Rolling || !none
     }
 
     /// If an earlier preallocation failed and a later one succeeded, gives the later file to the earlier segment.
@@ -429,6 +475,25 @@ impl Writer {
         if self.state == State::Open && self.poison.is_none() {
             self.state = State::Rolling;
             self.roll(ops);
+        }
+    }
+
+    /// Changes [`WriterConfig::spare_segments`].
+    pub fn set_spare_segments(&mut self, segments: usize, ops: &mut Vec<DiskOp>) {
+        self.config.spare_segments = segments;
+        self.drop_failed_surplus();
+        self.prepare_ahead(segments, ops);
+    }
+
+    /// Gives up the failed preallocations of segments that are not needed. The disk does not count as full for them.
+    fn drop_failed_surplus(&mut self) {
+        while self.spares.len() > self.config.spare_segments + usize::from(self.state == State::Rolling)
+            && let Some(last) = self.spares.last_entry().filter(|last| last.get().state == Preparation::Failed)
+        {
+            self.prepare_next = last.remove_entry().0;
+        }
+        if self.spares_ready() == self.spares.len() {
+            self.out_of_space = None;
         }
     }
 
@@ -512,6 +577,10 @@ impl Writer {
             self.on_header_durable(generation, events);
             return;
         }
+        if self.state == (State::Resuming { ticket }) {
+            (self.state, self.opened) = (State::Open, true);
+            return events.push(WalEvent::Rolled { generation: self.newest_generation() });
+        }
         let frame = self.in_flight.iter_mut().find(|frame| frame.ticket == ticket).expect("a write in flight");
         assert!(!frame.durable, "a write completes once");
         frame.durable = true;
@@ -560,6 +629,13 @@ impl Writer {
         assert_eq!(self.durable_through, self.last_sequence, "a header refers only to durable frames");
         // With no spares configured, the segment is requested only now.
         self.keep_spares(0, ops);
+        if self.is_resumable && !self.opened && self.spares_ready() < self.config.spare_segments.max(1) {
+            // The preallocations tell whether the disk can afford a new segment.
+            if self.out_of_space.is_some() {
+                self.resume(ops);
+            }
+            return;
+        }
         let Some(first) = self.spares.first_entry().filter(|spare| spare.get().state == Preparation::Ready) else {
             return;
         };

@@ -484,6 +484,8 @@ impl DataDir {
         }
         meta.boot += 1;
         write_meta(path, &meta)?;
+        // Earlier releases leave no blocks for a full disk.
+        [peers::PEERS, super::pins::PINS].into_iter().for_each(|name| sealed::reserve(path, name));
         // Finish any WAL replacement that a crash interrupted.
         for shard in 0..meta.logs.len() {
             if meta.logs[shard].aside != 0 {
@@ -685,7 +687,7 @@ pub(crate) fn is_initialised(path: &Path) -> Result<bool, DataDirError> {
 
 /// Retires a data directory after a repair. `text` says which data directory now has its groups.
 pub(crate) fn mark_repaired(path: &Path, text: &str) -> Result<(), DataDirError> {
-    sealed::replace(path, REPAIRED, text.as_bytes()).map_err(io_error(&path.join(REPAIRED)))
+    sealed::create(path, REPAIRED, text.as_bytes()).map_err(io_error(&path.join(REPAIRED)))
 }
 
 fn refuse_repaired(path: &Path) -> Result<(), DataDirError> {
@@ -783,8 +785,10 @@ pub(super) fn era_of(name: &str) -> Option<u64> {
         return era.parse().ok();
     }
     let rest = name.strip_prefix("shard-")?;
-    let shard =
-        [".opened", ".suspect", ".moving"].into_iter().find_map(|suffix| rest.strip_suffix(suffix)).unwrap_or(rest);
+    let shard = [".opened", ".suspect", ".moving", super::superblock::SUFFIX]
+        .into_iter()
+        .find_map(|suffix| rest.strip_suffix(suffix))
+        .unwrap_or(rest);
     shard.parse::<usize>().ok().map(|_| 0)
 }
 
@@ -811,6 +815,20 @@ pub(crate) fn aside_dirs(path: &Path, shard: usize) -> io::Result<Vec<PathBuf>> 
     Ok(dirs)
 }
 
+/// For a full disk: names a shard's quarantined WALs, and says when they may be deleted.
+pub(crate) fn aside_advice(path: &Path, shard: usize) -> Vec<String> {
+    let describe = |dir: PathBuf| {
+        let files = fs::read_dir(&dir).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
+        let (mib, dir) = (files.map(|file| file.len()).sum::<u64>() >> 20, dir.canonicalize().unwrap_or(dir));
+        format!(
+            "{} takes {mib} MiB: it is a WAL that was set aside, which only `synod repair` reads. Delete it if \
+             `synod status` shows a leader for every group",
+            dir.display()
+        )
+    };
+    aside_dirs(path, shard).unwrap_or_default().into_iter().map(describe).collect()
+}
+
 fn aside_prefix(shard: usize) -> String {
     format!("shard-{shard}.damaged-")
 }
@@ -820,11 +838,7 @@ fn opened_file(path: &Path, shard: usize) -> PathBuf {
 }
 
 fn suspect_file(path: &Path, shard: usize) -> PathBuf {
-    path.join(suspect_name(shard))
-}
-
-fn suspect_name(shard: usize) -> String {
-    format!("shard-{shard}.suspect")
+    path.join(format!("shard-{shard}.suspect"))
 }
 
 /// Persists that a shard's WAL was opened: from now on, an empty WAL counts as lost.
@@ -844,12 +858,17 @@ pub(crate) fn was_opened(path: &Path, shard: usize) -> io::Result<bool> {
 
 /// Marks a shard's WAL as *suspect*: it must never vote again, for this reason.
 pub(crate) fn mark_suspect(path: &Path, shard: usize, reason: &str) -> io::Result<()> {
-    sealed::replace(path, &suspect_name(shard), reason.as_bytes())
+    let mut file = File::create(suspect_file(path, shard))?;
+    // The name alone is the mark, so a full disk costs only the reason.
+    let _ = io::Write::write_all(&mut file, reason.as_bytes());
+    file.sync_all()?;
+    sealed::sync_dir(path)
 }
 
 /// The reason why a shard's WAL must never vote again, if it was marked so.
 pub(crate) fn suspect_reason(path: &Path, shard: usize) -> io::Result<Option<String>> {
     match sealed::read(&suspect_file(path, shard)) {
+        Ok(bytes) if bytes.is_empty() => Ok(Some("it has lost votes that a peer has seen".into())),
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),

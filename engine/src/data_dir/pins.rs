@@ -20,7 +20,7 @@ use crate::data_dir::sealed::{self, Broken};
 
 const MAGIC: [u8; 8] = *b"SYNODPIN";
 const FORMAT: u32 = 1;
-const PINS: &str = "pins";
+pub(super) const PINS: &str = "pins";
 /// The size limit of the `pins` file; below the read limit of [`sealed::read`].
 const FILE_BYTES_MAX: usize = 8 << 20;
 /// An `age_ns` with these upper bits (584 years) marks a pin as a cursor, which never expires; the lower bits identify

@@ -1,11 +1,13 @@
 //! *Sealed* files: small, checksummed, and replaced atomically.
 //!
 //! `[magic 8 bytes][crc32c of the archive u32][format u32][archive]`. A replacement is written next to the file,
-//! synced, and renamed over it, so a crash leaves either the old or the new version.
+//! synced, and exchanged with it, so a crash leaves either the old or the new version. The old version's blocks take
+//! the next replacement, which therefore works on a full disk.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use rkyv::util::AlignedVec;
 
@@ -52,14 +54,48 @@ pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Like [`replace`], for a file that is written only once.
+pub(crate) fn create(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    replace(dir, name, bytes).inspect(|()| drop(fs::remove_file(temporary(dir, name))))
+}
+
+/// Reserves the blocks for a file's next replacement, if there is space.
+pub(super) fn reserve(dir: &Path, name: &str) {
+    if let Ok(found) = fs::metadata(dir.join(name))
+        && let Ok(mut spare) = File::create_new(temporary(dir, name))
+    {
+        let _ = spare.write_all(&vec![0; found.len().min(FILE_BYTES_MAX) as usize]);
+    }
+}
+
+fn temporary(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.new"))
+}
+
 /// Atomically and durably replaces the file `name` in `dir`.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut new = File::create(&temporary)?;
+    let temporary = temporary(dir, name);
+    // A copy made of hard links must keep its content.
+    if !File::options()
+        .write(true)
+        .open(&temporary)
+        .and_then(|spare| spare.metadata())
+        .is_ok_and(|found| found.nlink() == 1)
+    {
+        let _ = fs::remove_file(&temporary);
+    }
+    // A killed process may have left the last exchange unsynced.
+    sync_dir(dir)?;
+    let mut new = File::options().write(true).create(true).truncate(false).open(&temporary)?;
     new.write_all(bytes)?;
+    new.set_len(bytes.len() as u64)?;
     new.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    // The rename is durable only once the directory is synced.
+    let file = dir.join(name);
+    if !file.is_file() || crate::platform::exchange(&temporary, &file).is_err() {
+        fs::rename(&temporary, file)?;
+        reserve(dir, name);
+    }
+    // The new name is durable only once the directory is synced.
     sync_dir(dir)
 }
 

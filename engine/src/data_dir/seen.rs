@@ -1,17 +1,28 @@
 //! Watermarks that detect lost votes: for each peer's WAL, the highest sequence number that its votes have depended on.
 //!
 //! A peer whose WAL ends before this watermark has lost votes. Shards update the watermarks, and every handshake sends
-//! them to the peer.
+//! them to the peer. Each shard's superblock keeps them across restarts.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
 
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
 /// By local shard and peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
 type WatermarkTable = FxHashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
+
+/// The watermark of one of a peer's WALs, as a superblock stores it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Watermark {
+    pub(crate) node: NodeId,
+    pub(crate) shard: usize,
+    pub(crate) shards: usize,
+    pub(crate) log: u128,
+    pub(crate) sequence: u64,
+}
 
 /// The highest sequence number seen of each peer's WAL, shared by the node and its shards.
 #[derive(Default, Debug)]
@@ -36,6 +47,24 @@ impl PeerWatermarks {
         let highest = self.highest();
         let (_, log, sequence) = highest.get(&(shard, node))?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
         Some((*log, *sequence))
+    }
+
+    /// A shard's watermarks, by node.
+    pub(crate) fn list(&self, local: usize) -> Vec<Watermark> {
+        let mut list = Vec::new();
+        for (&(_, node), all) in self.highest().iter().filter(|((of, _), _)| *of == local) {
+            let stored = |&(ShardOf { shard, shards }, log, sequence)| Watermark { node, shard, shards, log, sequence };
+            list.extend(all.iter().map(stored));
+        }
+        list.sort_by_key(|watermark| watermark.node);
+        list
+    }
+
+    /// The inverse of [`Self::list`].
+    pub(crate) fn restore(&self, local: usize, list: &[Watermark]) {
+        for &Watermark { node, shard, shards, log, sequence } in list {
+            self.record(local, (node, ShardOf { shard, shards }), log, sequence);
+        }
     }
 
     fn highest(&self) -> MutexGuard<'_, WatermarkTable> {

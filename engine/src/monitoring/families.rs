@@ -226,7 +226,7 @@ impl Metrics {
     }
 
     /// Labeled by shard, so that no counter decreases while a shard is unresponsive.
-    fn shard_families(&self) -> [Family; 15] {
+    fn shard_families(&self) -> [Family; 16] {
         let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
             let samples = self.shards.iter().flat_map(|of| {
                 samples(of)
@@ -269,6 +269,9 @@ impl Metrics {
                 gauge(of.slow_disk.is_some())
             }),
             one("synod_log_bytes", "The size of the WAL.", |of| gauge(of.log_bytes)),
+            one("synod_log_live_bytes", "The size of the WAL records that are still needed.", |of| {
+                gauge(of.log_live_bytes)
+            }),
             one("synod_log_limit_bytes", "The WAL size at which proposals are rejected.", |of| gauge(of.log_bytes_max)),
             one("synod_archive_lag_seconds", "The age of the oldest entry that waits to be archived.", |of| {
                 Value::Gauge(of.archive_lag.as_secs_f64())

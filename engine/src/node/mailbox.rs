@@ -51,6 +51,10 @@ pub(crate) enum Mail {
     Applied(Box<ApplyDone>),
     /// A helper thread has panicked: the shard must stop with this reason.
     Failed(String),
+    /// The last update of the shard's superblock has completed.
+    SuperblockWritten,
+    /// The WAL segment with this generation has no file.
+    SegmentMissing(u64),
     /// A closure to run on the shard's thread.
     Run(Box<dyn FnOnce(&mut LocalShard<'_>) + Send>),
     /// A peer's connection, after the handshake.

@@ -6,8 +6,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::{Node, Shared, certificates, descriptors};
+use crate::api::outcome::Overload;
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
+use crate::data_dir::meta::aside_advice;
 use crate::monitoring::reports::Reports;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
@@ -56,7 +58,14 @@ impl Shared {
 
     fn metrics(&self, senders: &[MailSender], each_group: bool) -> Metrics {
         let queried = if self.stage() == Stage::Running { senders } else { &[] };
-        let (shards, mut stuck_shards) = self.query_shards(queried, each_group);
+        let (mut shards, mut stuck_shards) = self.query_shards(queried, each_group);
+        if let Some(full) = shards.iter_mut().find(|shard| shard.lacks_room == Some(Overload::Disk)) {
+            // A WAL that was set aside goes before any entry.
+            let aside = Vec::from_iter((0..senders.len()).flat_map(|shard| aside_advice(&self.config.dir, shard)));
+            if !aside.is_empty() {
+                full.space_advice = Some(format!("the disk is full. {}", aside.join(". ")));
+            }
+        }
         let stage = self.stage();
         if stage == Stage::Stopping {
             // The shards have stopped in the meantime.
@@ -159,6 +168,7 @@ impl Shared {
             problems: metrics
                 .stuck()
                 .into_iter()
+                .chain(metrics.space_advice())
                 .chain(metrics.slow_disks())
                 .chain(metrics.missing_states())
                 .chain(metrics.unrepaired_damage())

@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::task::Poll;
@@ -21,10 +22,12 @@ use synod_transport::net::reactor::{Event, Reactor};
 use synod_transport::tls::Tls;
 use synod_wal::disk::Disk;
 
+use super::superblock_thread::SuperblockThread;
 use crate::api::outcome::NodeId;
 use crate::api::responses::relays::Relays;
 use crate::checkpoint::store::Store;
 use crate::clock::{coarse_ns, now_ns};
+use crate::config::Durability;
 use crate::config::IoDriver;
 use crate::data_dir::pins::Pins;
 use crate::node::apply_threads::JobSender;
@@ -59,19 +62,12 @@ use udp::HeartbeatSocket;
 /// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
 pub(crate) type Built = (Shard, Box<dyn Disk>, usize, Store);
 
-/// Persists that a shard's WAL must never vote again, with the reason.
-pub(crate) type PersistSuspect = Box<dyn Fn(&str) -> std::io::Result<()> + Send>;
-/// Persists that a shard's WAL was opened.
-pub(crate) type PersistOpened = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
-
 /// The inputs of a shard's thread.
 pub(crate) struct Setup {
     /// Builds the shard and its disk, on the shard's thread.
     pub(crate) build: Box<dyn FnOnce() -> Result<Built, String> + Send>,
-    /// Called before the first WAL write, and so before any vote.
-    pub(crate) opened: PersistOpened,
-    /// Called when the WAL turns out to have lost votes.
-    pub(crate) suspect: PersistSuspect,
+    /// The directory of the node's WALs.
+    pub(crate) logs: PathBuf,
     pub(crate) mailbox: Mailbox,
     /// How long to busy-poll before sleeping.
     pub(crate) spin: Duration,
@@ -120,7 +116,7 @@ async fn serve(
     mut embedder_tasks: Option<EmbedderTasks>,
 ) -> Result<(), String> {
     let Some(setup) = setup.take() else { return Ok(()) };
-    let Setup { build, opened, suspect, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
+    let Setup { build, logs, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
     let (mut shard, disk, spares, store) = match build() {
         Ok(built) => built,
         Err(error) => {
@@ -153,13 +149,15 @@ async fn serve(
     let number = shard.number();
     senders[number].shard().claim_this_thread();
     let checkpoint_thread = CheckpointThread::start(number, store, senders[number].clone());
+    let syncs = shard.config().sync == Durability::Durable;
+    let superblock_thread = SuperblockThread::start(&logs, number, syncs, senders[number].clone());
     let driver = Rc::new(Driver {
         shard: RefCell::new(shard),
         disk: RefCell::new(Some(disk)),
         checkpoint_thread,
         jobs: RefCell::new(jobs),
-        opened: Cell::new(Some(opened)),
-        suspect,
+        superblock_thread: RefCell::new(Some(superblock_thread)),
+        logs,
         turn: Signal::default(),
         tasks_have_run: Signal::default(),
         spawner: Spawner::default(),
@@ -231,8 +229,9 @@ struct Driver {
     checkpoint_thread: CheckpointThread,
     /// `None` without apply threads, and once the shard is closed: the threads exit when their last sender is dropped.
     jobs: RefCell<Option<JobSender>>,
-    opened: Cell<Option<PersistOpened>>,
-    suspect: PersistSuspect,
+    /// `None` once the shard is closed.
+    superblock_thread: RefCell<Option<SuperblockThread>>,
+    logs: PathBuf,
     turn: Signal,
     /// Resumes a turn that waits for the ready tasks. Yielding would poll the reactor before the last of them has run.
     tasks_have_run: Signal,
@@ -298,5 +297,6 @@ impl Driver {
         // Drop the disk now rather than with the last task: its thread must not delete files that a restarted node
         // reads.
         drop(disk);
+        self.superblock_thread.take().expect("a shard is closed once").stop(self.shard.borrow().superblock());
     }
 }

@@ -14,7 +14,6 @@ pub(crate) mod probe;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
-use std::sync::Arc;
 
 use synod_transport::tls::Access;
 use synod_wal::ops::DiskOp;
@@ -34,7 +33,7 @@ use crate::checkpoint::StoreOp;
 use crate::client::log_requests::ShardStatistics;
 use crate::client::message::Response;
 use crate::config::Config;
-use crate::data_dir::upgraded::UpgradedPeers;
+use crate::data_dir::superblock::Superblock;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.
@@ -48,6 +47,8 @@ pub(crate) enum Output {
     Job(ApplyJob),
     /// For the WAL's disk, which responds through [`Shard::on_disk`].
     Disk(DiskOp),
+    /// Write the superblock, and respond through [`Shard::on_superblock_written`].
+    Superblock(Box<Superblock>),
     /// For the checkpoint store, which responds through [`Shard::on_store`].
     Store(StoreOp),
     Datagram(OutgoingDatagram),
@@ -97,8 +98,14 @@ impl Shard {
         self.groups.iter().for_each(|group| self.storage.require_formats_of_state(group, &mut self.cx));
     }
 
-    pub(crate) fn share_upgraded_peers(&mut self, upgraded: Arc<UpgradedPeers>) {
-        self.peers.share_upgraded(upgraded);
+    /// Continues from the superblock that a start has found, for the WAL `log` and this process's `boot`.
+    pub(crate) fn restore_superblock(&mut self, found: &Superblock, log: u128, boot: u64) {
+        self.storage.restore_superblock(found, (log, boot), &mut self.groups);
+        self.peers.restore_watermarks(&found.watermarks);
+        // If an earlier release has run here, the peers were probably rolled back too.
+        if !found.extent(log, boot - 1).may_be_outdated(self.storage.writer().newest_generation()) {
+            self.peers.restore_releases(&found.releases);
+        }
     }
 
     /// In a new cluster: fails if a state machine claims to have entries.
@@ -163,6 +170,9 @@ impl Shard {
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
         drain(self.applier.jobs(), |job| take(Output::Job(job)));
         self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
+        if let Some(superblock) = self.storage.take_superblock(&self.cx, &self.groups, &self.peers) {
+            take(Output::Superblock(superblock));
+        }
         drain(self.catch_up.store_ops(), |op| take(Output::Store(op)));
         drain(&mut self.peers.udp().outgoing, |datagram| take(Output::Datagram(datagram)));
         drain(self.catalog.cursor_updates(), |(group, uid, name, index)| {
@@ -227,6 +237,16 @@ impl Shard {
         self.clients.respond(connection, request, response, &mut self.cx);
     }
 
+    /// The last [`Output::Superblock`] is durable, or the file is deleted.
+    pub(crate) fn on_superblock_written(&mut self) {
+        self.storage.on_superblock_written();
+    }
+
+    /// The superblock names a segment that has no file.
+    pub(crate) fn on_segment_missing(&mut self, generation: u64) {
+        self.storage.on_segment_missing(generation, &mut self.cx);
+    }
+
     pub(crate) fn on_free_space(&mut self, bytes: u64) {
         self.storage.on_free_space(bytes, &self.cx);
     }
@@ -269,6 +289,11 @@ impl Shard {
 
     pub(crate) fn connection_to(&self, node: NodeId, shard: ShardOf) -> Option<u64> {
         self.peers.peers_on(node).find(|peer| peer.shard == Some(shard))?.connection
+    }
+
+    /// The superblock to write after the last turn.
+    pub(crate) fn superblock(&self) -> Superblock {
+        self.storage.superblock(&self.groups, &self.peers)
     }
 
     pub(crate) fn is_wal_open(&self) -> bool {

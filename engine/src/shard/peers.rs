@@ -13,9 +13,11 @@ pub(crate) mod identity;
 mod links;
 pub(crate) mod peer;
 pub(crate) mod registry;
+mod releases;
 pub(crate) mod steps;
 pub(crate) mod udp_heartbeats;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use synod_core::{MemberId, Message};
@@ -28,9 +30,9 @@ use super::groups::Groups;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardMap;
 use crate::codec::wire;
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
-use crate::data_dir::seen::PeerWatermarks;
-use crate::data_dir::upgraded::UpgradedPeers;
+use crate::data_dir::seen::{PeerWatermarks, Watermark};
 use crate::planted::{Bug, is};
 use crate::state::compact;
 use crate::state::payload::Payload;
@@ -57,7 +59,8 @@ pub(crate) struct Peers {
     registry: NodeRegistry,
     /// The highest WAL frame of each peer that a received vote depends on.
     seen: Arc<PeerWatermarks>,
-    upgraded: Arc<UpgradedPeers>,
+    /// The release that each node last ran.
+    releases: BTreeMap<NodeId, Release>,
     /// For the driver: nodes to start (`true`) or stop dialing.
     needed_changes: Vec<(NodeId, bool)>,
     shard_map: ShardMap,
@@ -74,7 +77,7 @@ impl Peers {
             udp: UdpHeartbeats::default(),
             registry: NodeRegistry::new(cx.node, nodes),
             seen,
-            upgraded: Arc::default(),
+            releases: BTreeMap::new(),
             needed_changes: Vec::new(),
             shard_map: cx.shard_map,
             shard: cx.shard,
@@ -128,38 +131,14 @@ impl Peers {
         }
     }
 
-    /// Whether the peer supports forwarding (releases after 3b0b169). `None` until its first heartbeat on the
-    /// connection.
-    pub(crate) fn supports_forwarding(&self, peer: usize) -> Option<bool> {
-        let peer = &self.all[peer];
-        let is_upgraded = peer.fitness.supports_forwarding();
-        (is_upgraded || peer.is_up() && peer.heartbeat_sent_ns > 0).then_some(is_upgraded)
+    pub(crate) fn watermarks(&self) -> Vec<Watermark> {
+        self.seen.list(self.shard)
     }
 
-    /// Like [`Self::supports_forwarding`], but remembers a peer that is down across restarts of this node.
-    pub(crate) fn supports_request_ids(&self, peer: usize) -> Option<bool> {
-        let was_upgraded = || self.upgraded.contains(self.all[peer].node) && !is(Bug::PeerReleasesAreForgotten);
-        self.supports_forwarding(peer).or_else(|| was_upgraded().then_some(true))
-    }
-
-    /// Like [`Self::supports_forwarding`], for releases after 0.1.0.
-    pub(crate) fn supports_log_calls(&self, peer: usize) -> Option<bool> {
-        self.supports_forwarding(peer).map(|_| self.all[peer].fitness.supports_log_calls())
-    }
-
-    /// Whether all peers that this shard works with are known to read compressed batches. Any may get a replica later.
-    pub(crate) fn support_compression(&self) -> bool {
-        let mut peers = self.iter().filter(|peer| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
-        peers.all(|peer| peer.fitness.supports_compression()) || is(Bug::CompressionStartsEarly)
-    }
-
-    /// Remembers a peer's release, after its first heartbeat on a connection.
-    pub(crate) fn record_release(&self, peer: usize) {
-        self.upgraded.record(self.all[peer].node, self.all[peer].fitness.supports_forwarding());
-    }
-
-    pub(crate) fn share_upgraded(&mut self, upgraded: Arc<UpgradedPeers>) {
-        self.upgraded = upgraded;
+    pub(crate) fn restore_watermarks(&self, stored: &[Watermark]) {
+        if !is(Bug::WatermarksAreForgotten) {
+            self.seen.restore(self.shard, stored);
+        }
     }
 
     pub(crate) fn peer_by_connection(&self, connection: u64) -> Option<usize> {

@@ -11,6 +11,8 @@
 //! - A segment is reclaimed only when a restart needs nothing from it ([`retention`]).
 //! - A slot whose record is damaged has no location until a good copy is durable ([`repair`]).
 
+mod account;
+mod advice;
 mod archive;
 mod background;
 pub(crate) mod batches;
@@ -31,6 +33,7 @@ pub(crate) mod space;
 pub(crate) mod spare_segments;
 pub(crate) mod steps;
 pub(crate) mod summaries;
+mod superblock;
 pub(crate) mod trim_requests;
 pub(crate) mod wal_end;
 
@@ -56,6 +59,7 @@ use scrub::Scrub;
 use space::SpaceUsage;
 use spare_segments::SpareSegments;
 use summaries::SummaryQueue;
+use superblock::SuperblockUpdates;
 use trim_requests::TrimRequest;
 use wal_end::WalEnd;
 
@@ -76,6 +80,7 @@ pub(crate) struct Storage {
     /// The WAL has opened a new segment since the last [`Self::take_rolled`].
     rolled: bool,
     wal_end: WalEnd,
+    superblock: SuperblockUpdates,
     formats: FormatGuard,
     trim_requests: Vec<TrimRequest>,
     disk_reads: DiskReads,
@@ -106,6 +111,7 @@ impl Storage {
             scattered: ScatteredRecords::default(),
             spares: SpareSegments::default(),
             rolled: false,
+            superblock: SuperblockUpdates::default(),
             formats: FormatGuard::default(),
             trim_requests: Vec::new(),
         }
@@ -162,6 +168,16 @@ impl Storage {
         self.wal_end.recovered_end
     }
 
+    /// The last durable WAL frame that votes may depend on.
+    pub(crate) fn essential_end(&self) -> u64 {
+        self.wal_end.essential
+    }
+
+    /// The oldest live segment; 0 before the first.
+    fn oldest_generation(&self) -> u64 {
+        self.writer.oldest().map_or(0, |oldest| oldest.generation)
+    }
+
     /// Whether a new segment was opened since the last call.
     pub(crate) fn take_rolled(&mut self) -> bool {
         std::mem::take(&mut self.rolled)
@@ -174,18 +190,18 @@ impl Storage {
         cx: &Context,
         groups: &Groups,
     ) -> Result<Vec<WalEvent>, WalError> {
-        let (mut events, was_full) = (Vec::new(), self.writer.out_of_space().is_some());
+        let mut events = Vec::new();
         self.writer.on_done(done, &mut self.disk_ops, &mut events)?;
-        self.report_disk_full(was_full, cx, groups);
+        self.report_disk_full(cx, groups);
         Ok(events)
     }
 
     /// Begins a new WAL segment with the group summaries that are due.
     pub(crate) fn on_rolled(&mut self, groups: &Groups) {
-        let filled = self.writer.segments().rev().nth(1).map_or(0, |segment| segment.bytes_used);
-        self.compaction.on_segment_filled(filled, self.writer.bytes_live());
+        self.size_reserve(groups);
         self.schedule_summaries(groups);
         self.rolled = true;
+        self.superblock.schedule();
         self.fence_segment(groups);
     }
 

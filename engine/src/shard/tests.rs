@@ -94,6 +94,8 @@ fn assembled(groups: u64) -> Shard {
     let files = SystemFiles::open(dir.path().join("checkpoints")).unwrap();
     let mut store = Store::open(Box::new(files), 7).unwrap();
     let spec = ShardSpec {
+        superblock: Default::default(),
+        boot: 1,
         shard: 0,
         log: 1,
         names: ReplicaIds::all(1),

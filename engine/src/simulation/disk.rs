@@ -20,11 +20,13 @@ mod content;
 mod directory;
 mod rot;
 mod steps;
+mod superblock;
 #[cfg(test)]
 mod tests;
 
 pub use choice::{CrashChoice, Dice, Fate, Prefix, SECTOR_BYTES, Sector, Subset};
 pub use steps::Step;
+pub use superblock::SUPERBLOCK;
 
 use directory::{Directory, Name};
 use steps::Job;
@@ -98,6 +100,9 @@ pub struct SimDisk {
     keeps_old_segments: bool,
     bytes_max: u64,
     bad_reads: Vec<rot::BadRead>,
+    superblock: crate::data_dir::superblock::Superblock,
+    /// The segment that the process writes to; 0 for none.
+    written: u64,
 }
 
 impl SimDisk {
@@ -112,6 +117,8 @@ impl SimDisk {
             keeps_old_segments: false,
             bytes_max: u64::MAX,
             bad_reads: Vec::new(),
+            superblock: Default::default(),
+            written: 0,
         }
     }
 
@@ -121,7 +128,13 @@ impl SimDisk {
         self.id_next += 1;
         let job = Job::new(id, op);
         match job.kind() {
-            OpKind::Write { .. } => self.writes.push(job),
+            OpKind::Write { generation, .. } => {
+                if self.written < generation {
+                    self.restore_written();
+                    self.written = generation;
+                }
+                self.writes.push(job);
+            }
             OpKind::Read { .. } if self.is_preparing() => {
                 let reads = self.helper.iter().skip(1).take_while(|job| matches!(job.kind(), OpKind::Read { .. }));
                 let at = 1 + reads.count();
@@ -263,12 +276,15 @@ impl SimDisk {
     fn land_started(&mut self, choice: &mut dyn CrashChoice) {
         for job in std::mem::take(&mut self.writes) {
             if job.is_untouched() && choice.change() {
-                job.land(&mut self.directory);
+                job.land(self);
             }
         }
     }
 
     fn drop_process(&mut self) {
+        if self.directory.remove(Name::Unlinked(std::mem::take(&mut self.written))).is_ok() {
+            self.directory.sync();
+        }
         self.writes.clear();
         self.helper.clear();
         self.keeps_old_segments = false;

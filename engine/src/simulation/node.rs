@@ -7,6 +7,7 @@ use synod_transport::frame::Decoder;
 use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::recover::Recovery;
 
+use super::disk::SUPERBLOCK;
 use super::disk::{Dice, SimDisk};
 use super::{NoShard, SimDatagram, SimFiles, SimJob, SimPass, SimPlace, SimShard};
 use crate::api::machine::MachineFactory;
@@ -17,7 +18,6 @@ use crate::config::Config;
 use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
-use crate::data_dir::upgraded::UpgradedPeers;
 use crate::planted::{Bug, is};
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
@@ -91,7 +91,10 @@ impl SimShard {
         let seen_here = Arc::clone(&seen);
         let moved = moves.moved();
         let (log, names) = (replica, ReplicaIds::all(replica).with(named_on(&moved, config, shard)));
+        let superblock = disk.superblock();
         let place = ShardSpec {
+            boot: superblock.boot + 1,
+            superblock,
             placement: Arc::clone(&moves.placement),
             groups: groups_on(&moved, config.groups, (shard, config.shards)),
             moved,
@@ -126,11 +129,14 @@ impl SimShard {
         Ok((Self { shard, seen, io }, recovery))
     }
 
-    /// Simulates the file `upgraded`: these peers supported request ids before this node restarted.
-    pub fn recall_upgraded_peers(&mut self, nodes: &[u64]) {
-        let upgraded = UpgradedPeers::default();
-        nodes.iter().for_each(|node| upgraded.record(*node, true));
-        self.shard.share_upgraded_peers(Arc::new(upgraded));
+    /// Reports the segments that have no file, as a node does once a second.
+    pub fn check_segments(&mut self, disk: &SimDisk) {
+        disk.missing_segments().into_iter().for_each(|generation| self.shard.on_segment_missing(generation));
+    }
+
+    /// Closes the disk after the last turn of a graceful shutdown.
+    pub fn close(&self, disk: &mut SimDisk) {
+        disk.close(&self.shard.superblock());
     }
 
     /// Ends the process in the middle of the first of the `queued` store operations. The WAL's disk crashes separately.
@@ -196,6 +202,10 @@ impl SimShard {
     /// # Errors
     /// If the shard must stop.
     pub fn on_disk(&mut self, done: DiskDone) -> Result<(), String> {
+        if let DiskDone::Written { ticket: SUPERBLOCK, .. } = done {
+            self.shard.on_superblock_written();
+            return Ok(());
+        }
         self.shard.on_disk(done).map_err(|error| error.to_string())
     }
 
@@ -250,6 +260,7 @@ impl SimShard {
         self.shard.drain_outputs(|output| match output {
             Output::Job(job) => outputs.jobs.push(SimJob(job)),
             Output::Disk(op) => outputs.disk.push(op),
+            Output::Superblock(superblock) => outputs.disk.push(SimDisk::superblock_write(&superblock)),
             Output::Store(op) => outputs.store.push(SimStoreOp(op)),
             Output::Datagram(OutgoingDatagram { connection, port, bytes }) => {
                 outputs.datagrams.push(SimDatagram { connection, port, bytes });

@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
 use crate::data_dir::peers::Genesis;
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::superblock::Superblock;
 use crate::planted::{Bug, is};
 use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
@@ -40,6 +41,9 @@ pub(crate) struct ShardSpec {
     pub(crate) shard: usize,
     /// The WAL's id. A WAL with a different id is foreign.
     pub(crate) log: u128,
+    /// The superblock that the shard last wrote, and the node's boot count, which includes this start.
+    pub(crate) superblock: Superblock,
+    pub(crate) boot: u64,
     /// The replica ids of the shard's groups.
     pub(crate) names: ReplicaIds,
     /// Maps each group to its shard.
@@ -115,7 +119,9 @@ fn replay(
     source: &mut dyn SegmentSource,
     name: impl Fn(u128) -> String,
 ) -> Result<(Recoverer, Option<Salvager>, Recovery), AssembleError> {
-    let expect = Expect { shard: place.shard as u32, incarnation: place.log, segment_bytes: place.segment_bytes };
+    let expect = Expect::new(place.shard as u32, place.log, place.segment_bytes);
+    let extent = place.superblock.extent(place.log, place.boot - 1);
+    let expect = if is(Bug::ExtentsAreIgnored) { expect } else { expect.with(extent) };
     let mut recoverer = Recoverer::default();
     let recovered = recover(source, expect, &mut |place, sequence, header, body| {
         recoverer.record_in(sequence, place, header, body);
@@ -235,13 +241,13 @@ pub(crate) fn assemble(
         let first_index = recovered.indexes.front().map_or(recovered.apply.next_index, |(_, index)| *index);
         let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
-        let (written, counted, kept_to) = (recovered.written(), recovered.counted, recovered.copied_to);
+        let (written, counted, copied) = (recovered.written(), recovered.counted, recovered.copied);
         let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.reclaimed_to));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
         let preferred = if kind.is_user_group() { config.preferred(id) } else { 0 };
         let mut group = Group { kind, migration: number, incarnation: stay, ..group };
         group.records.resume(written, counted);
-        group.retention.resume(anchors, bases, kept_to);
+        group.retention.resume(anchors, bases, copied);
         let early_tries = early_tries(config.prefers(if kind == GroupKind::Catalog { home } else { id }));
         group.preference.set_preferred(preferred);
         group.election.set_early_tries(early_tries);
@@ -317,6 +323,7 @@ pub(crate) fn assemble(
         placement: Arc::clone(&place.placement),
         migrated: &place.moved,
     });
+    shard.restore_superblock(&place.superblock, place.log, place.boot);
     shard.set_checkpoint_damage(store.take_startup_damage());
     if let Some(generation) = salvager.as_ref().and_then(|salvager| salvager.segments().last()) {
         shard.begin_repairs(*generation, damage);

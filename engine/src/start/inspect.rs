@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::data_dir::disks;
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::meta::{self, MetaV8};
+use crate::data_dir::superblock::SuperblockFile;
 use crate::shard::storage::recovery::Recoverer;
 
 /// The most attempts to read a WAL while its node is writing.
@@ -126,8 +127,9 @@ impl Inspector {
             return Ok(Recovery::empty());
         }
         // The segment size only determines which unused files can be recycled.
-        let expect = Expect { shard: shard as u32, incarnation: self.meta.logs[shard].log, segment_bytes: 0 };
-        recover(&mut FileSource::new(dir), expect, visit)
+        let expect = Expect::new(shard as u32, self.meta.logs[shard].log, 0);
+        let extent = SuperblockFile::new(&self.logs(), shard).extent(expect.incarnation, self.meta.boot);
+        recover(&mut FileSource::new(dir), expect.with(extent), visit)
     }
 
     /// Reads and verifies a shard's whole WAL. Calls `progress` with the record bytes read so far.

@@ -20,6 +20,7 @@ use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir};
 use crate::data_dir::peers::{Genesis, Peers};
 use crate::data_dir::seen::PeerWatermarks;
+use crate::data_dir::superblock::SuperblockFile;
 use crate::log_store::{LogPlace, LogStore};
 use crate::random::random_u128;
 use crate::shard::Shard;
@@ -107,7 +108,7 @@ impl Opening<'_> {
     fn needs_this_vote(&self, shard: usize) -> Option<GroupId> {
         let config = self.config;
         let (incarnation, names) = (self.directory.log_id(shard), self.directory.names(config, shard));
-        let expect = Expect { shard: shard as u32, incarnation, segment_bytes: config.segment_mib * MIB };
+        let expect = Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
         let mut found = Recoverer::default();
         let visit = &mut |place, _, header: &_, body: &_| found.record(place, header, body);
         if let Ok(mut segments) = self.logs.segments(&self.place(shard)) {
@@ -174,7 +175,16 @@ impl Opening<'_> {
         // Fail here, because recovery's errors do not include the path.
         std::fs::read_dir(&log).map_err(failed)?;
         let meta = self.directory.snapshot();
+        let superblock = SuperblockFile::new(&logs, shard).read().inspect_err(|error| {
+            tracing::warn!(
+                shard,
+                error,
+                "starting without a superblock: only peers can detect a loss at the WAL's end"
+            );
+        });
         let place = ShardSpec {
+            superblock: superblock.unwrap_or_default(),
+            boot: meta.boot,
             shard,
             log: self.directory.log_id(shard),
             names: self.directory.names(self.config, shard),

@@ -378,7 +378,7 @@ impl Repair {
                 removed.map_err(at(&path))?;
             }
         }
-        sealed::replace(dir, UNFINISHED, self.mark(into).as_bytes()).map_err(at(&mark))?;
+        sealed::create(dir, UNFINISHED, self.mark(into).as_bytes()).map_err(at(&mark))?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             sealed::sync_dir(parent).map_err(at(parent))?;
         }

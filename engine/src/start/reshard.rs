@@ -35,6 +35,7 @@ use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
+use crate::data_dir::superblock::SuperblockFile;
 use crate::log_store::{LogPlace, LogStore};
 use crate::shard::storage::recovery::{GroupDigest, Recoverer};
 use crate::start::new_log::NewLog;
@@ -355,7 +356,7 @@ fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
 }
 
 fn expect(place: &LogPlace) -> Expect {
-    Expect { shard: place.shard as u32, incarnation: place.log, segment_bytes: place.segment_bytes }
+    Expect::new(place.shard as u32, place.log, place.segment_bytes)
 }
 
 /// Reads the WAL of one of `shards` shards, and returns the sequence number of its last WAL frame.
@@ -379,7 +380,8 @@ fn read_log(
             }
         };
         let mut segments = store.segments(place).map_err(at(dir))?;
-        recovery = recover(&mut *segments, expect(place), visit).map_err(|error| match &error {
+        let extent = SuperblockFile::new(logs, shard).extent(place.log, 0);
+        recovery = recover(&mut *segments, expect(place).with(extent), visit).map_err(|error| match &error {
             RecoverError::Damaged { .. } => damaged(&error.to_string(), shards),
             _ => error.to_string(),
         })?;

@@ -26,6 +26,20 @@ pub(crate) struct Anchor {
     pub(crate) sequence: u64,
 }
 
+/// A point in a group's log, with the meaning of an [`Anchor`]'s fields. It need not have a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LogPosition {
+    pub(crate) slot: Slot,
+    pub(crate) next_index: u64,
+    pub(crate) written: u64,
+}
+
+impl Anchor {
+    pub(crate) fn position(&self) -> LogPosition {
+        LogPosition { slot: self.slot, next_index: self.next_index, written: self.written }
+    }
+}
+
 /// The WAL records of one group's apply state, sorted by slot, at most one per slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Anchors(VecDeque<Anchor>);
@@ -59,6 +73,10 @@ impl Anchors {
     pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
         let from = self.0.partition_point(|of| of.slot < slots.start);
         self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.location.bytes)).sum()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Anchor> {
+        self.0.iter()
     }
 
     pub(crate) fn last(&self) -> Option<&Anchor> {

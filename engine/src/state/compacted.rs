@@ -31,6 +31,25 @@ pub(crate) struct CompactedValues {
     pub(crate) bases: BTreeMap<Slot, Anchor>,
 }
 
+/// The slots after `from` up to `to`, whose values in the WAL index are all compaction copies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Copied {
+    pub(crate) from: Slot,
+    pub(crate) to: Slot,
+}
+
+impl Copied {
+    pub(crate) fn contains(self, slot: Slot) -> bool {
+        self.from < slot && slot <= self.to
+    }
+
+    /// Adds newer copies. The older ones still count if the two ranges touch.
+    pub(crate) fn extend(&mut self, newer: Self) {
+        let touch = newer.from <= self.to && self.from <= newer.to;
+        *self = if touch { Self { from: self.from.min(newer.from), to: self.to.max(newer.to) } } else { newer };
+    }
+}
+
 /// The start of a group's log and its indexes, which [`CompactedValues::restore`] extends backwards.
 pub(crate) struct LogStart<'a> {
     pub(crate) gone: &'a mut Slot,
@@ -47,10 +66,10 @@ impl CompactedValues {
     }
 
     /// Extends a group's log backwards through contiguous compaction copies, to the earliest apply state (base) that
-    /// they reach. Returns the slot up to which all values in the log are copies.
-    pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Slot {
+    /// they reach. Returns the slots that need not be copied again.
+    pub(crate) fn restore(self, uid: u128, log: LogStart<'_>, index: &mut Index) -> Copied {
         if is(Bug::CopiesAreForgotten) {
-            return *log.gone;
+            return Copied::default();
         }
         let Self { values, bases } = self;
         let mut from = *log.gone;
@@ -80,14 +99,21 @@ impl CompactedValues {
             bases.range(log.gone.next()..).for_each(|(_, base)| log.bases.insert(*base));
             *log.gone = *begin;
         }
-        let mut to = *log.gone;
-        for (slot, of) in values.range(to.next()..) {
-            if *slot != to.next() {
-                break;
+        let mut run_after = |from: Slot| {
+            let mut to = from;
+            while let Some(of) = values.get(&to.next()) {
+                to = to.next();
+                index.restore(uid, to.0, of.location);
             }
-            index.restore(uid, slot.0, of.location);
-            to = *slot;
+            Copied { from, to }
+        };
+        let mut copied = run_after(*log.gone);
+        // A crash may have interrupted a compaction that skips dead slots. A full disk has no room to repeat it.
+        for from in bases.keys().filter(|slot| values.contains_key(&slot.next())) {
+            if copied.to < *from {
+                copied = run_after(*from);
+            }
         }
-        to
+        copied
     }
 }

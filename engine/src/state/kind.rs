@@ -19,7 +19,7 @@ use super::catalog::CatalogCommand;
 use super::control::LogCommand;
 use super::payload::{BATCH, PART};
 use super::requests::RequestKey;
-use super::sessions::command::Command;
+use super::sessions::command::{Command, KEEP};
 
 const TAG_SHIFT: u32 = 56;
 /// The largest epoch or session that fits beside a tag.
@@ -126,7 +126,9 @@ pub(crate) fn is_command(client: u64) -> bool {
 
 /// Whether a batch ends the retention of entries, and so may use the reserve of a full disk.
 pub(crate) fn releases_entries(client: u64) -> bool {
-    tag(client) == TRUNCATE || (BACKUP..0xff).contains(&tag(client)) && BatchKind::of((client, 0)).frees_space()
+    tag(client) == TRUNCATE
+        || client == KEEP
+        || (BACKUP..0xff).contains(&tag(client)) && BatchKind::of((client, 0)).frees_space()
 }
 
 pub(crate) fn is_session(client: u64) -> bool {

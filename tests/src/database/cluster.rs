@@ -323,7 +323,7 @@ impl Cluster {
         let (disk, _) = &mut volumes[at.1];
         let ready = Vec::from_iter(disk.pending().into_iter().filter(|op| op.ready));
         let op = ready[self.dice.below(ready.len())];
-        let fails = *disk_fault == Some(DiskFault::Failing) && matches!(op.kind, OpKind::Write { .. });
+        let fails = *disk_fault == Some(DiskFault::Failing) && matches!(op.kind, OpKind::Write { generation: 1.., .. });
         let (is_full, mut stops) = (*disk_fault == Some(DiskFault::Full), false);
         if let Some(done) = disk.finish(op.id, if fails { Outcome::Eio } else { Outcome::Done }) {
             self.with_shard(at, |shard| stops = shard.on_disk(done).is_err());
@@ -334,7 +334,7 @@ impl Cluster {
             "node {} stops: {stops}, after {op:?}",
             at.0 + 1
         );
-        self.thread(at).has_written |= matches!(op.kind, OpKind::Write { .. });
+        self.thread(at).has_written |= matches!(op.kind, OpKind::Write { generation: 1.., .. });
         self.shared.lock().hosts[at.0].is_dead |= stops;
     }
 
@@ -513,8 +513,7 @@ impl Cluster {
     pub(super) fn rot(&mut self, node: usize) {
         self.crash(node);
         let shard = self.dice.below(self.shards());
-        let expect =
-            Expect { shard: shard as u32, incarnation: self.replica((node, shard)), segment_bytes: SEGMENT_BYTES };
+        let expect = Expect::new(shard as u32, self.replica((node, shard)), SEGMENT_BYTES);
         self.nodes[node].has_rotted = true;
         let (disk, files) = &mut self.nodes[node].volumes[shard];
         if self.dice.below(3) == 0 && files.rot(&mut self.dice) {

@@ -141,7 +141,7 @@ pub struct SimLog {
 impl SimLog {
     /// What recovery must know about a log with this configuration.
     pub fn expect(config: &WriterConfig) -> Expect {
-        Expect { shard: config.shard, incarnation: config.incarnation, segment_bytes: config.segment_bytes }
+        Expect::new(config.shard, config.incarnation, config.segment_bytes)
     }
 
     /// Starts a WAL on `disk` in the same order as a node: recover, flush the kept tail, open the driver, request

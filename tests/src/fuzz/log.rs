@@ -219,7 +219,7 @@ impl SegmentSource for Source<'_> {
 fn log(image: &[u8]) -> bool {
     let files = places(image).into_iter().map(|(generation, range)| (generation, &image[range])).collect();
     let mut source = Source(files);
-    let expect = Expect { shard: 0, incarnation: INCARNATION, segment_bytes: (SEGMENT_PAGES * PAGE_BYTES) as u64 };
+    let expect = Expect::new(0, INCARNATION, (SEGMENT_PAGES * PAGE_BYTES) as u64);
     let mut visited: Vec<(RecordPlace, RecordHeader)> = Vec::new();
     let mut last = 0;
     let recovery = recover(&mut source, expect, &mut |place, sequence, header, body| {

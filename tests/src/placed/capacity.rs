@@ -27,8 +27,8 @@ pub fn cost(nodes: usize, groups: u64, entries: usize) -> Cost {
     let outcomes = world.order_all(&(2..=groups).map(create).collect::<Vec<_>>());
     assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|of| of.is_err()));
     world.settle();
-    // Leaders return to their preferred nodes, and unused connections close.
-    world.run(12_000);
+    // Leaders return to their preferred nodes, unused connections close, and interim summaries follow the last votes.
+    world.run(if entries == 0 { 40_000 } else { 12_000 });
     let leaders: Vec<_> = (1..=groups).map(|group| (group, world.leader(group).expect("it has settled"))).collect();
     let committed = |world: &mut World| -> u64 {
         leaders.iter().filter_map(|(group, at)| Some(world.shards.shard(*at).info(*group)?.next_index)).sum()

@@ -14,16 +14,16 @@ use crate::shards::{MS, Setup, Shards, answer};
 use crate::sim::machine::Kind;
 
 const SEGMENT_BYTES: u64 = 256 << 10;
-const ENTRIES: u64 = 12;
-const ALL: [usize; 3] = [0, 1, 2];
+pub(super) const ENTRIES: u64 = 12;
+pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
-fn cluster(setup: Setup, configure: impl Fn(&mut Config)) -> Shards {
+pub(super) fn cluster(setup: Setup, configure: impl Fn(&mut Config)) -> Shards {
     let world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..setup });
     world.configured(|config| config.keep = Retention::UntilTrimmed).configured(configure).led()
 }
 
 /// Three nodes with `ENTRIES` entries in group 1.
-fn filled(machines: Option<Kind>) -> Shards {
+pub(super) fn filled(machines: Option<Kind>) -> Shards {
     let mut world = cluster(Setup { machines, ..Setup::default() }, |_| ());
     fill(&mut world, 1, 1..=ENTRIES);
     world
@@ -34,7 +34,7 @@ fn entry(index: u64) -> Vec<u8> {
     vec![index as u8; 600 + index as usize]
 }
 
-fn fill(world: &mut Shards, group: GroupId, indexes: impl IntoIterator<Item = u64>) {
+pub(super) fn fill(world: &mut Shards, group: GroupId, indexes: impl IntoIterator<Item = u64>) {
     let leader = |world: &Shards| (0..world.nodes.len()).find(|at| world.leads_in(group, *at));
     for index in indexes {
         world.run_until(5000, |world| leader(world).is_some());
@@ -45,8 +45,8 @@ fn fill(world: &mut Shards, group: GroupId, indexes: impl IntoIterator<Item = u6
     world.run(200);
 }
 
-fn expect(world: &Shards, at: usize) -> Expect {
-    Expect { shard: 0, incarnation: world.nodes[at].replica, segment_bytes: SEGMENT_BYTES }
+pub(super) fn expect(world: &Shards, at: usize) -> Expect {
+    Expect::new(0, world.nodes[at].replica, SEGMENT_BYTES).with(world.nodes[at].disk.extent())
 }
 
 /// Damages the newest record that `is_target` selects.
@@ -56,23 +56,19 @@ fn harm_record(world: &mut Shards, at: usize, harm: Harm, is_target: impl Fn(&St
     assert!(!is_intact(world, at));
 }
 
-fn harm_entry(world: &mut Shards, at: usize, harm: Harm, index: u64) {
+pub(super) fn harm_entry(world: &mut Shards, at: usize, harm: Harm, index: u64) {
     harm_record(world, at, harm, |of| of.value().is_some() && of.header.body_len as usize == 8 + entry(index).len());
 }
 
-fn is_intact(world: &Shards, at: usize) -> bool {
+pub(super) fn is_intact(world: &Shards, at: usize) -> bool {
     recover(&mut world.nodes[at].disk.clone(), expect(world, at), &mut |_, _, _, _| ()).is_ok()
 }
 
-fn stop(world: &mut Shards, nodes: &[usize]) {
-    for &at in nodes {
-        world.shard(at).stop();
-        world.turn(at);
-        world.kill(at);
-    }
+pub(super) fn stop(world: &mut Shards, nodes: &[usize]) {
+    nodes.iter().for_each(|at| world.stop(*at));
 }
 
-fn start(world: &mut Shards, nodes: &[usize]) {
+pub(super) fn start(world: &mut Shards, nodes: &[usize]) {
     nodes.iter().for_each(|at| world.start(*at));
 }
 
@@ -90,7 +86,7 @@ fn read(world: &mut Shards, at: usize, group: GroupId, index: u64) -> Result<Vec
     read.map(|read| read.entries.iter().next().unwrap_or_default().to_vec())
 }
 
-fn check_logs(world: &mut Shards, group: GroupId, indexes: impl IntoIterator<Item = u64>) {
+pub(super) fn check_logs(world: &mut Shards, group: GroupId, indexes: impl IntoIterator<Item = u64>) {
     for (index, at) in indexes.into_iter().flat_map(|index| ALL.map(|at| (index, at))) {
         let read = read(world, at, group, index).map(|read| read == entry(index));
         assert_eq!(read, Ok(true), "index {index} on node {}", at + 1);
@@ -108,7 +104,7 @@ fn wait_intact(world: &mut Shards) {
 }
 
 /// All entries are readable at once, and also after the damaged segments are gone and the nodes have restarted.
-fn check_healed(world: &mut Shards, group: GroupId, last: u64) {
+pub(super) fn check_healed(world: &mut Shards, group: GroupId, last: u64) {
     check_logs(world, group, 1..=last);
     wait_intact(world);
     restart(world, &ALL);

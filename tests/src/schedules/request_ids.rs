@@ -90,9 +90,9 @@ fn a_request_id_is_remembered_for_its_time_and_then_forgotten() {
 
 fn a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded() {
     let mut world = cluster(Kind::OnDisk, false);
-    world.kill(2);
-    world.kill(0);
-    world.start(0);
+    (0..3).for_each(|at| world.kill(at));
+    world.nodes.iter_mut().for_each(|node| node.disk.lose_superblock());
+    (0..2).for_each(|at| world.start(at));
     assert_eq!(error_of(&mut world, 0, (7, 1), b"x"), SubmitError::NeedsUpgrade(3));
     world.start(2);
     check_request(&mut world, 0, (7, 1), 1);
@@ -101,11 +101,9 @@ fn a_groups_first_request_id_waits_until_all_replicas_are_known_to_be_upgraded()
     check_request(&mut world, 0, (7, 2), 2);
 
     let mut world = cluster(Kind::OnDisk, false);
+    world.run(1100);
     (0..3).for_each(|at| world.kill(at));
-    for at in 0..2 {
-        world.start(at);
-        world.shard(at).recall_upgraded_peers(&[3]);
-    }
+    (0..2).for_each(|at| world.start(at));
     check_request(&mut world, 0, (7, 1), 1);
 }
 

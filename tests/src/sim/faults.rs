@@ -120,6 +120,7 @@ impl World {
             "wipe" => self.wipe(node),
             "rot" => self.rot(node),
             "rollback" => self.remember_log(node),
+            "loss" => self.lose_part_of_log(node),
             "members" => self.change_voters()?,
             "groups" => self.change_groups()?,
             "moves" => self.migrate_a_group(),

@@ -1,8 +1,8 @@
 //! Storage faults: WALs that are wiped, corrupted or rolled back, and the new replicas that replace them.
 //!
 //! The fault budget keeps these faults survivable. A node may lose a WAL only while all other nodes have intact WALs
-//! and vote in all groups, and each group has chosen a value since its last membership change. A rollback can be
-//! detected only by a peer that kept running and remembers later votes. Without such a peer, the fault is skipped or
+//! and vote in all groups, and each group has chosen a value since its last membership change. A loss that the
+//! superblock does not show needs a peer that remembers later votes. Without such a peer, the fault is skipped or
 //! the WAL is deleted, as an informed operator would do. With one, the node restarts once all peers are reachable, and
 //! faults pause for a while.
 
@@ -54,7 +54,7 @@ pub(super) struct LogState {
 #[derive(Default)]
 pub(super) struct Lost {
     pub(super) checkpoint: bool,
-    log: bool,
+    pub(super) log: bool,
 }
 
 impl World {
@@ -88,20 +88,20 @@ impl World {
 
     pub(super) fn expect(&self, node: usize, shard: usize) -> Expect {
         let incarnation = self.nodes[node].replicas[shard];
-        Expect { shard: shard as u32, incarnation, segment_bytes: self.plan.segment_bytes }
+        Expect::new(shard as u32, incarnation, self.plan.segment_bytes).with(self.nodes[node].disks[shard].extent())
     }
 
     // ---- injection ----
 
     /// Whether the fault budget allows this node to lose a WAL now.
-    fn may_lose(&mut self, node: usize) -> bool {
+    pub(super) fn may_lose(&mut self, node: usize) -> bool {
         if !self.rotten_nodes().is_empty() {
             return false;
         }
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
         let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.corruption.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
-        self.nodes[node].process.is_some() && !self.lost.checkpoint
+        self.nodes[node].process.is_some() && (self.members.is_quiet() || self.survives_two_losses()) && !self.lost.checkpoint
             // A new replica needs the log or a checkpoint to rebuild its state machine.
             && !self.machines_need_votes()
             && (0..self.plan.nodes).all(|at| sound(&at))
@@ -242,18 +242,22 @@ impl World {
         self.corrupt(node, shard, in_part);
     }
 
-    fn start_later(&mut self, node: usize) {
+    pub(super) fn start_later(&mut self, node: usize) {
         let down = around(&mut self.dice, self.plan.down_ns);
         self.after(down, Event::Start { node });
     }
 
     /// Installs a corrupted WAL on a node, unless the corruption would be undetectable.
-    fn corrupt(&mut self, node: usize, shard: usize, mut disk: SimDisk) {
-        let corruption = match recover(&mut disk.clone(), self.expect(node, shard), &mut |_, _, _, _| ()) {
+    pub(super) fn corrupt(&mut self, node: usize, shard: usize, mut disk: SimDisk) {
+        let expect = self.expect(node, shard).with(disk.extent());
+        let corruption = match recover(&mut disk.clone(), expect, &mut |_, _, _, _| ()) {
             Ok(found) if self.nodes[node].acknowledged[shard] < found.next_sequence => None,
             Ok(found) => Some(Corruption::EndsAt(found.next_sequence - 1)),
+            Err(RecoverError::Damaged { .. }) if !self.keeps_vote(node, shard, disk.clone()) => {
+                Some(Corruption::Damaged)
+            }
             Err(RecoverError::Damaged { .. }) => {
-                let found = salvage(&mut disk.clone(), self.expect(node, shard), &mut |_| ()).ok();
+                let found = salvage(&mut disk.clone(), expect, &mut |_| ()).ok();
                 let end =
                     found.map(|found| found.durable_through).filter(|end| *end < self.nodes[node].acknowledged[shard]);
                 Some(end.map_or(Corruption::Damaged, Corruption::EndsAt))

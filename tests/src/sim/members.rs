@@ -55,6 +55,10 @@ impl World {
         if let Some(missing) = missing.filter(|at| anyone == node && votes_alike(*at)) {
             change = MembershipChange::Replace(node as u64 + 1, missing as u64 + 1);
         }
+        if self.plan.loses_wals() {
+            let Some(survivable) = self.beside_lost_wals(change, missing) else { return Ok(()) };
+            change = survivable;
+        }
         if matches!(change, MembershipChange::Remove(_) | MembershipChange::Replace(..)) && self.machines_need_votes() {
             return Ok(());
         }
@@ -64,6 +68,28 @@ impl World {
             self.request_change(asked, group, change);
         }
         Ok(())
+    }
+
+    /// Adapts a change to the lost WALs, so that a quorum survives both. Often the failed node itself is removed.
+    fn beside_lost_wals(&mut self, change: MembershipChange, missing: Option<usize>) -> Option<MembershipChange> {
+        let is_corrupt = |at: &usize| self.nodes[*at].logs.iter().any(|log| log.corruption.is_some());
+        let failed = (0..self.plan.nodes).find(is_corrupt).or(missing);
+        let change = match (change, failed) {
+            (MembershipChange::Replace(..), _) => return None,
+            // The removed voter may have the only good copy of a value.
+            (MembershipChange::Remove(_), _) if !self.rotten_nodes().is_empty() => return None,
+            (_, None) => return Some(change),
+            (_, Some(failed)) if self.dice.below(3) == 0 => MembershipChange::Remove(failed as u64 + 1),
+            (MembershipChange::Remove(_), _) if !self.survives_two_losses() => return None,
+            _ => change,
+        };
+        self.mark("change of voters beside a lost WAL");
+        Some(change)
+    }
+
+    /// Whether a group may lose one voter's WAL while another voter is removed.
+    pub(super) fn survives_two_losses(&self) -> bool {
+        self.plan.nodes >= 5 && self.plan.phase_2 == 0
     }
 
     /// Whether a non-voting replica may never catch up, because logs are trimmed and there are no checkpoints.

@@ -135,6 +135,8 @@ plan! {
     rot_ns: u64,
     /// Mean time between rollbacks of a WAL to an older state.
     rollback_ns: u64,
+    /// Mean time between losses of a range or a file of a WAL.
+    loss_ns: u64,
     /// Mean time between membership changes.
     members_ns: u64,
     /// Mean time between operations on dynamic groups: create, append, drop.
@@ -201,7 +203,7 @@ plan! {
 }
 
 /// The fault kinds, as `sim --without` names them.
-pub const FAULTS: [&str; 21] = [
+pub const FAULTS: [&str; 22] = [
     "crash",
     "partition",
     "swizzle",
@@ -217,6 +219,7 @@ pub const FAULTS: [&str; 21] = [
     "wipe",
     "rot",
     "rollback",
+    "loss",
     "members",
     "groups",
     "moves",
@@ -438,6 +441,11 @@ impl Plan {
         self.clock_ns == 0
     }
 
+    /// Whether any fault destroys data in a WAL.
+    pub fn loses_wals(&self) -> bool {
+        self.wipe_ns + self.rot_ns + self.rollback_ns + self.loss_ns > 0
+    }
+
     /// 1 plan in 4 wipes, corrupts or rolls back WALs.
     fn with_lost_logs(mut self, large: bool) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1057_1065);
@@ -445,7 +453,7 @@ impl Plan {
             return self;
         }
         let mut mean = || if dice.below(3) == 0 { 0 } else { self.safety_ns / pick(&mut dice, &[2, 4, 10]) };
-        [self.wipe_ns, self.rot_ns, self.rollback_ns] = [mean(), mean(), mean()];
+        [self.wipe_ns, self.rot_ns, self.rollback_ns, self.loss_ns] = [mean(), mean(), mean(), mean()];
         self.wal_mib_max = 0;
         // A full disk overrides the retention setting.
         if dice.below(4) == 0 && self.full_ns == 0 {
@@ -454,11 +462,10 @@ impl Plan {
         self
     }
 
-    /// 1 in 4 of the plans that lose no WAL has membership changes.
+    /// 1 plan in 4 has membership changes.
     fn with_membership_changes(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0070_7e55);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
-        if self.nodes > 2 && !loses && self.wal_mib_max == 0 && dice.below(4) == 0 {
+        if self.nodes > 2 && self.wal_mib_max == 0 && dice.below(4) == 0 {
             // Trimming does not wait for learners.
             self.retain_mib = RETAIN_ALL_MIB;
             self.members_ns = self.safety_ns / pick(&mut dice, &[4, 10, 40]);
@@ -469,7 +476,7 @@ impl Plan {
     /// 1 in 4 of the plans that lose no WAL has dynamic groups.
     fn with_groups(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x06e0_0b5e);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
+        let loses = self.loses_wals();
         if !loses && dice.below(4) == 0 {
             self.groups_ns = self.safety_ns / pick(&mut dice, &[10, 40, 100]);
         }
@@ -507,11 +514,11 @@ impl Plan {
     /// WAL.
     fn with_quorums(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0f1e_c51b);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
+        let loses = self.loses_wals();
         let spare = usize::from(loses);
         if self.nodes > 1 + 2 * spare && dice.below(3) == 0 {
             self.phase_2 = (1 + spare + dice.below(self.nodes - 2 * spare)) as u16;
-            self.resize_percent = if self.members_ns > 0 { pick(&mut dice, &[0, 30, 60]) } else { 0 };
+            self.resize_percent = if self.members_ns > 0 && !loses { pick(&mut dice, &[0, 30, 60]) } else { 0 };
         }
         self
     }
@@ -576,7 +583,7 @@ impl Plan {
     /// a payload.
     fn with_witnesses(mut self, of: usize) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0017_4e55);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
+        let loses = self.loses_wals();
         // Catalogs always use a majority.
         let most = quorum_of(self.nodes, self.phase_2).min(quorum_of(self.nodes, 0)) - 1;
         // Not at a high proposal rate either: the warm-up would write too much.
@@ -592,7 +599,7 @@ impl Plan {
     /// 1 in 4 of the plans without lost WALs or witnesses registers a node in the first half of the safety phase.
     fn with_registration(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1274_0d0c);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
+        let loses = self.loses_wals();
         if self.nodes > 2 && !loses && self.witnesses == 0 && dice.below(4) == 0 {
             self.introduce_ns = self.safety_ns / pick(&mut dice, &[2, 4, 10]);
         }
@@ -609,7 +616,7 @@ impl Plan {
     /// 1 in `of` of the plans that lose no WAL has a retention guarantee and small segments.
     fn with_retention(mut self, of: usize) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0bee_9a11);
-        let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
+        let loses = self.loses_wals();
         let is_plain = self.members_ns + self.groups_ns == 0 && self.wal_mib_max == 0 && self.entry_bytes_max <= 1000;
         if !loses && is_plain && dice.below(of) == 0 {
             self.keep = 1 + dice.below(2) as u64;
@@ -687,6 +694,7 @@ impl Plan {
             "wipe" => &mut self.wipe_ns,
             "rot" => &mut self.rot_ns,
             "rollback" => &mut self.rollback_ns,
+            "loss" => &mut self.loss_ns,
             "members" => &mut self.members_ns,
             "groups" => &mut self.groups_ns,
             "moves" => &mut self.moves_ns,

@@ -6,8 +6,9 @@ use synod::GroupId;
 use synod::simulation::planted::{Bug, is};
 use synod::simulation::{NoShard, SimShard, SimStoreOp, configuration_of, configurations, votes};
 use synod_wal::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use synod_wal::{DiskDone, DiskOp, Expect, Salvaged, Verdict, WriteData, salvage};
+use synod_wal::{DiskDone, DiskOp, Salvaged, Verdict, WriteData, salvage};
 
+use super::lost::Corruption;
 use super::plan::{MS, S, US, around, pick};
 use super::world::{Event, Process, World};
 use crate::disk::{Dice, OpId, OpKind, Outcome};
@@ -234,9 +235,7 @@ impl World {
         self.uids.extend(&names);
         self.check_dynamic_groups(node, shard, sim)?;
         // Writes that were in flight at the crash may have become durable.
-        let state = &mut self.nodes[node];
-        let expect =
-            Expect { shard: shard as u32, incarnation: state.replicas[shard], segment_bytes: self.plan.segment_bytes };
+        let (expect, state) = (self.expect(node, shard), &mut self.nodes[node]);
         let acknowledged = state.acknowledged[shard];
         let (mut late, mut proposed) = (Vec::new(), Vec::new());
         if acknowledged < last {
@@ -282,7 +281,10 @@ impl World {
         for (shard, ops) in process.shards.into_iter().zip(process.stores) {
             shard.crash(ops, power, &mut dice);
         }
-        for disk in &mut state.disks {
+        for (disk, log) in state.disks.iter_mut().zip(&mut state.logs) {
+            if disk.has_unlinked_segment() {
+                log.corruption = Some(Corruption::Damaged);
+            }
             if power { disk.crash(&mut dice) } else { disk.kill(&mut dice) }
         }
         self.observer.crashed(node, |kept| dice.below(kept));
@@ -460,6 +462,10 @@ impl World {
         if matches!(&done, DiskDone::Prepared { result: Err(_), .. }) {
             self.mark("disk full");
         }
+        if matches!(&done, DiskDone::Prepared { .. }) {
+            let free = self.nodes[node].disks[shard].free_bytes();
+            self.with_shard(node, shard, |sim| sim.on_free_space(free));
+        }
         match self.with_shard(node, shard, |sim| (sim.on_disk(done), sim.durable_through())) {
             Some((Ok(()), durable)) => {
                 self.nodes[node].acknowledged[shard] = durable;
@@ -475,7 +481,7 @@ impl World {
                 Ok(())
             }
             Some((Err(_), _)) if self.nodes[node].full => {
-                // A full disk can keep a node from starting: try again later.
+                // A new WAL has no reserve yet: try again later.
                 self.mark("no room to start");
                 self.crash(node, false);
                 let down = around(&mut self.dice, S);

@@ -10,6 +10,7 @@ use synod_wal::{PAGE_BYTES, recover};
 
 use super::world::World;
 use crate::disk::Dice;
+use crate::disk::SimDisk;
 use crate::disk::harm::{Harm, Stored, records};
 
 /// How many records of a WAL are tried for one that the budget allows.
@@ -65,17 +66,23 @@ impl World {
     /// Damages a record, unless that would cost the vote after a power cut.
     fn harm(&mut self, node: usize, shard: usize, target: &Stored) -> bool {
         let (harm, seed) = (Harm::ALL[self.dice.below(Harm::ALL.len())], self.dice.roll());
-        let (mut place, state) = (self.place(node, shard, seed), &mut self.nodes[node]);
-        place.moves = place.moves.started(&state.config);
-        let mut trial = state.disks[shard].clone();
+        let mut trial = self.nodes[node].disks[shard].clone();
         harm.apply(&mut trial, target, &mut Dice::new(seed));
         trial.crash(&mut false);
-        let keeps_vote = SimShard::recover(&state.config, place, &mut trial, &SimFiles::default(), None).is_ok();
+        let keeps_vote = self.keeps_vote(node, shard, trial);
         if keeps_vote {
+            let state = &mut self.nodes[node];
             harm.apply(&mut state.disks[shard], target, &mut Dice::new(seed));
             state.logs[shard].is_rotten = true;
         }
         keeps_vote
+    }
+
+    /// Whether a shard would vote if it started from this disk.
+    pub(super) fn keeps_vote(&self, node: usize, shard: usize, mut disk: SimDisk) -> bool {
+        let (mut place, config) = (self.place(node, shard, 0), &self.nodes[node].config);
+        place.moves = place.moves.started(config);
+        SimShard::recover(config, place, &mut disk, &SimFiles::default(), None).is_ok()
     }
 
     /// The nodes that still have a damaged segment in a WAL that votes.
@@ -87,7 +94,8 @@ impl World {
                     // A reclaimed segment can come back after a power cut.
                     let mut disk = state.disks[shard].clone();
                     disk.crash(&mut false);
-                    state.logs[shard].is_rotten = recover(&mut disk, expect, &mut |_, _, _, _| ()).is_err();
+                    state.logs[shard].is_rotten = state.disks[shard].has_unlinked_segment()
+                        || recover(&mut disk, expect, &mut |_, _, _, _| ()).is_err();
                 }
             }
         }

@@ -83,7 +83,9 @@ impl World {
             self.with_shard(node, shard, SimShard::resign_all);
             self.turn(node, shard)?;
         }
-        if self.nodes[node].process.is_some() {
+        let state = &mut self.nodes[node];
+        if let Some(process) = &state.process {
+            process.shards.iter().zip(&mut state.disks).for_each(|(shard, disk)| shard.close(disk));
             self.crash(node, false);
             let down = if self.faults_on { around(&mut self.dice, self.plan.down_ns) } else { S };
             if !self.drills.keeps_nodes_down {

@@ -36,7 +36,7 @@ const SETTLE_EVENTS: u64 = 4096;
 /// With witnesses: how long all nodes are healthy before the liveness phase, so that full replicas can catch up.
 pub(super) const WARM_UP_NS: u64 = 20 * S;
 /// How long a healed quorum may take to commit again.
-const LIVENESS_NS: u64 = 60 * S;
+pub(super) const LIVENESS_NS: u64 = 60 * S;
 
 /// A simulator event. `sim --print` shows its `Debug` form.
 #[derive(Clone, Debug)]
@@ -352,6 +352,10 @@ impl World {
             self.drill()?;
             self.converge()?;
         }
+        if self.plan.full_ns + self.plan.wal_mib_max > 0 {
+            self.escape_full_disks()?;
+            self.converge()?;
+        }
         self.report.committed = self.observer.check_histories()?;
         Ok(())
     }
@@ -385,7 +389,7 @@ impl World {
     }
 
     /// Whether every healthy replica has received new entries of a group.
-    fn is_live(&self, group: GroupId, before: u64) -> bool {
+    pub(super) fn is_live(&self, group: GroupId, before: u64) -> bool {
         let well = (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
         self.observer.log_len(group) > before
             && well.into_iter().all(|node| self.position(node, group) > before && self.votes(node, group))
@@ -573,6 +577,7 @@ impl World {
             Event::Tick { node, shard, life } => {
                 self.check_noticed(node, shard)?;
                 self.check_retention(node, shard)?;
+                self.check_segments(node, shard);
                 self.with_shard(node, shard, SimShard::tick);
                 self.pin(node, shard);
                 self.read_log(node, shard);

@@ -154,6 +154,7 @@ fn an_entry_is_not_stored_if_its_format_cannot_be_recorded() {
     start(&mut cluster, 1, Options { on_fatal: Some(on_fatal), ..options(|| machine("test", 2)) });
     cluster.commit(1, 1, 1, &batch(&[b"old"]));
     let obstacle = cluster.configs[0].dir.join("meta.new");
+    std::fs::remove_file(&obstacle).unwrap();
     std::fs::create_dir(&obstacle).unwrap();
     assert!(cluster.node(1).propose(1, b"!new").wait().is_err());
     let reason = reported.recv_timeout(PATIENCE).unwrap();

@@ -374,6 +374,7 @@ fn votes_that_were_lost_before_the_copy_are_noticed() {
     all.check();
     all.cluster.stop_node(3);
     copy_all(&copy, &dir.join("shard-1"));
+    std::fs::remove_file(dir.join("shard-1.superblock")).unwrap();
     // Two of the new shards have groups of that log. The node may end before the second has heard of it.
     all.set_shards(&[3], 4);
     let mut reasons = String::new();

@@ -250,7 +250,7 @@ fn a_fault_at_any_step_of_making_a_segment_costs_nothing() {
                 if recycles {
                     log.release(&mut |_, _| {});
                 } else {
-                    log.writer.prepare_ahead(2, &mut ops);
+                    log.writer.set_spare_segments(2, &mut ops);
                     for op in ops {
                         log.disk.start(op);
                     }

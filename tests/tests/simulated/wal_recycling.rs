@@ -88,6 +88,6 @@ fn a_failed_recycling_leaves_no_gap_on_files() {
     }
     assert!(poisoned);
     drop(disk);
-    let expect = Expect { shard: 3, incarnation: 1, segment_bytes: 48 << 10 };
+    let expect = Expect::new(3, 1, 48 << 10);
     recover(&mut FileSource::new(directory.path()), expect, &mut |_, _, _, _| {}).expect("nothing was lost");
 }

@@ -71,7 +71,6 @@ impl Report {
             })
             .collect();
         problems.extend(super::placement::problem(&survey));
-        problems.extend(out_of_space_messages(&logs));
         let mut health = BTreeMap::new();
         let up = survey.answers().map(|up| up.node);
         for (node, response) in clients.ask(up, |client, node| client.health(node, TIMEOUT)) {
@@ -84,6 +83,8 @@ impl Report {
                 Err(error) => problems.push(format!("node {node} does not report its health: {error}")),
             }
         }
+        let advises = |node| health.get(&node).is_some_and(|of| !matches!(&*of.version, "0.1.0" | "0.1.1"));
+        problems.extend(out_of_space_messages(&logs, advises));
         problems.extend(disconnected_pairs(&peers));
         problems.extend(find_divergence(&survey).map(|obstacle| obstacle.to_string()));
 

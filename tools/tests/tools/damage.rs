@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use synod::GroupId;
 
 use crate::cluster::TestCluster;
-use crate::process::{arg, check_refused, run};
+use crate::process::{check_refused, wait_for};
 
 fn line(group: GroupId, number: u64) -> Vec<u8> {
     format!("group {group} has the line number {number}\n").into_bytes()
@@ -141,26 +141,19 @@ fn a_segment_missing_in_the_middle_is_named() {
     assert!(!tail.status.success() && tail.stderr.contains("index 5 in group 1 is damaged"), "{}", tail.stderr);
 }
 
-/// This looks just like a log that was trimmed, since each segment begins with a summary of everything before it. So votes,
-/// order and checksums are intact, and the missing entries are reported as trimmed; no reader gets anything else in their
-/// place.
 #[test]
-fn a_segment_missing_at_the_beginning_was_trimmed() {
+fn a_segment_missing_at_the_beginning_is_reported_until_it_is_trimmed() {
     let (mut cluster, lines) = run_several_times();
-    let next = 10;
     fs::remove_file(&segments(&cluster.node_dir(1).join("shard-0"))[0]).unwrap();
     cluster.serve(1);
     cluster.wait_leaders();
-    assert_eq!(cluster.leader(1).1, next);
-    let file = cluster.cluster_file();
-    let tail = ["tail", "--cluster", arg(&file), "--group", "1", "--node", "1", "--until-end"];
-    let trimmed = run(&tail);
-    trimmed.check_failure(&["group 1 was trimmed", "begins at index", "--from"]);
-    assert!(trimmed.stdout.is_empty());
-    let from = trimmed.stderr.trim_end().trim_end_matches('`').rsplit(' ').next().unwrap();
-    let rest = cluster.tail(1, 1, &["--from", from]);
-    let skipped: Vec<&[u8]> = lines.split_inclusive(|byte| *byte == b'\n').collect();
-    assert_eq!(rest, skipped[from.parse::<usize>().unwrap() - 1..].concat());
+    assert_eq!(cluster.leader(1).1, 10);
+    let tail = || cluster.run("tail --group 1 --node 1 --until-end");
+    tail().check_failure(&["index 1 in group 1 is damaged", "trim the log"]);
+    cluster.run("trim --node 1 --group 1 --before 7").success();
+    wait_for("the trim", || tail().stderr.contains("group 1 was trimmed").then_some(()));
+    let lines: Vec<&[u8]> = lines.split_inclusive(|byte| *byte == b'\n').collect();
+    assert_eq!(cluster.tail(1, 1, &["--from", "7"]), lines[6..].concat());
 }
 
 #[test]

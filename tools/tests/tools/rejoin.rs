@@ -96,7 +96,8 @@ fn a_log_that_ends_before_its_votes_is_found_out_by_the_others() {
     all.extend(append_lines(&cluster, 1, 3..9));
     cluster.check_tails(1, &all);
     cluster.stop(3);
-    // The log is restored from an earlier copy; everything else in the directory is current.
+    // The log is restored from an earlier copy, and has no superblock; everything else in the directory is current.
+    fs::remove_file(shard.with_extension("superblock")).unwrap();
     fs::remove_dir_all(&shard).unwrap();
     fs::rename(&backup, &shard).unwrap();
     cluster.serve_until_it_stops(3, "directory is an older copy");

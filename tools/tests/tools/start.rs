@@ -95,8 +95,9 @@ fn a_volume_that_cannot_be_used_is_refused_and_left_alone() {
     let cluster = TestCluster::prepare(3, 1, 1, |_| {});
     let (dir, refused) = (cluster.node_dir(1), |words| start(&cluster, 1, &[]).finish_refused().check_failure(words));
     fs::rename(dir.join("meta"), dir.join("lock")).unwrap();
+    let files = fs::read_dir(&dir).unwrap().count();
     refused(&["is not empty"]);
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), files);
     fs::remove_dir_all(&dir).unwrap();
     refused(&["mount the node's volume"]);
     fs::create_dir(&dir).unwrap();

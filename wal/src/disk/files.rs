@@ -5,7 +5,7 @@
 
 use std::{
     fs::{File, OpenOptions},
-    io::{self, BufReader, Read, Seek, SeekFrom, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -15,9 +15,7 @@ use rustix::io::Errno;
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
-    codec::{u32_at, u64_at},
     disk::DiskConfig,
-    frame::{FRAME_BYTES_MAX, FRAME_MAGIC, FrameHeader},
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
@@ -29,8 +27,6 @@ const UNFINISHED: &str = ".seg.tmp";
 /// On copy-on-write file systems, a segment is preallocated only if there is free space for this many segments: the
 /// existing spare segments and the new one.
 const UNRESERVED_SEGMENTS: u64 = 3;
-/// The read size when scanning a segment for frames.
-const SCAN_READ_BYTES: usize = 1 << 20;
 
 /// Syncs the newest segment and the directory. Must be called after recovery and before any write: the recovered tail
 /// may not be durable yet.
@@ -93,39 +89,29 @@ impl SegmentFiles {
         let mut source = FileSource::new(&self.directory);
         let mut page = AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
-        let (generations, mut newest) = (source.generations()?, 0);
-        for &generation in &generations {
+        for generation in source.generations()? {
             // Unreadable files are left to recovery.
             let whole = source.read_at(generation, 0, &mut page).is_ok_and(|bytes| bytes == PAGE_BYTES);
             let header = SegmentHeader::decode(&page).ok().filter(|header| whole && header.generation == generation);
-            let Some(header) = header else { continue };
-            newest = newest.max(generation);
-            if let Some(end) = header.previous {
+            if let Some(end) = header.and_then(|header| header.previous) {
                 self.shorten(end.generation, end.offset);
             }
-        }
-        // Every start of the node needs a new segment. On a full disk, the newest one's tail may be the only space.
-        if 0 < newest && generations.iter().all(|generation| *generation <= newest) {
-            self.punch_unused_tail(newest);
         }
         Ok(())
     }
 
-    /// Punches a hole behind a segment's last frame. Recovery uses nothing there, and the file keeps its size, so this
-    /// is crash-safe.
-    fn punch_unused_tail(&self, generation: u64) {
-        let free = || {
-            let file = File::options().read(true).write(true).open(self.path(generation))?;
-            let size = file.metadata()?.len();
-            let used = end_of_frames(&file, size, generation)?;
-            if sealed_disk_usage(size, used) < size {
-                platform::punch_hole(&file, used, size - used)?;
-            }
-            Ok::<_, io::Error>(())
-        };
-        if let Err(error) = free() {
-            tracing::debug!(file = self.file(generation), %error, "cannot free the unused tail of the newest segment");
+    /// Gives a segment's name to a copy of its open file, if the name is gone. Returns whether it was.
+    pub(crate) fn restore(&self, generation: u64, mut file: &File) -> io::Result<bool> {
+        if self.path(generation).try_exists()? {
+            return Ok(false);
         }
+        let unfinished = self.unfinished_path(generation);
+        let mut copy = File::create(&unfinished)?;
+        io::copy(&mut file, &mut copy)
+            .and_then(|_| copy.sync_all())
+            .inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;
+        std::fs::rename(&unfinished, self.path(generation))?;
+        sync_directory(&self.directory).map(|()| true)
     }
 
     /// Frees the tail of a segment that ended at `bytes`, if another frame would have fit there. Best effort: after a
@@ -242,6 +228,12 @@ impl SegmentFiles {
         });
         match tried {
             Ok(()) => Ok(true),
+            // A full disk must not prevent a start. The segments that it has can be asked instead.
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                let newest = FileSource::new(&self.directory).generations()?.into_iter().max().ok_or(error)?;
+                let file = OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(self.path(newest));
+                Ok(file.and_then(|file| file.read_at(&mut page, 0)).is_ok())
+            }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             Err(error) => Err(error),
         }
@@ -258,21 +250,6 @@ impl SegmentFiles {
         let flags = if self.direct { DIRECT_FLAG } else { 0 };
         OpenOptions::new().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
     }
-}
-
-/// The end of the last frame of `generation`, even if that frame is torn or follows damage. Behind that frame, a recycled
-/// file has older frames instead of zeros.
-fn end_of_frames(file: &File, size: u64, generation: u64) -> io::Result<u64> {
-    let (mut reader, mut page) = (BufReader::with_capacity(SCAN_READ_BYTES, file), [0; PAGE_BYTES]);
-    let mut end = PAGE_BYTES as u64;
-    for offset in (0..size).step_by(PAGE_BYTES) {
-        reader.read_exact(&mut page)?;
-        if u32_at(&page, 0) == FRAME_MAGIC && u64_at(&page, 8) == generation {
-            let bytes = FrameHeader::decode(&page, generation).map_or(FRAME_BYTES_MAX, |header| header.frame_bytes());
-            end = end.max(offset + bytes as u64);
-        }
-    }
-    Ok(end.min(size))
 }
 
 /// Durably writes a segment with this header, and with the frames of `source`, which end at `bytes`.

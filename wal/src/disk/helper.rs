@@ -33,7 +33,7 @@ use crate::{
         smooth::PIECE_BYTES,
     },
     huge_pages::{HUGE_PAGE_BYTES, HugePages},
-    ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData},
+    ops::{DiskDone, DiskError, DiskOp, RecordPlace, UNCACHED_READ, WriteData},
     platform,
     segment::{End, SegmentHeader},
 };
@@ -78,6 +78,10 @@ pub(crate) enum Job {
     Discard {
         generation: u64,
     },
+    /// Writes go to this segment from now on, and those to the previous one have completed.
+    Open {
+        generation: u64,
+    },
     /// Free the unused tail of a segment that ended at `bytes`.
     Shorten {
         generation: u64,
@@ -104,6 +108,7 @@ impl FileThread {
             done: done_in,
             signal,
             open: Vec::new(),
+            written: None,
             run_memory: None,
             reclaim_failed: false,
         };
@@ -124,7 +129,7 @@ impl FileThread {
     }
 
     pub(crate) fn submit(&mut self, job: Job) {
-        if !matches!(job, Job::Discard { .. } | Job::Shorten { .. }) {
+        if matches!(job, Job::Prepare { .. } | Job::Read { .. }) {
             self.completions_due += 1;
         }
         self.backlog.push_back(job);
@@ -135,7 +140,8 @@ impl FileThread {
     /// then durably records the end.
     pub(crate) fn observe(&mut self, op: &DiskOp) {
         match op {
-            DiskOp::Write { data: WriteData::Page(page), .. } => {
+            DiskOp::Write { generation, data: WriteData::Page(page), .. } => {
+                self.submit(Job::Open { generation: *generation });
                 self.previous_end = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
             }
             DiskOp::Write { data: WriteData::Frame(frame), .. } => {
@@ -198,6 +204,9 @@ impl Drop for FileThread {
     }
 }
 
+/// A verified record, or why it cannot be read.
+type Record = Result<Vec<u8>, DiskError>;
+
 struct Worker {
     files: SegmentFiles,
     stop: Arc<AtomicBool>,
@@ -209,6 +218,8 @@ struct Worker {
     signal: Signal,
     /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
     open: Vec<(u64, File)>,
+    /// The segment that is being written. If its file is deleted, the data can still be read through this.
+    written: Option<(u64, File)>,
     /// The buffer for direct reads.
     run_memory: Option<HugePages>,
     reclaim_failed: bool,
@@ -218,7 +229,7 @@ impl Worker {
     fn run(mut self) {
         while let Some(job) = self.next_job() {
             if self.stop.load(Ordering::Relaxed) {
-                return;
+                break;
             }
             match job {
                 Job::Prepare { generation, recycle } => {
@@ -228,7 +239,23 @@ impl Worker {
                 Job::Read { request, places } => self.serve_read(request, &places),
                 Job::Discard { generation } => self.discard(generation),
                 Job::Shorten { generation, bytes } => self.shorten(generation, bytes),
+                Job::Open { generation } => {
+                    self.restore_written();
+                    self.written = File::open(self.files.path(generation)).ok().map(|file| (generation, file));
+                }
             }
+        }
+        self.restore_written();
+    }
+
+    /// Restores the segment whose writes have ended, if its file was deleted meanwhile.
+    fn restore_written(&mut self) {
+        let Some((generation, written)) = self.written.take() else { return };
+        let file = self.files.file(generation);
+        match self.files.restore(generation, &written) {
+            Ok(false) => {}
+            Ok(true) => tracing::warn!(file, "restored a segment that was deleted while it was being written"),
+            Err(error) => tracing::error!(file, %error, "cannot restore a segment that was deleted"),
         }
     }
 
@@ -250,9 +277,10 @@ impl Worker {
 
     fn serve_read(&mut self, request: u64, places: &[RecordPlace]) {
         let mut result = Vec::with_capacity(places.len());
+        let is_uncached = request & UNCACHED_READ != 0;
         for window in Vec::from_iter(runs(places)).chunks(RUNS_IN_FLIGHT) {
             // Beside other groups' records, each run is short, and would wait for the WAL's writes in its turn.
-            for (run, pages) in window.iter().filter(|_| window.len() > 1) {
+            for (run, pages) in window.iter().filter(|_| window.len() > 1 && !is_uncached) {
                 if let bytes @ 1..DIRECT_BYTES_MIN = pages.end - pages.start
                     && let Ok(file) = self.open(run[0].generation)
                 {
@@ -260,9 +288,12 @@ impl Worker {
                 }
             }
             for (run, pages) in window {
-                match self.read_direct(run, pages.clone()) {
-                    Some(records) => result.extend(records),
-                    None => result.extend(run.iter().map(|place| self.read(place))),
+                let is_direct = is_uncached || pages.end - pages.start >= DIRECT_BYTES_MIN;
+                match is_direct.then(|| self.read_direct(run, pages.clone())).flatten() {
+                    Some(Ok(records)) => result.extend(records),
+                    // Reading the records singly shows which of them an error affects.
+                    _ if is_uncached => result.extend(run.iter().map(|place| self.read_uncached(place))),
+                    _ => result.extend(run.iter().map(|place| self.read(place))),
                 }
             }
         }
@@ -370,8 +401,10 @@ impl Worker {
         if self.reclaim_failed {
             return;
         }
-        let removed =
-            std::fs::remove_file(self.files.path(generation)).and_then(|()| sync_directory(self.files.directory()));
+        let removed = match std::fs::remove_file(self.files.path(generation)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => sync_directory(self.files.directory()),
+        };
         if let Err(error) = removed {
             self.reclaim_failed = true;
             let error = self.error("delete", generation, &error);
@@ -384,10 +417,17 @@ impl Worker {
         self.files.shorten(generation, bytes);
     }
 
-    /// Reads a long run with direct I/O. `None` for a short run, and on any I/O error: reading the records singly then
-    /// shows which of them are affected.
-    fn read_direct(&mut self, run: &[RecordPlace], pages: Range<u64>) -> Option<Vec<Result<Vec<u8>, DiskError>>> {
-        if pages.end - pages.start < DIRECT_BYTES_MIN {
+    fn read_uncached(&mut self, place: &RecordPlace) -> Record {
+        match runs(&[*place]).find_map(|(run, pages)| self.read_direct(run, pages)) {
+            Some(Ok(mut records)) => records.remove(0),
+            Some(Err(error)) => Err(self.error("read", place.generation, &error)),
+            None => self.read(place),
+        }
+    }
+
+    /// Reads a run with direct I/O; `None` where that is impossible.
+    fn read_direct(&mut self, run: &[RecordPlace], pages: Range<u64>) -> Option<io::Result<Vec<Record>>> {
+        if pages.is_empty() {
             return None;
         }
         let file = self.files.direct_reader(run[0].generation)?;
@@ -395,15 +435,15 @@ impl Worker {
             self.run_memory = HugePages::map(1).ok();
         }
         let buffer = &mut self.run_memory.as_mut()?.bytes()[..(pages.end - pages.start) as usize];
-        file.read_exact_at(buffer, pages.start).ok()?;
+        let read = file.read_exact_at(buffer, pages.start);
         let record = |place: &RecordPlace| {
             let record = buffer[(place.offset - pages.start) as usize..][..place.bytes as usize].to_vec();
             place.check(|| self.files.file(place.generation), &record).map(|()| record)
         };
-        Some(run.iter().map(record).collect())
+        Some(read.map(|()| run.iter().map(record).collect()))
     }
 
-    fn read(&mut self, place: &RecordPlace) -> Result<Vec<u8>, DiskError> {
+    fn read(&mut self, place: &RecordPlace) -> Record {
         if !is_legal(place) {
             let text = format!("invalid record location: {} bytes at byte {}", place.bytes, place.offset);
             return Err(DiskError::invalid("read", self.files.file(place.generation), text));
@@ -470,6 +510,7 @@ mod tests {
             done,
             signal: Signal::new().unwrap(),
             open: Vec::new(),
+            written: None,
             run_memory: None,
             reclaim_failed: false,
         };

@@ -60,10 +60,6 @@ pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-pub(crate) fn punch_hole(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
-    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
-}
-
 /// Starts writing part of a file from the page cache to the disk, and waits for it; without its metadata.
 #[allow(unsafe_code)]
 pub(crate) fn write_back(file: &File, offset: u64, bytes: usize) -> io::Result<()> {

@@ -30,10 +30,6 @@ pub(crate) fn reserve(_: &File, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn punch_hole(_: &File, _: u64, _: u64) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
 pub(crate) fn write_back(_: &File, _: u64, _: usize) -> io::Result<()> {
     Ok(())
 }

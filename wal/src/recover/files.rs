@@ -31,11 +31,13 @@ pub(super) struct Files<'a> {
     window: Window,
     /// The tag that all frames of this log carry.
     pub(super) tag: u64,
+    /// A missing segment, which reads as an empty file.
+    pub(super) missing: Option<u64>,
 }
 
 impl<'a> Files<'a> {
     pub(super) fn new(source: &'a mut dyn SegmentSource, tag: u64) -> Self {
-        Self { source, window: Window::new(), tag }
+        Self { source, window: Window::new(), tag, missing: None }
     }
 
     pub(super) fn generations(&mut self) -> Result<Vec<u64>, RecoverError> {
@@ -47,6 +49,9 @@ impl<'a> Files<'a> {
     }
 
     pub(super) fn len(&mut self, generation: u64) -> Result<u64, RecoverError> {
+        if self.missing == Some(generation) {
+            return Ok(0);
+        }
         let file = self.name(generation);
         self.source.len(generation).map_err(|source| RecoverError::Io { file, source })
     }
@@ -158,7 +163,7 @@ impl Window {
         }
         self.buf.resize(want);
         let (mut step, mut failed) = (want, None);
-        while have < want {
+        while have < want && 0 < file_bytes {
             let (at, end) = (offset + have as u64, want.min(have + step));
             let read = match source.read_at(generation, at, &mut self.buf[have..end]) {
                 Ok(read) => read,

@@ -1,7 +1,8 @@
 //! Reads a damaged WAL past its damage, and reports exactly where records are unreadable.
 //!
 //! Invariants:
-//! - Every record of a durable frame is reported in WAL order, or lies in a reported gap.
+//! - Every record of a durable frame is reported in WAL order, or lies in a reported gap, unless the
+//!   [`Extent`] calls its frame redundant.
 //! - A record header is reported only if its frame's `records_crc` confirms it. A record's own checksums do not
 //!   suffice: a stale sector of a recycled file, or a payload, can hold valid records that were never written here.
 //! - The torn tail is cut where [`recover`](super::recover) would cut it.
@@ -9,7 +10,7 @@
 use std::ops::Range;
 
 use super::files::{Files, PAGE};
-use super::{Expect, RecoverError, Recovery, SegmentInfo, SegmentSource, Verdict, check_owner};
+use super::{Expect, Extent, RecoverError, Recovery, SegmentInfo, SegmentSource, Verdict, check_owner};
 use crate::PAGE_BYTES;
 use crate::checksum::crc32c_append;
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, check_frame};
@@ -63,7 +64,7 @@ pub fn salvage(
     let mut files = Files::new(source, wal_tag(expect.incarnation, expect.shard));
     let mut recovery = Recovery::empty();
     let (live, highest_named) = find_live(&mut files, expect, &mut recovery)?;
-    let mut reader = Reader { files, visit, sequence: None, crc: None };
+    let mut reader = Reader { files, visit, extent: expect.extent, sequence: None, crc: None };
     let mut is_truncated = false;
     for (position, &(generation, header)) in live.iter().enumerate() {
         let file_bytes = reader.files.len(generation)?;
@@ -100,11 +101,14 @@ pub fn salvage(
         });
     }
     if let Some(&SegmentInfo { generation, bytes_used: offset, .. }) = recovery.segments.last() {
-        if is_truncated || generation < highest_named {
+        let sequence = reader.sequence.unwrap_or(0);
+        let has_lost_end = is_truncated || generation < highest_named || sequence < expect.extent.essential;
+        if has_lost_end {
             reader.gap(generation, offset, expect.segment_bytes);
         }
-        let (sequence, crc) = (reader.sequence.unwrap_or(0), reader.crc.unwrap_or(0));
-        recovery.end_at(End { generation, sequence, offset, crc });
+        let (sequence, crc) = (sequence.max(expect.extent.essential), reader.crc.unwrap_or(0));
+        recovery.end_at(End { generation, sequence, offset, crc }, &expect.extent);
+        recovery.is_resumable &= !has_lost_end;
     }
     Ok(recovery)
 }
@@ -121,6 +125,9 @@ pub fn find_strays(
     visit: &mut dyn FnMut(RecordPlace, &RecordHeader, &[u8]),
 ) -> Result<(), RecoverError> {
     let mut files = Files::new(source, 0);
+    if !files.generations()?.contains(&generation) {
+        return Ok(());
+    }
     let (mut offset, end) = (gap.start, gap.end.min(files.len(generation)?));
     while offset < end {
         let (page, start) = (offset / PAGE * PAGE, (offset % PAGE) as usize);
@@ -167,12 +174,18 @@ fn find_live(files: &mut Files<'_>, expect: Expect, recovery: &mut Recovery) -> 
     for (generation, _) in live.split_off(used) {
         recovery.add_unused(generation, files.len(generation)? == expect.segment_bytes);
     }
+    if let Some((first, last)) = live.first().zip(live.last()) {
+        // The missing segment stays live until it is released, so a restart during its repair finds the same gap.
+        files.missing = expect.extent.missing_start(first.0..=last.0);
+        live.splice(..0, files.missing.map(|generation| (generation, None)));
+    }
     Ok((live, highest_named))
 }
 
 struct Reader<'a, 'b> {
     files: Files<'a>,
     visit: &'b mut dyn FnMut(Salvaged<'_>),
+    extent: Extent,
     /// The sequence and the header CRC of the previous frame, where known.
     sequence: Option<u64>,
     crc: Option<u32>,
@@ -198,9 +211,9 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// The last frame that the headers in a segment prove durable.
+    /// The last frame that the extent or the headers in a segment prove durable.
     fn proven_durable(&mut self, generation: u64, file_bytes: u64) -> Result<u64, RecoverError> {
-        let mut durable = 0;
+        let mut durable = if generation == self.extent.newest { self.extent.essential } else { 0 };
         for page in 1..file_bytes / PAGE {
             if let Some(frame) = self.frame_at(generation, page * PAGE)? {
                 durable = durable.max(frame.durable_through).max(frame.sequence.saturating_sub(2));
@@ -237,8 +250,15 @@ impl Reader<'_, '_> {
             let Some(frame) = frame else {
                 let next = self.find_next_frame(generation, offset, limit.min(file_bytes))?;
                 let resume = next.map_or(limit, |(offset, _)| offset);
+                let before = self.sequence;
                 self.sequence = next.map(|(_, sequence)| sequence - 1).or(end.map(|end| end.sequence));
-                self.gap(generation, offset, resume - offset);
+                let lost = before.zip(self.sequence).map(|(before, last)| before + 1..=last);
+                if lost.is_some_and(|frames| self.extent.are_redundant(generation, frames)) {
+                    self.crc = None;
+                    (self.visit)(Salvaged::Damage { generation, offset });
+                } else {
+                    self.gap(generation, offset, resume - offset);
+                }
                 offset = resume;
                 continue;
             };
@@ -247,7 +267,12 @@ impl Reader<'_, '_> {
             if !is_intact && !is_durable {
                 return Ok((offset, true));
             }
-            visit_frame(&frame, bytes, offset, is_intact, self.visit);
+            if !visit_frame(&frame, bytes, offset, is_intact, self.visit) {
+                (self.visit)(match self.extent.are_redundant(generation, frame.sequence..=frame.sequence) {
+                    true => Salvaged::Damage { generation, offset },
+                    false => Salvaged::Gap { generation, offset, bytes: bytes.len() as u64 },
+                });
+            }
             (self.sequence, self.crc) = (Some(frame.sequence), Some(frame.crc));
             offset += frame.frame_bytes() as u64;
         }
@@ -269,11 +294,16 @@ impl Reader<'_, '_> {
     }
 }
 
-fn visit_frame(frame: &FrameHeader, bytes: &[u8], offset: u64, is_intact: bool, visit: &mut dyn FnMut(Salvaged<'_>)) {
+/// Returns false, and visits nothing, if the frame's record headers are lost.
+fn visit_frame(
+    frame: &FrameHeader,
+    bytes: &[u8],
+    offset: u64,
+    is_intact: bool,
+    visit: &mut dyn FnMut(Salvaged<'_>),
+) -> bool {
     let FrameHeader { generation, sequence, .. } = *frame;
-    let Some(headers) = record_headers(frame, bytes) else {
-        return visit(Salvaged::Gap { generation, offset, bytes: bytes.len() as u64 });
-    };
+    let Some(headers) = record_headers(frame, bytes) else { return false };
     if !is_intact {
         visit(Salvaged::Damage { generation, offset });
     }
@@ -284,6 +314,7 @@ fn visit_frame(frame: &FrameHeader, bytes: &[u8], offset: u64, is_intact: bool, 
         let is_intact = is_intact || place.check(String::new, record).is_ok();
         visit(Salvaged::Record { place, sequence, header, body, is_intact });
     }
+    true
 }
 
 /// All record headers of a frame with their positions, if the frame's header confirms them.

@@ -1,11 +1,6 @@
 //! The disk drivers on real files.
 
-use std::{
-    fs,
-    os::unix::fs::{FileExt, MetadataExt},
-    path::Path,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::FileExt, path::Path, time::Duration};
 
 use synod_wal::{
     BlockingDisk, Disk, DiskConfig, DiskDone, DiskError, DiskOp, FileSource, PortableDisk, RecordPlace, Recovery,
@@ -215,52 +210,54 @@ fn a_segment_without_frames_keeps_the_smallest_size_however_often_it_is_truncate
 }
 
 #[test]
-fn the_empty_end_of_the_newest_segment_is_room_for_the_next_one() {
+fn a_start_on_a_full_disk_continues_the_newest_segment_without_its_torn_tail() {
     with_each_disk(|open, directory| {
         let mut log = RealLog::open(open, directory, SyncMode::Durable);
-        log.append_all(&bodies(2));
-        log.wait_until(|writer| writer.spares_ready() > 0);
-        let newest = log.writer.open_generation().unwrap();
+        log.append_all(&bodies(1));
+        let torn = log.append_all(&bodies(2))[0];
         drop(log);
-        let file = directory.join(segment_name(newest));
-        let blocks = || fs::metadata(&file).unwrap().blocks() * 512;
-        let (before, content) = (recovered(directory), fs::read(&file).unwrap());
-        let start = || drop(open(disk_config(directory, SyncMode::Durable)).expect("the disk starts"));
-        start();
-        assert!(SEGMENT_BYTES <= blocks(), "there is a spare segment");
-        for spare in &before.0.free {
-            fs::remove_file(directory.join(segment_name(*spare))).unwrap();
+        // Of two frames in flight, only the second has reached the disk.
+        let file = fs::File::options().write(true).open(directory.join(segment_name(1))).unwrap();
+        file.write_all_at(&[0; 4096], torn.offset / PAGE * PAGE).unwrap();
+        recovered(directory)
+            .0
+            .free
+            .iter()
+            .for_each(|spare| fs::remove_file(directory.join(segment_name(*spare))).unwrap());
+
+        let disk = open(disk_config(directory, SyncMode::Durable)).expect("the disk starts");
+        let mut log = RealLog { disk, writer: Writer::new(config(), &recovered(directory).0), events: Vec::new() };
+        let mut preallocations = Vec::new();
+        log.writer.start(&mut preallocations);
+        for op in preallocations {
+            let DiskOp::Prepare { generation, .. } = op else { panic!("{op:?}") };
+            let result = Err(DiskError::from_io("prepare", "", &std::io::ErrorKind::StorageFull.into()));
+            log.with_ops(|writer, ops| writer.on_done(DiskDone::Prepared { generation, result }, ops, &mut Vec::new()))
+                .unwrap();
         }
-        start();
-        assert!(blocks() < SEGMENT_BYTES / 2, "{} bytes", blocks());
-        assert!(fs::read(&file).unwrap() == content);
-        assert_eq!(recovered(directory).1, before.1);
+        assert_eq!(log.append_all(&[vec![9]])[0].offset, torn.offset);
+        drop(log);
+        let (recovery, seen) = recovered(directory);
+        assert_eq!((recovery.verdict, recovery.segments.len(), seen.len()), (Verdict::Clean, 1, 2));
     });
 }
 
 #[test]
-fn the_stale_end_of_a_recycled_segment_is_room_too() {
+fn a_deleted_open_segment_is_restored_and_a_deleted_old_one_stops_no_reclaim() {
     with_each_disk(|open, directory| {
         let mut log = RealLog::open(open, directory, SyncMode::Durable);
-        let fill_until = |log: &mut RealLog, generation| {
-            while log.writer.newest_generation() < generation {
-                log.append_all(&[vec![7; 9000]]);
-            }
-        };
-        fill_until(&mut log, 2);
-        log.with_ops(|writer, ops| writer.release(1, ops));
-        let recycled = 3 + config().spare_segments as u64;
-        fill_until(&mut log, recycled);
-        log.append_all(&[vec![8; 5000]]);
+        let places = log.append_all(&bodies(30));
+        let file = |generation| directory.join(segment_name(generation));
+        fs::remove_file(file(1)).unwrap();
+        (1..=2).for_each(|generation| log.with_ops(|writer, ops| writer.shrink(generation, ops)));
+        // The file thread works in order.
+        log.with_ops(|writer, ops| writer.prepare_ahead(5, ops));
+        log.wait_until(|writer| writer.spares_ready() == 5);
+        assert!(!file(2).exists());
+        fs::remove_file(file(log.writer.newest_generation())).unwrap();
+        log.append_all(&bodies(1));
         drop(log);
-        let (before, file) = (recovered(directory), directory.join(segment_name(recycled)));
-        let used = before.0.last.unwrap().offset as usize;
-        let has_stale_end = || fs::read(&file).unwrap()[used..].contains(&7);
-        assert!(has_stale_end());
-        before.0.free.iter().for_each(|spare| fs::remove_file(directory.join(segment_name(*spare))).unwrap());
-        drop(open(disk_config(directory, SyncMode::Durable)).expect("the disk starts"));
-        assert!(!has_stale_end() && fs::metadata(&file).unwrap().blocks() * 512 < SEGMENT_BYTES / 2);
-        assert_eq!(recovered(directory).1, before.1);
+        assert_eq!(recovered(directory).0.durable_through, places.len() as u64 + 1);
     });
 }
 

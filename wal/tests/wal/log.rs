@@ -15,7 +15,7 @@ pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 pub(crate) const PAGE: u64 = 4096;
 pub(crate) const INCARNATION: u128 = 0x1122_3344_5566_7788_99aa_bbcc_ddee_ff00;
 pub(crate) const SHARD: u32 = 3;
-pub(crate) const EXPECT: Expect = Expect { shard: SHARD, incarnation: INCARNATION, segment_bytes: SEGMENT_BYTES };
+pub(crate) const EXPECT: Expect = Expect::new(SHARD, INCARNATION, SEGMENT_BYTES);
 
 pub(crate) fn config() -> WriterConfig {
     WriterConfig { segment_bytes: SEGMENT_BYTES, bytes_max: 2 * SEGMENT_BYTES, ..WriterConfig::new(SHARD, INCARNATION) }

@@ -1,9 +1,9 @@
 //! Recovery's verdict on every truncation and every flipped bit of a small WAL.
 
 use proptest::prelude::*;
-use synod_wal::{RecoverError, Verdict, segment_name};
+use synod_wal::{Extent, RecoverError, Verdict, recover, segment_name};
 
-use crate::log::{Log, MemoryDisk, PAGE, Seen};
+use crate::log::{EXPECT, Log, MemoryDisk, PAGE, Seen};
 
 /// One segment with a header page and frames 1 to 4 of one page each, every one durable before the next; frame 2 has two
 /// records.
@@ -144,6 +144,27 @@ fn every_flipped_bit_of_a_sealed_segment_is_damage() {
         let frame = if page == 0 { 5 } else { page };
         check_damaged(&mut disk, page * PAGE, frame, &format!("bit {bit} of page {page}"));
         disk.files.get_mut(&1).expect("segment 1")[at] ^= mask;
+    }
+}
+
+#[test]
+fn a_wal_is_compared_with_its_extent_unless_an_earlier_release_may_have_trimmed_it() {
+    let mut log = Log::open(MemoryDisk::default());
+    for number in 1..=3 {
+        log.append(&[(number, b"one")]);
+        log = Log::open(log.disk);
+    }
+    log.disk.files.remove(&1);
+    let whole = Extent { oldest: 2, newest: 4, essential: 3, durable: 3, is_from_last_run: false };
+    for (extent, is_intact) in [
+        (whole, true),
+        (Extent { oldest: 3, durable: 4, ..whole }, true),
+        (Extent { essential: 4, durable: 4, ..whole }, false),
+        (Extent { oldest: 1, ..whole }, false),
+        (Extent { oldest: 1, newest: 3, ..whole }, true),
+        (Extent { oldest: 1, newest: 3, is_from_last_run: true, ..whole }, false),
+    ] {
+        assert_eq!(recover(&mut log.disk, EXPECT.with(extent), &mut |_, _, _, _| ()).is_ok(), is_intact, "{extent:?}");
     }
 }
 

@@ -13,9 +13,11 @@ const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
 const RELEASES: u64 = 1 << 35;
 const FORWARDING: u64 = 1 << 36;
+const ALL_HAVE_WRITERS: u64 = 1 << 37;
 const APPLY_DELAYS: u64 = 1 << 39;
 const REFUSALS_SHIFT: u32 = 40;
 const LOG_CALLS: u64 = 1 << 42;
+const WAL_FULL: u64 = 1 << 43;
 const UNREACHABLE_SHIFT: u32 = 44;
 
 /// Flags of [`Condition::refusals`]: groups with `until_trimmed` retention, and all other groups.
@@ -35,6 +37,27 @@ impl NodeFilter {
 impl FromIterator<NodeId> for NodeFilter {
     fn from_iter<I: IntoIterator<Item = NodeId>>(nodes: I) -> Self {
         Self(nodes.into_iter().fold(0, |bits, node| bits | 1 << (node % u64::from(u16::BITS))))
+    }
+}
+
+/// The releases that brought features which every replica must understand.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Release {
+    /// bb8ef8d or 3b0b169.
+    #[default]
+    Early,
+    /// 4b983c3: forwarding, request ids, and checkpoints on demand.
+    Forwarding,
+    /// 3e7a3fe: log calls, archives and compression.
+    Writers,
+}
+
+impl Release {
+    pub(crate) const CURRENT: Self = Self::Writers;
+
+    /// A later release counts as the current one.
+    pub(crate) fn of_number(number: u8) -> Self {
+        [Self::Early, Self::Forwarding].get(usize::from(number)).copied().unwrap_or(Self::CURRENT)
     }
 }
 
@@ -74,9 +97,22 @@ pub(crate) struct Condition {
     pub(crate) forwarding: bool,
     /// The sender sends and accepts [reports of apply delays](super::read_index::APPLY_DELAYS).
     pub(crate) apply_delays: bool,
+    /// The release that all nodes have reached, as far as the sender knows.
+    pub(crate) cluster_release: Release,
+    /// The sender's WAL or its index is at its limit.
+    pub(crate) wal_full: bool,
 }
 
 impl Condition {
+    /// The sender's release.
+    pub(crate) fn release(self) -> Release {
+        match (self.forwarding, self.log_calls && self.compression) {
+            (false, _) => Release::Early,
+            (true, false) => Release::Forwarding,
+            (true, true) => Release::Writers,
+        }
+    }
+
     pub(super) fn pack(self) -> u64 {
         let disk = match self.disk {
             DiskSpeed::Normal => 0,
@@ -98,6 +134,8 @@ impl Condition {
             | flag(self.releases, RELEASES)
             | flag(self.forwarding, FORWARDING)
             | flag(self.apply_delays, APPLY_DELAYS)
+            | flag(self.wal_full, WAL_FULL)
+            | flag(self.cluster_release >= Release::Writers, ALL_HAVE_WRITERS)
     }
 
     /// Returns `None` for an earlier release's value. Unknown bits are ignored, so that later releases can use them.
@@ -122,6 +160,8 @@ impl Condition {
             unreachable: NodeFilter((number >> UNREACHABLE_SHIFT) as u16),
             forwarding: has(FORWARDING),
             apply_delays: has(APPLY_DELAYS),
+            cluster_release: if has(ALL_HAVE_WRITERS) { Release::Writers } else { Release::Early },
+            wal_full: has(WAL_FULL),
         })
     }
 }
@@ -141,6 +181,8 @@ mod tests {
             (Condition { log_calls: true, ..Condition::default() }, 0x8000_0400_0000_0000),
             (
                 Condition {
+                    cluster_release: Release::Writers,
+                    wal_full: true,
                     sync_us: 7,
                     disk: DiskSpeed::Suspect,
                     leaving: true,
@@ -154,10 +196,12 @@ mod tests {
                     log_calls: false,
                     apply_delays: false,
                 },
-                0x8000_0105_0000_0007,
+                0x8000_0925_0000_0007,
             ),
             (
                 Condition {
+                    cluster_release: Release::Early,
+                    wal_full: false,
                     sync_us: u32::MAX,
                     disk: DiskSpeed::Slow,
                     leaving: false,
@@ -177,7 +221,7 @@ mod tests {
         for (condition, number) in golden {
             assert_eq!(condition.pack(), number);
             assert_eq!(Condition::unpack(number), Some(condition));
-            assert_eq!(Condition::unpack(number | 1 << 43), Some(condition));
+            assert_eq!(Condition::unpack(number | 1 << 38), Some(condition));
         }
         assert_eq!(Condition::unpack(0x000f_0000_1234), None);
     }

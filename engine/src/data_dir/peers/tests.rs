@@ -124,6 +124,7 @@ fn nothing_is_told_that_cannot_be_kept() {
     let dir = tempfile::tempdir().unwrap();
     let peers = peers(dir.path());
     // The new file cannot be created, because its name is taken.
+    fs::remove_file(dir.path().join("peers.new")).unwrap();
     fs::create_dir(dir.path().join("peers.new")).unwrap();
     let refusal = peers.meet(&ME, &said(2, 0), welcome).unwrap_err();
     assert_eq!(refusal.status, HelloStatus::Busy);

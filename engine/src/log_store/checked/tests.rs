@@ -111,7 +111,7 @@ fn a_log_of_lies_is_no_log() {
     let lies = [(0, 8192, 4096), (1 << 63, 8192, 4096), (1, 1 << 40, 4096), (1, u64::MAX, 4096), (1, 8192, 1 << 30)];
     for (generation, bytes, read) in lies {
         let mut source = CheckedSource(Box::new(Lies { generation, bytes, read }));
-        let expect = Expect { shard: 0, incarnation: 7, segment_bytes: 8192 };
+        let expect = Expect::new(0, 7, 8192);
         let error = recover(&mut source, expect, &mut |_, _, _, _| {}).unwrap_err();
         assert!(matches!(error, RecoverError::Io { .. }), "{error}");
         assert!(error.to_string().contains("breaks its contract"), "{error}");

@@ -61,6 +61,8 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Store(done) => shard.on_store(*done),
         Mail::Applied(done) => shard.on_apply_done(*done),
         Mail::Failed(reason) => shard.on_failure(reason),
+        Mail::SuperblockWritten => shard.on_superblock_written(),
+        Mail::SegmentMissing(generation) => shard.on_segment_missing(generation),
         Mail::Genesis(of, genesis) => shard.set_initial_members(of, &genesis),
         Mail::Migration(pass) => shard.on_migration_message(*pass),
         Mail::Wake => shard.on_producers_woken(),

@@ -9,6 +9,7 @@ use super::disk::on_disk;
 use crate::api::binding::Binding;
 use crate::api::responses::relays;
 use crate::clock::now_ns;
+use crate::data_dir::meta;
 use crate::data_dir::pins::CursorUpdate;
 use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::Mail;
@@ -82,12 +83,14 @@ impl Driver {
             shard.flush(now_ns());
             self.route_outputs(&mut shard, outputs);
             if shard.is_wal_open()
-                && let Some(opened) = self.opened.take()
+                && let Some(ready) = self.ready.take()
             {
-                opened().map_err(|error| format!("cannot persist that the log is open: {error}"))?;
-                if let Some(ready) = self.ready.take() {
-                    let _ = ready.send(Ok(()));
+                // Before the first WAL frame, and so before any vote.
+                if let Err(error) = meta::mark_opened(&self.logs, shard.number()) {
+                    self.ready.set(Some(ready));
+                    return Err(format!("cannot persist that the log is open: {error}"));
                 }
+                let _ = ready.send(Ok(()));
             }
             self.send_datagrams(&shard, &mut outputs.datagrams);
             // The network path is longer, so send first, unless the disk would idle while a large frame is sent.
@@ -143,6 +146,11 @@ impl Driver {
                     let _ = jobs.send((number, job));
                 }
             }
+            Output::Superblock(superblock) => {
+                if let Some(thread) = &*self.superblock_thread.borrow() {
+                    thread.submit(superblock);
+                }
+            }
             Output::Store(op) => self.checkpoint_thread.submit(op),
             Output::Cursor { group, uid, name, index } => {
                 let binding = Binding::to(uid);
@@ -170,7 +178,7 @@ impl Driver {
     /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
     fn persist_suspect(&self, shard: &Shard, reason: &str) {
         if shard.has_lost_votes()
-            && let Err(error) = (self.suspect)(reason)
+            && let Err(error) = meta::mark_suspect(&self.logs, shard.number(), reason)
         {
             tracing::error!(%error, "cannot persist that this WAL has lost votes: do not start this node again");
         }

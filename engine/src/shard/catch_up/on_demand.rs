@@ -9,6 +9,7 @@ use super::CatchUp;
 use super::checkpoints::{SERVED_NS, retain_for_peer};
 use super::serve::offer_newest;
 use crate::checkpoint::StoreOp;
+use crate::codec::wire::condition::Release;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
@@ -76,5 +77,8 @@ pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
     group.checkpoints.on_demand
         && group.delivery.machine_next() > group.apply.next_index
         && !is(Bug::CheckpointsWaitForTheLog)
-        && peers.replica_peers(group).into_iter().all(|peer| peers.supports_forwarding(peer) != Some(false))
+        && peers
+            .replica_peers(group)
+            .into_iter()
+            .all(|peer| peers.has_reached(peer, Release::Forwarding) != Some(false))
 }

@@ -31,14 +31,12 @@ impl Leadership {
         if heartbeat.sent_ns < peer.heartbeat_sent_ns {
             return;
         }
-        let is_first = std::mem::replace(&mut peer.heartbeat_sent_ns, heartbeat.sent_ns) == 0;
+        peer.heartbeat_sent_ns = heartbeat.sent_ns;
         peer.disk_full = heartbeat.full;
         if heartbeat.full {
             peer.healthy_since_ns = peer.healthy_since_ns.max(cx.now_ns);
         }
         self.on_condition(peer_idx, heartbeat.condition, cx, peers);
-        if is_first {
-            peers.record_release(peer_idx);
-        }
+        peers.record_release(peer_idx, heartbeat.condition.unwrap_or_default());
     }
 }

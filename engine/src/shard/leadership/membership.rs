@@ -28,6 +28,8 @@ pub(super) const POLL_NS: u64 = 500_000_000;
 /// A membership change in progress.
 pub(crate) struct PendingChange {
     pub(super) change: MembershipChange,
+    /// The version of the configuration that the caller has seen.
+    pub(super) version: u64,
     pub(super) stage: ChangeStage,
     pub(super) deadline_ns: u64,
     /// When to next poll the new voter's progress, or repeat the request to the catalog.
@@ -224,6 +226,10 @@ pub(super) fn change_outcome(
         // A new leader has started without the change, so waiting would only use up the caller's timeout.
         ChangeStage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
         ChangeStage::Waiting if !leads => Some(Err(Rejection::NotLeader { leader: group.leader_node() }.into())),
+        // The promotion of a new replica has overtaken the change.
+        ChangeStage::Waiting if current.version != pending.version => {
+            Some(Err(MembershipError::VersionConflict { version: current.version }))
+        }
         ChangeStage::Waiting if is_late => Some(Err(timeout_error(group, pending.change, cx, peers))),
         _ if is_late => Some(Err(MembershipError::Unknown)),
         _ => None,

@@ -14,6 +14,7 @@ use super::transfer::{CAMPAIGN_RETRY_NS, LeaderTransfer, TAKE_OVER_NS, pauses_pr
 use crate::api::membership::{MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Move, NodeLayout};
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
@@ -232,7 +233,7 @@ impl Shard {
             return;
         }
         // An earlier release would ignore the log's fence, seal and truncation.
-        if self.groups[idx].apply.has_control() && self.peers.supports_log_calls(peer) != Some(true) {
+        if self.groups[idx].apply.has_control() && self.peers.runs(peer, Release::Writers) != Some(true) {
             return;
         }
         self.propose_change(idx, Some(peer));
@@ -265,7 +266,7 @@ impl Shard {
         match checked {
             Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
             Ok((idx, stage)) => {
-                let pending = PendingChange { change, stage, deadline_ns, poll_ns: 0, reply };
+                let pending = PendingChange { change, version, stage, deadline_ns, poll_ns: 0, reply };
                 debug_assert!(!self.leadership.reconfiguring.contains(&idx), "a group has one change at a time");
                 self.groups[idx].change = Some(Box::new(pending));
                 self.leadership.reconfiguring.push(idx);
@@ -321,6 +322,9 @@ impl Shard {
             return;
         }
         let configuration = group.replica.configuration();
+        if configuration.version != pending.version {
+            return;
+        }
         let next = match (pending.change, caught_up.map(|peer| &self.peers[peer])) {
             (MembershipChange::Add(node) | MembershipChange::AddWitness(node), Some(peer)) if peer.node == node => {
                 let replica = self.peers.replica_on(group, peer);

@@ -218,6 +218,8 @@ impl Leadership {
             wide_windows: true,
             compression: true,
             log_calls: true,
+            cluster_release: peers.cluster_release(),
+            wal_full: storage.is_at_limit(),
             apply_delays: true,
         }
     }

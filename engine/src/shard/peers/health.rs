@@ -1,6 +1,6 @@
 //! A peer's fitness to lead, as reported in its heartbeats.
 
-use crate::codec::wire::condition::{Condition, DiskSpeed, NodeFilter};
+use crate::codec::wire::condition::{Condition, DiskSpeed, NodeFilter, Release};
 
 /// Each relapse of a peer's slow disk delays the return of its groups by this much more, so that a flapping disk does
 /// not move leadership back and forth.
@@ -69,8 +69,12 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.wide_windows)
     }
 
-    pub(super) fn supports_compression(&self) -> bool {
-        self.condition.is_some_and(|condition| condition.compression)
+    pub(super) fn running_release(&self) -> Release {
+        self.condition.unwrap_or_default().release()
+    }
+
+    pub(crate) fn is_wal_full(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.wal_full)
     }
 
     pub(crate) fn supports_log_calls(&self) -> bool {

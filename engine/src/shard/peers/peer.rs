@@ -17,6 +17,7 @@ use super::grants::{IssuedGrant, ReceivedGrant};
 use super::health::Fitness;
 use super::udp_heartbeats::UdpChannel;
 use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
+use crate::api::outcome::Overload;
 use crate::api::shard_map::{ReplicaIds, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
@@ -172,6 +173,11 @@ pub(crate) struct PeerHello {
 }
 
 impl Peer {
+    /// The limit at which the peer stops accepting entries, if it has reached one.
+    pub(crate) fn lacks_room(&self) -> Option<Overload> {
+        if self.disk_full { Some(Overload::Disk) } else { self.fitness.is_wal_full().then_some(Overload::Log) }
+    }
+
     pub(crate) fn new(node: u64, node_idx: usize, shard: ShardOf, issued_grant: IssuedGrant) -> Self {
         Self {
             node,

@@ -173,7 +173,7 @@ impl Group {
         let requests = self.apply.requests.as_deref();
         GroupState {
             bounds: self.bounds(),
-            keep: self.apply.keep.unwrap_or(cx.config.keep),
+            keep: self.keep(cx),
             has_machine: self.has_machine(),
             takes_checkpoints: self.checkpoints.supported,
             formats: Vec::new(),

@@ -11,6 +11,7 @@ use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::client::submissions::SubmitResponse;
 use crate::client::texts::RESTORING;
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, Stamp};
 use crate::shard::Shard;
@@ -221,7 +222,10 @@ fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
     }
     let replicas = peers.replica_peers(group);
     let node_with = |support| {
-        replicas.iter().find(|peer| peers.supports_log_calls(**peer) == support).map(|peer| peers[*peer].node)
+        replicas
+            .iter()
+            .find(|peer| peers.has_reached(**peer, Release::Writers) == support)
+            .map(|peer| peers[*peer].node)
     };
     if let Some(node) = node_with(Some(false)) {
         return Some(LogOutcome::Rejected(LogError::NeedsUpgrade(node)));

@@ -5,6 +5,7 @@ use crate::api::binding::Binding;
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::reads::{CommittedEntries, ReadError};
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
@@ -54,7 +55,7 @@ impl Shard {
         let route = forwarding.relay().route(id, self.cx.now_ns, &self.groups, peers);
         let (peer, connection) = route.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay().next_number(), call };
-        match peers.supports_log_calls(peer) {
+        match peers.runs(peer, Release::Writers) {
             None => return Err(LogOutcome::NotLeader(None)),
             Some(false) => return Err(LogOutcome::Rejected(LogError::NeedsUpgrade(peers[peer].node))),
             Some(true) if forwarding.relay().is_full() => return Err(Overload::Shard.rejection().into()),

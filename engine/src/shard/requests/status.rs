@@ -103,7 +103,7 @@ impl Shard {
         LogInfo {
             group: group.ids.id,
             uid: group.ids.uid,
-            keep: Some(group.apply.keep.unwrap_or(self.cx.config.keep)),
+            keep: Some(group.keep(&self.cx)),
             first_index: group.visible_first_index(),
             next_index: group.apply.next_index,
             bytes: group.retained_bytes(),
@@ -123,9 +123,9 @@ impl Shard {
         let group = &self.groups[idx];
         let is_available = |voter: &&Voter| {
             if voter.node == self.cx.node {
-                return group.replica.votes() && self.storage.writer().out_of_space().is_none();
+                return group.replica.votes() && !self.storage.is_full();
             }
-            let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
+            let is_fit = |peer: &Peer| peer.lacks_room().is_none() && !peer.fitness.is_leaving();
             self.peers.peers_on(voter.node).any(|peer| {
                 peer.responds(&self.cx) && is_fit(peer) && self.peers.replica_on(group, peer) == voter.replica
             })
@@ -212,6 +212,8 @@ impl Shard {
             groups: Vec::new(),
             log_bytes: self.storage.writer().bytes_live(),
             log_bytes_max: self.storage.writer().bytes_max(),
+            log_live_bytes: self.storage.live_bytes(&self.cx, &self.groups),
+            space_advice: None,
             log_stuck: self.storage.wal_stuck(&self.cx),
             slow_disk: self.leadership.slow_disk(),
             lacks_room: None,
@@ -278,6 +280,7 @@ impl Shard {
                 });
             }
         }
+        metrics.space_advice = metrics.lacks_room.map(|limit| self.storage.advice(limit, &self.cx, &self.groups).1);
         metrics
     }
 

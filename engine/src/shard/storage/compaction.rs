@@ -2,15 +2,14 @@
 //!
 //! Groups share segments, which are reclaimed whole, oldest first. Without compaction, an idle group or reader would
 //! either pin everything its neighbors write or lose its entries. Compaction copies a group's chosen values, preceded
-//! by a *base*: the apply state before the first of them. Recovery orders the copies before the rest of the log
-//! ([`crate::state::compacted`]).
+//! by a *base*: the apply state before the first of them, which it gets by replaying the dead values after the
+//! previous anchor. Recovery orders the copies before the rest of the log ([`crate::state::compacted`]).
 //!
 //! Invariants:
 //! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
 //!   always leaves one complete copy.
 //! - At most one batch of copies is in flight.
-//! - Unless space is short, compaction runs only where little is live, and uses at most a quarter of a healthy disk's
-//!   time.
+//! - Unless space is short, compaction uses at most a quarter of a healthy disk's time.
 
 use std::collections::VecDeque;
 
@@ -21,68 +20,66 @@ use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
+use super::account::Cut;
 use super::frames::TrackedRecord;
 use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
+use super::space::Pressure;
 use crate::codec::persist::{base_of, base_record, kept_header};
+use crate::codec::wire::value_with;
 use crate::marks::{Mark, mark};
-use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
-use crate::state::anchors::Anchor;
+use crate::state::anchors::{Anchor, LogPosition};
 use crate::state::apply::ApplyState;
+use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
+use crate::state::payload::PayloadLocation;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
 /// The record limit of a compaction batch.
 const BATCH_RECORDS_MAX: usize = 1024;
-/// Bounds write amplification: the WAL must write this many bytes, including the copy, per byte copied. Otherwise
-/// groups that retain all entries would be copied endlessly without freeing anything.
-const COPY_COST: i64 = 3;
 /// The longest pause between batches. A batch can appear to take hours if the host was suspended or the disk stalled,
 /// and the WAL would fill during a proportional pause.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The retry delay after a failed copy.
 const RETRY_NS: u64 = 5_000_000_000;
-/// For this long after a restart, a full disk is no reason to compact. A crash wastes the copies of an unfinished
-/// segment, so a crash loop would use up the space that a start needs.
-const AFTER_RESTART_NS: u64 = 30_000_000_000;
 
 /// The copy plan for one group with live records in the oldest WAL segment.
 #[derive(Clone, Copy, Debug)]
 struct CopyPlan {
     idx: GroupIdx,
     uid: u128,
-    /// The slot after which the group's log will begin, with the next index and the bytes written at that slot.
-    base: (Slot, u64, u64),
-    /// The next slot to copy, and the last one.
+    cut: Cut,
+    /// The next slot to visit, from that of the cut's anchor on, and the last one.
     next: Slot,
     to: Slot,
-    /// The base record (the apply state before the first copy) is already in a compaction batch.
-    begun: bool,
-    bytes: u64,
 }
 
-/// A record that compaction copies.
+/// A step of a group's compaction.
 #[derive(Clone, Copy, Debug)]
 enum CopyItem {
-    /// The group's apply state at the new start of its log. `is_read` is false if the WAL has no record of that state.
-    Base { idx: GroupIdx, uid: u128, base: (Slot, u64, u64), is_read: bool },
-    /// A chosen value, and the index of the first entry that took effect with it, or 0.
-    Value { idx: GroupIdx, uid: u128, slot: Slot, first_index: u64 },
+    /// Takes the apply state at a position. `is_read` is false if the WAL has no record of that state.
+    Anchor { position: LogPosition, is_read: bool },
+    /// Applies a dead value to that state.
+    Dead(Slot),
+    /// Writes that state, which has reached this position.
+    Base(LogPosition),
+    /// Copies a chosen value. `first_index` is that of the first entry that took effect with it, or 0.
+    Value { slot: Slot, first_index: u64 },
 }
 
 /// The compaction batch in flight.
 #[derive(Debug, Default)]
 struct CompactionBatch {
-    items: Vec<CopyItem>,
+    items: Vec<(GroupIdx, u128, CopyItem)>,
     /// The records of the items; `None` for each that is being read.
     records: Vec<Option<Vec<u8>>>,
-    /// Groups whose copy this batch completes, each with its last copied slot.
-    completed: Vec<(GroupIdx, u128, Slot)>,
+    /// Groups whose copy this batch completes, each with its copied slots.
+    completed: Vec<(GroupIdx, u128, Copied)>,
     since_ns: u64,
     /// The last WAL frame with a copy; `None` while the records are being read.
     frame: Option<u64>,
@@ -97,8 +94,10 @@ pub(super) struct Compaction {
     /// The WAL locations of copies that may not be durable yet.
     pending_locations: Vec<(GroupIdx, TrackedRecord, RecordPlace, u64)>,
     resume_ns: u64,
-    /// Bytes written to the WAL, minus [`COPY_COST`] times the bytes copied: see [`Storage::is_worth_copying`].
-    credit: i64,
+    /// The segment whose copies did not fit on the disk at the last attempt.
+    too_large: Option<u64>,
+    /// The apply state for the next base; `None` if the WAL does not have it.
+    state: Option<Box<ApplyState>>,
 }
 
 impl Compaction {
@@ -109,11 +108,6 @@ impl Compaction {
     /// Whether compaction is idle and its pause ended after `before_ns`.
     pub(super) fn resumed_since(&self, before_ns: u64, now_ns: u64) -> bool {
         !self.is_active() && (before_ns + 1..=now_ns).contains(&self.resume_ns)
-    }
-
-    /// Adds a filled segment to the compaction budget, capped at the WAL's `live` bytes.
-    pub(super) fn on_segment_filled(&mut self, bytes: u64, live: u64) {
-        self.credit = (self.credit + bytes as i64).min(live as i64);
     }
 
     /// Allows a retry at once.
@@ -156,72 +150,76 @@ impl Storage {
         if self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping {
             return;
         }
-        let total = self.writer.bytes_live();
-        let is_full = match self.writer.out_of_space() {
-            Some(_) if self.wal_end.recovered_end == 0 || is(Bug::FullDisksCompactAtStart) => true,
-            Some(_) => cx.now_ns >= cx.counters.started_ns + AFTER_RESTART_NS,
-            None => total >= self.writer.bytes_max() / 8 * 7,
+        let storage = &*self;
+        let (generation, is_for_trim) = (oldest.generation, self.is_trim_requested(oldest.generation, groups));
+        let range = |idx: &GroupIdx| {
+            let group = &groups[*idx];
+            let to = self.log_start_without_copies(group, generation).expect("no summary is missing");
+            let may_begin =
+                move |at: LogPosition| at.slot < to && storage.trim_blocker(group, at, window, cx).is_none();
+            (group, to, may_begin)
         };
-        let needs_space = is_full || self.is_shrinking() || self.is_trim_requested(oldest.generation, groups);
-        let (mut plans, mut bytes, mut live, mut is_cheap) = (VecDeque::new(), 0, 0, true);
-        for idx in retaining {
-            let Some(plan) = self.plan_copy(*idx, oldest.generation, window, cx, groups) else { return };
-            (bytes, live) = (bytes + plan.bytes, live + groups[*idx].live_bytes(|_| false));
-            plans.push_back(plan);
-            // Live bytes are copied once per full turnover of the WAL.
-            is_cheap = 4 * bytes <= oldest.bytes_used || 4 * live <= total && 0 <= self.compaction.credit;
-            if !is_cheap && !needs_space && !self.is_purging_damage() && self.trim_requests.is_empty() {
-                return;
-            }
-        }
-        let fits = self.writer.out_of_space().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
+        let mut bytes = 0;
+        let is_cheap = retaining.iter().map(range).all(|(group, to, may_begin)| {
+            bytes += self.uncopied_bytes(group, self.cut_anchor(group, may_begin), to, generation);
+            4 * bytes <= oldest.bytes_used
+        });
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
-        let is_awaited = plans
-            .iter()
-            .any(|plan| plan.base.0 > groups[plan.idx].retention.reclaimed_to && self.has_trim_request(plan.idx));
-        if fits
-            && (is_cheap
-                || is_awaited
-                || self.is_purging_damage()
-                || needs_space && self.compaction_frees(window, cx, groups))
+        let mut trimmed = retaining.iter().filter(|idx| self.has_trim_request(**idx)).map(range);
+        let is_awaited =
+            trimmed.any(|(group, _, may_begin)| self.cut_anchor(group, may_begin).slot > group.retention.reclaimed_to);
+        let free = if is_for_trim { 0 } else { self.free_bytes() };
+        // Windows keep a WAL just above `retain_mib`, where taking the account all the time would be in vain.
+        let is_large = self.writer.bytes_live() > free.min(self.retain_bytes() / 4 * 5);
+        if !(is_cheap
+            || is_awaited
+            || self.is_purging_damage()
+            || is_large && self.account(cx, groups).needs_compaction(free))
         {
+            return self.trim_requests.iter_mut().for_each(|request| request.is_exhausted = true);
+        }
+        let plan = |idx: &GroupIdx| {
+            let (group, to, may_begin) = range(idx);
+            let cut = self.cut(group, may_begin);
+            CopyPlan { idx: *idx, uid: group.ids.uid, cut, next: cut.anchor.slot, to }
+        };
+        let plans: VecDeque<CopyPlan> = retaining.iter().map(plan).collect();
+        let bytes = |plan: &CopyPlan| {
+            let slots = plan.cut.position.slot.0 + 1..=plan.to.0;
+            let slots = slots.filter(|slot| !self.has_copy_after(&groups[plan.idx], Slot(*slot), generation));
+            slots.filter_map(|slot| self.index.get(plan.uid, slot)).map(|at| u64::from(at.bytes)).sum::<u64>()
+        };
+        let fits = self.has_room_to_copy(|| plans.iter().map(bytes).sum::<u64>() + self.state_overhead(groups));
+        self.compaction.too_large = (!fits).then_some(generation);
+        if fits {
             mark(Mark::SegmentCleaned);
-            (self.compaction.generation, self.compaction.queue) = (oldest.generation, plans);
+            (self.compaction.generation, self.compaction.queue) = (generation, plans);
         }
     }
 
-    /// Plans the copies that free a group from the oldest segment; `None` until a newer one has its summary durably.
-    fn plan_copy(
-        &self,
-        idx: GroupIdx,
-        generation: u64,
-        window: RetentionWindow,
-        cx: &Context,
-        groups: &Groups,
-    ) -> Option<CopyPlan> {
-        let group = &groups[idx];
-        let (uid, durable) = (group.ids.uid, self.writer.durable_through());
-        let to = self.log_start_without_copies(group, generation)?;
-        let may_begin = |anchor: &Anchor| {
-            (group.retention.reclaimed_to..to).contains(&anchor.slot)
-                && anchor.sequence <= durable
-                && (anchor.slot == group.retention.reclaimed_to
-                    || self.trim_blocker(group, anchor, window, cx).is_none())
-        };
-        let base = match group.last_anchors(may_begin).max_by_key(|anchor| anchor.slot) {
-            Some(anchor) => (anchor.slot, anchor.next_index, anchor.written),
-            // The group has no summary at the start of its log.
-            None => (group.retention.reclaimed_to, group.first_index(), group.log_start().1),
-        };
-        assert!((group.retention.reclaimed_to..=to).contains(&base.0), "copies start within the retained log");
-        let next = base.0.next();
-        let has_copies = self.is_stored_after(group, next, generation);
-        let from = if has_copies { group.retention.copied_to.max(base.0) } else { base.0 };
+    /// An upper bound on the space that a group's slots after `start` up to `to` take, without those copied before.
+    fn uncopied_bytes(&self, group: &Group, start: LogPosition, to: Slot, generation: u64) -> u64 {
+        let has_copies = self.has_copy_after(group, start.slot.next(), generation);
+        let from = if has_copies { group.retention.copied.to } else { start.slot };
         let written_at = |slot: Slot| {
-            group.retention.anchors.last_that(|anchor| anchor.slot <= slot).map_or(base.2, |anchor| anchor.written)
+            group
+                .retention
+                .anchors
+                .last_that(|anchor| anchor.slot <= slot)
+                .map_or(start.written, |anchor| anchor.written)
         };
-        let bytes = group.copy_bytes((from, written_at(from)), (to, written_at(to)));
-        Some(CopyPlan { idx, uid, base, next, to, begun: false, bytes })
+        self.copy_bytes(group, from, to).max(written_at(to).saturating_sub(written_at(from)))
+    }
+
+    /// Whether the reserve of a full disk is too small to compact the oldest segment.
+    pub(super) fn compaction_lacks_room(&self) -> bool {
+        self.compaction.too_large == Some(self.oldest_generation()) && self.writer.out_of_space().is_some()
+    }
+
+    /// Whether compaction should advance in every turn.
+    #[inline]
+    pub(crate) fn is_compaction_urgent(&self) -> bool {
+        self.compaction.is_active() && self.pressure() >= Pressure::High
     }
 
     /// Advances compaction. Called on every tick.
@@ -257,15 +255,15 @@ impl Storage {
                 TrackedRecord::State { .. } | TrackedRecord::Replacement { .. } => unreachable!("these are no copies"),
             }
         }
-        for (idx, uid, to) in batch.completed {
+        for (idx, uid, copied) in batch.completed {
             let group = &mut groups[idx];
             if group.may_copy(uid) {
-                group.retention.copied_to = to.max(group.retention.copied_to);
+                group.retention.copied.extend(copied);
                 group.retention.old_copy.set(None);
             }
         }
-        let is_full = self.writer.bytes_over_limit() || self.writer.out_of_space().is_some();
-        let pause_ns = if is_full { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
+        let pause_ns =
+            if self.pressure() >= Pressure::High { 0 } else { (3 * (cx.now_ns - since_ns)).min(PAUSE_NS_MAX) };
         self.compaction.resume_ns = cx.now_ns + pause_ns;
         if self.compaction.queue.is_empty() {
             self.schedule_retention_scan();
@@ -277,57 +275,56 @@ impl Storage {
         let generation = self.compaction.generation;
         let (mut items, mut locations, mut completed, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         while let Some(mut plan) = self.compaction.queue.pop_front() {
-            let CopyPlan { idx, uid, base, to, .. } = plan;
+            let CopyPlan { idx, uid, cut, to, .. } = plan;
             let group = &groups[idx];
-            if !group.may_copy(uid) || group.retention.reclaimed_to > base.0 {
+            if !group.may_copy(uid) || group.retention.reclaimed_to > cut.anchor.slot {
                 // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
-            }
-            if !plan.begun {
-                plan.begun = true;
-                let anchor = group.anchor_at(base.0);
-                bytes += anchor.map_or(0, |anchor| u64::from(anchor.location.bytes));
-                locations.extend(anchor.map(|anchor| anchor.location));
-                items.push(CopyItem::Base { idx, uid, base, is_read: anchor.is_some() });
             }
             while plan.next <= to && bytes < BATCH_BYTES_MAX && items.len() < BATCH_RECORDS_MAX {
                 let slot = plan.next;
                 plan.next = slot.next();
-                let Some(location) = self.index.get(uid, slot.0) else {
-                    let reason = format!("slot {slot} is damaged, or missing from the WAL index");
-                    return self.fail_compaction(idx, &reason, cx, groups);
+                let mut push = |item, location: Option<RecordPlace>| {
+                    bytes += location.map_or(0, |location| u64::from(location.bytes));
+                    locations.extend(location);
+                    items.push((idx, uid, item));
                 };
-                if slot > group.retention.copied_to || location.generation <= generation {
-                    bytes += u64::from(location.bytes);
-                    locations.push(location.record());
-                    items.push(CopyItem::Value { idx, uid, slot, first_index: group.index_at(slot) });
+                let anchor = group.anchor_at(slot);
+                match self.index.get(uid, slot.0).map(|location| location.record()) {
+                    _ if slot == cut.anchor.slot => {
+                        let item = CopyItem::Anchor { position: cut.anchor, is_read: anchor.is_some() };
+                        push(item, anchor.map(|anchor| anchor.location));
+                    }
+                    None => {
+                        let reason = format!("slot {slot} is damaged, or missing from the WAL index");
+                        return self.fail_compaction(idx, &reason, cx, groups);
+                    }
+                    location if slot <= cut.position.slot => push(CopyItem::Dead(slot), location),
+                    _ if self.has_copy_after(group, slot, generation) => {}
+                    location => push(CopyItem::Value { slot, first_index: group.index_at(slot) }, location),
                 }
-                // Copy intermediate states too, so that a prefix of the copies can be trimmed later.
-                let anchor =
-                    group.anchor_at(slot).filter(|anchor| slot < to && anchor.location.generation <= generation);
-                if let Some(Anchor { location, next_index, written, .. }) = anchor.copied() {
-                    bytes += u64::from(location.bytes);
-                    locations.push(location);
-                    items.push(CopyItem::Base { idx, uid, base: (slot, next_index, written), is_read: true });
+                if slot == cut.position.slot {
+                    push(CopyItem::Base(cut.position), None);
+                } else if let Some(anchor) = anchor.filter(|anchor| anchor.location.generation <= generation)
+                    && (cut.position.slot..to).contains(&slot)
+                {
+                    // Intermediate states bound the replay for a later cut.
+                    push(CopyItem::Anchor { position: anchor.position(), is_read: true }, Some(anchor.location));
+                    push(CopyItem::Base(anchor.position()), None);
                 }
             }
             if plan.next <= to {
                 self.compaction.queue.push_front(plan);
                 break;
             }
-            completed.push((idx, uid, to));
+            completed.push((idx, uid, Copied { from: cut.position.slot, to }));
             if bytes >= BATCH_BYTES_MAX || items.len() >= BATCH_RECORDS_MAX {
                 break;
             }
         }
-        if items.is_empty() {
+        if items.is_empty() && completed.is_empty() {
             return;
         }
-        debug_assert_eq!(
-            locations.len(),
-            items.iter().filter(|item| !matches!(item, CopyItem::Base { is_read: false, .. })).count()
-        );
-        self.compaction.credit -= COPY_COST * bytes as i64;
         let mut records = Vec::with_capacity(locations.len());
         locations.retain(|location| {
             records.push(self.scattered.get(location).map(<[u8]>::to_vec));
@@ -360,19 +357,21 @@ impl Storage {
         let (items, mut read) = (std::mem::take(items), result.into_iter());
         let mut records = std::mem::take(records).into_iter().filter_map(|kept| kept.map(Ok).or_else(|| read.next()));
         let mut frame = 0;
-        for item in items {
-            let (CopyItem::Base { idx, uid, .. } | CopyItem::Value { idx, uid, .. }) = item;
-            let is_read = !matches!(item, CopyItem::Base { is_read: false, .. });
+        for (idx, uid, item) in items {
+            let is_read = !matches!(item, CopyItem::Base(_) | CopyItem::Anchor { is_read: false, .. });
             let record = if is_read { records.next() } else { None };
             if !groups[idx].may_copy(uid) {
+                // The plan cannot continue after a skipped step, even if the migration is called off.
+                self.compaction.queue.retain(|plan| plan.idx != idx);
+                self.compaction.batch.iter_mut().for_each(|batch| batch.completed.retain(|(of, ..)| *of != idx));
                 continue;
             }
             let copied = match record.transpose() {
-                Ok(record) => self.append_copy(item, record.as_deref()),
+                Ok(record) => self.run_copy_item((idx, uid), item, record.as_deref()),
                 Err(error) => Err(error.to_string()),
             };
             match copied {
-                Ok(id) => frame = id,
+                Ok(id) => frame = id.unwrap_or(frame),
                 Err(reason) => return self.fail_compaction(idx, &reason, cx, groups),
             }
         }
@@ -382,33 +381,60 @@ impl Storage {
         }
     }
 
-    /// Appends the copy of one record, and returns the id of its WAL frame.
-    fn append_copy(&mut self, item: CopyItem, record: Option<&[u8]>) -> Result<u64, String> {
-        let (idx, header, body, tracked) = match item {
-            CopyItem::Base { idx, uid, base: (slot, next_index, written), .. } => {
-                let read = record.map(|record| {
-                    let (header, body) = split_record(record).filter(|(header, _)| header.uid == uid)?;
-                    base_of(&header, body).filter(|(state, _)| state.slot == slot)
-                });
-                let (state, known) = match read {
-                    Some(found) => found.ok_or("the state record at the start of the group's log is invalid")?,
-                    None => (ApplyState::unknown(slot, next_index), slot == Slot::ZERO),
-                };
-                let (header, body) = base_record(uid, &state, known);
-                (idx, header, body, TrackedRecord::Base { slot, next_index, written })
+    /// Performs one step. Returns the id of the WAL frame, if the step appends a record.
+    fn run_copy_item(
+        &mut self,
+        (idx, uid): (GroupIdx, u128),
+        item: CopyItem,
+        record: Option<&[u8]>,
+    ) -> Result<Option<u64>, String> {
+        let value = |slot: Slot| {
+            let found = record.and_then(split_value_record);
+            found
+                .filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, slot.0))
+                .ok_or_else(|| format!("the record of slot {slot} does not match the WAL index"))
+        };
+        let (header, body, tracked) = match item {
+            CopyItem::Anchor { position, is_read: false } => {
+                self.compaction.state = (position.slot == Slot::ZERO).then(Box::default);
+                return Ok(None);
             }
-            CopyItem::Value { idx, uid, slot, first_index } => {
-                let found = record.and_then(split_value_record);
-                let (header, body) = found
-                    .filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, slot.0))
-                    .ok_or_else(|| format!("the record of slot {slot} does not match the WAL index"))?;
+            CopyItem::Anchor { position, .. } => {
+                let found = record.and_then(split_record).filter(|(header, _)| header.uid == uid);
+                let found = found
+                    .and_then(|(header, body)| base_of(&header, body))
+                    .filter(|(state, _)| state.slot == position.slot);
+                let (state, known) = found.ok_or("the state record at the start of the group's log is invalid")?;
+                self.compaction.state = known.then(|| Box::new(state));
+                return Ok(None);
+            }
+            CopyItem::Dead(slot) => {
+                let (header, body) = value(slot)?;
+                let value = value_with(&header, body, PayloadLocation::Stub).map_err(|error| error.to_string())?;
+                if let Some(state) = &mut self.compaction.state {
+                    mark(Mark::BaseDerived);
+                    state.apply(slot, &value);
+                }
+                return Ok(None);
+            }
+            CopyItem::Base(LogPosition { slot, next_index, written }) => {
+                let (state, known) = match self.compaction.state.take() {
+                    Some(state) => (*state, true),
+                    None => (ApplyState::unknown(slot, next_index), false),
+                };
+                debug_assert!(state.slot == slot && (state.next_index == next_index || slot == Slot::ZERO));
+                let (header, body) = base_record(uid, &state, known);
+                (header, body, TrackedRecord::Base { slot, next_index, written })
+            }
+            CopyItem::Value { slot, first_index } => {
+                let (header, body) = value(slot)?;
                 let ballot = Ballot::unpack(header.numbers[1]);
-                (idx, kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
+                (kept_header(&header, first_index), body.to_vec(), TrackedRecord::Copy { slot, ballot })
             }
         };
         let (open, span) = self.frames.push(&header, &[&body]);
         open.tracked.push((idx, tracked, span));
-        Ok(open.id)
+        Ok(Some(open.id))
     }
 
     /// Records the location of a tracked record, once its frame's location is known. The values that precede the
@@ -423,6 +449,8 @@ impl Storage {
         let location = RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
         match tracked {
             TrackedRecord::State { slot, next_index } => {
+                let previous = groups[idx].retention.anchors.last().map_or(Slot::ZERO, |anchor| anchor.slot);
+                self.count_summarized(&groups[idx], previous, slot, generation);
                 let Group { records, retention, .. } = &mut groups[idx];
                 retention.anchors.insert(Anchor { slot, next_index, written: records.written, location, sequence });
                 self.retention.last_scan.last_summary_frame = sequence;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use synod_core::Slot;
-use synod_wal::ops::{DiskError, DiskOp, RecordPlace};
+use synod_wal::ops::{DiskError, DiskOp, RecordPlace, UNCACHED_READ};
 
 use super::Storage;
 use super::background::BackgroundReads;
@@ -61,7 +61,8 @@ impl Storage {
     /// Queues a read of the records at these locations.
     pub(crate) fn read_disk(&mut self, locations: Vec<RecordPlace>, purpose: ReadPurpose) {
         self.disk_reads.last_request_id += 1;
-        let request = self.disk_reads.last_request_id;
+        let hint = if matches!(purpose, ReadPurpose::Scrub) { UNCACHED_READ } else { 0 };
+        let request = self.disk_reads.last_request_id | hint;
         // Commits wait for the other reads, except those for catch-up, which the lagging replica throttles.
         let is_background = matches!(
             purpose,
@@ -78,10 +79,13 @@ impl Storage {
 
     /// Passes the new operations to the disk, and then the background reads that are due.
     pub(crate) fn drain_disk_ops(&mut self, now_ns: u64, mut submit: impl FnMut(DiskOp)) {
-        for op in self.disk_ops.drain(..) {
+        let oldest = self.oldest_generation();
+        let mut pass = |op| {
             self.disk_reads.background.release_before(&op, &mut submit);
             submit(op);
-        }
+        };
+        std::iter::from_fn(|| self.superblock.next_released()).for_each(&mut pass);
+        self.disk_ops.drain(..).filter_map(|op| self.superblock.admit(op, oldest)).for_each(pass);
         self.disk_reads.background.release(!self.frames.in_flight.is_empty(), now_ns, &mut submit);
     }
 

@@ -64,8 +64,8 @@ pub(super) struct OpenFrame {
     pub(super) tracked: Vec<(GroupIdx, TrackedRecord, RecordSpan)>,
     /// Records to send once the frame is sealed: (peer, records).
     pub(super) sends: Vec<(u16, RecordChunk)>,
-    /// Whether this is an empty marker frame: see [`WalFrames::push_marker`].
-    pub(super) is_marker: bool,
+    /// False for a marker frame, and for one with only interim summaries.
+    pub(super) is_essential: bool,
 }
 
 impl OpenFrame {
@@ -141,6 +141,7 @@ impl FrameWaiters {
 pub(crate) struct InFlightFrame {
     pub(crate) id: u64,
     pub(super) sequence: u64,
+    pub(super) is_essential: bool,
     pub(crate) submitted_ns: u64,
     pub(crate) waiters: FrameWaiters,
 }
@@ -217,7 +218,7 @@ impl WalFrames {
                 values,
                 tracked: Vec::new(),
                 sends,
-                is_marker: false,
+                is_essential: false,
             });
             self.next_id += 1;
         }
@@ -243,14 +244,21 @@ impl WalFrames {
     pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
         let open = self.frame_for(header.body_len as usize);
         let span = open.frame.push(header, body);
-        open.is_marker = false;
+        open.is_essential = true;
         (open, span)
+    }
+
+    /// Appends a record that only repeats earlier information. Returns the id of its frame.
+    pub(super) fn push_redundant(&mut self, header: &RecordHeader, body: &[u8]) -> u64 {
+        let open = self.frame_for(body.len());
+        open.frame.push(header, &[body]);
+        open.id
     }
 
     /// Queues an empty marker frame, which records how far the WAL was durable before it.
     pub(super) fn push_marker(&mut self) {
         assert!(self.open.is_empty(), "a marker frame has no records");
-        self.frame_for(0).is_marker = true;
+        self.frame_for(0);
     }
 
     /// Drops all pending work of a removed group.

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use super::Storage;
+use super::space::Pressure;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
@@ -139,7 +140,8 @@ impl Group {
         if retention.pins.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
-        let (name, pin) = retention.pins.by_name.iter().find(|(_, pin)| pin.index < before)?;
+        let (name, pin) =
+            retention.pins.by_name.iter().filter(|(_, pin)| pin.index < before).min_by_key(|(_, pin)| pin.index)?;
         let index = pin.index;
         if pin.is_hold {
             return Some(format!(
@@ -212,9 +214,7 @@ impl Storage {
 
     /// Whether the WAL is well below the limits at which proposals are rejected.
     pub(super) fn has_room_for_holds(&self) -> bool {
-        self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
-            && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
-            && self.writer.out_of_space().is_none()
+        self.pressure() < Pressure::High
     }
 
     /// Removes expired pins, and all holds (clients' temporary pins) if the WAL is nearly full.

@@ -236,7 +236,7 @@ impl Storage {
     /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
     fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
         let uid = group.ids.uid;
-        let log_end = self.writer.durable_through();
+        let log_end = self.essential_end();
         let peer = &mut peers[peer as usize];
         match vote {
             Vote::Accepted { ballot, up_to, stable } => {
@@ -247,11 +247,20 @@ impl Storage {
         }
     }
 
+    /// Whether the open segment takes the oldest open frame. If not, the WAL opens the next segment.
+    pub(crate) fn make_room_for_frame(&mut self) -> bool {
+        let bytes = self.frames.open.front().map_or(0, |open| open.frame.with_bytes(<[u8]>::len));
+        self.writer.make_room(bytes, &mut self.disk_ops)
+    }
+
     /// Submits the oldest open frame to the disk, sends its Accepts, and adds its values to the index and the cache.
     /// `alone`: nothing else waits for the shard's thread, so the write may block it. Returns the frame's size.
     pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) -> usize {
         let mut open = self.frames.open.pop_front().expect("a frame is open");
-        self.wal_end.idle_since = (cx.now_ns, open.is_marker);
+        self.wal_end.idle_since = (cx.now_ns, !open.is_essential);
+        if !open.waiters.last_records.is_empty() {
+            self.summaries.on_votes();
+        }
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         self.frames.record_size(used as usize);
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
@@ -286,7 +295,13 @@ impl Storage {
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
         self.cached.push_back(cached);
         send_accepts(open.sends.drain(..), &open.values, groups, peers);
-        let frame = InFlightFrame { id: open.id, sequence, submitted_ns: cx.now_ns, waiters: open.waiters };
+        let frame = InFlightFrame {
+            id: open.id,
+            sequence,
+            is_essential: open.is_essential,
+            submitted_ns: cx.now_ns,
+            waiters: open.waiters,
+        };
         self.frames.in_flight.push_back(frame);
         open.values.clear();
         (self.frames.spare.values, self.frames.spare.sends) = (open.values, open.sends);
@@ -325,6 +340,12 @@ impl Storage {
         in_flight.front().filter(|frame| frame.sequence <= through)?;
         let frame = in_flight.pop_front()?;
         assert!(in_flight.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
+        if frame.is_essential {
+            self.wal_end.essential = frame.sequence;
+        } else {
+            // The shard is idle.
+            self.superblock.schedule();
+        }
         Some(frame)
     }
 

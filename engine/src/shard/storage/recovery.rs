@@ -27,7 +27,7 @@ use crate::config::Config;
 use crate::planted::{Bug, is};
 use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
-use crate::state::compacted::{CompactedValue, CompactedValues, LogStart};
+use crate::state::compacted::{CompactedValue, CompactedValues, Copied, LogStart};
 use crate::state::compression;
 use crate::state::indexes::Indexes;
 use crate::state::kind::has_user_entries;
@@ -63,8 +63,7 @@ pub(crate) struct RecoveredGroup {
     pub(crate) counted: Slot,
     /// The chosen values that compaction copied to the WAL's tail.
     copies: CompactedValues,
-    /// All values up to this slot are compaction copies.
-    pub(crate) copied_to: Slot,
+    pub(crate) copied: Copied,
     /// For a catalog: every dynamic group that it has listed in this WAL, by creation slot.
     pub(crate) listed: BTreeMap<Slot, u64>,
 }
@@ -182,7 +181,7 @@ impl Recoverer {
         let copies = std::mem::take(&mut recovered.copies);
         let RecoveredGroup { reclaimed_to, indexes, anchors, bases, .. } = &mut recovered;
         let start = LogStart { gone: reclaimed_to, indexes, anchors, bases };
-        recovered.copied_to = copies.restore(uid, start, &mut self.index);
+        recovered.copied = copies.restore(uid, start, &mut self.index);
         let floor = recovered.apply.slot;
         debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
         let mut entries = Vec::new();
@@ -568,7 +567,7 @@ mod tests {
     #[test]
     fn what_was_written_again_is_the_beginning_of_the_log() {
         let (recoverer, group) = copied(&[4, 3, 4]);
-        assert_eq!((group.reclaimed_to, group.copied_to), (Slot(2), Slot(4)));
+        assert_eq!((group.reclaimed_to, group.copied.to), (Slot(2), Slot(4)));
         assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
         assert!((3..=4).all(|slot| recoverer.index.get(7, slot).is_some()));
     }

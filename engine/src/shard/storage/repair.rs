@@ -22,12 +22,15 @@ use synod_wal::recover::is_lost;
 use super::Storage;
 use crate::api::reads::ReadError;
 use crate::client::texts::NO_GOOD_COPY;
+use crate::marks::{Mark, mark};
+use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
+use crate::state::compacted::Copied;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::BatchHeader;
 use crate::state::span::{Candidate, Span};
@@ -155,6 +158,25 @@ impl Storage {
         }
     }
 
+    /// Handles a segment whose file is missing. The driver repeats its report for as long as the superblock names it.
+    pub(crate) fn on_segment_missing(&mut self, generation: u64, cx: &mut Context) {
+        let segment = self.writer.segments().find(|segment| segment.generation == generation);
+        let Some(segment) = segment.filter(|_| !is(Bug::MissingSegmentsAreIgnored)) else { return };
+        if self.writer.open_generation() == Some(generation) {
+            // The disk driver restores the file once it gets no more writes.
+            self.writer.seal_segment(&mut self.disk_ops);
+        } else if segment.sealed && self.repairs.damaged_through < generation {
+            // Compaction reads each live record, and so has it repaired.
+            (self.repairs.damaged_through, self.repairs.needs_summaries) = (generation, true);
+        } else {
+            return;
+        }
+        mark(Mark::SegmentMissing);
+        cx.counters.damage.wal.found += 1;
+        let file = synod_wal::segment_name(generation);
+        tracing::error!(shard = cx.shard, file, "a WAL segment's file was deleted: repairing its records");
+    }
+
     pub(crate) fn has_damaged_records(&self, idx: GroupIdx) -> bool {
         self.repairs.groups.get(&idx).is_some_and(|repair| repair.damage.count() > 0)
     }
@@ -257,15 +279,15 @@ impl Storage {
     ) {
         let Some(lost) = damage.start.take() else { return };
         let (slot, next_index, span) = (state.slot, state.next_index, Span::new(state, lost.end));
-        let oldest = self.writer.oldest().map_or(0, |oldest| oldest.generation);
+        let oldest = self.oldest_generation();
         damage.candidates.retain(|_, candidate| candidate.location.generation >= oldest);
-        let mut written = group.log_start().1;
+        let mut written = group.log_start().written;
         for (slot, of) in damage.candidates.range(span.slots()).filter(|(_, of)| of.is_chosen) {
             self.index.restore(group.ids.uid, slot.0, of.location);
             written -= u64::from(of.location.bytes);
         }
         group.retention.bases.insert(Anchor { slot, next_index, written, location, sequence });
-        (group.retention.reclaimed_to, group.retention.copied_to) = (slot, slot);
+        (group.retention.reclaimed_to, group.retention.copied) = (slot, Copied::default());
         damage.spans.insert(0, span);
     }
 }

@@ -14,9 +14,8 @@ use synod_core::Slot;
 use super::Storage;
 use super::archive::ArchiveLag;
 use super::pins::Pins;
+use super::space::Pressure;
 use crate::api::keep::Retention;
-use crate::api::limits::MIB;
-use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -24,11 +23,9 @@ use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::state::anchors::{Anchor, Anchors};
-use crate::state::group_idx::GroupIdx;
+use crate::state::anchors::{Anchor, Anchors, LogPosition};
+use crate::state::compacted::Copied;
 
-/// The interval between reports of what blocks trimming a full WAL.
-const LOG_FULL_REPORT_NS: u64 = 60_000_000_000;
 /// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
 /// Index memory per slot, in bytes.
@@ -59,29 +56,6 @@ pub(super) enum TrimBlocker {
     Summary,
 }
 
-impl TrimBlocker {
-    /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
-    fn text(self, is_periodic: bool, keep: Option<Retention>) -> &'static str {
-        match self {
-            Self::Voter => "an unreachable voter still needs the oldest segment: restart or replace it",
-            Self::Unchosen => "the oldest segment holds uncommitted values: a quorum of voters must be up",
-            Self::StateMachine if is_periodic => "the state machine needs a newer checkpoint, but none has been taken",
-            Self::StateMachine => {
-                "the state machine exists only in the log: it must take checkpoints or report a durable index"
-            }
-            Self::Reader => "a reader has pinned it, or its trimming is paused",
-            Self::Retention if keep == Some(Retention::Window) => {
-                "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
-            }
-            Self::Retention => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
-            Self::Archive => {
-                "its entries are not archived yet: check `synod archive run`, or end the archive with `synod archive release`"
-            }
-            Self::Summary => "the group's summary is being rewritten",
-        }
-    }
-}
-
 /// How far a group's log was read, and which entries were deleted unread.
 #[derive(Clone, Copy, Default, Debug)]
 struct UnreadEntries {
@@ -100,8 +74,7 @@ pub(crate) struct GroupRetention {
     /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(super) anchors: Anchors,
     pub(super) bases: Anchors,
-    /// Compaction has copied all values up to this slot.
-    pub(super) copied_to: Slot,
+    pub(super) copied: Copied,
     /// Caches [`Storage::last_old_copy`]: (segment generation, last copied slot, result).
     pub(super) old_copy: Cell<Option<(u64, Slot, Slot)>>,
     /// Segments before this generation hold no records of the group.
@@ -142,8 +115,8 @@ impl GroupRetention {
     }
 
     /// Restores the anchors and copies that recovery found.
-    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied_to: Slot) {
-        (self.anchors, self.bases, self.copied_to) = (anchors, bases, copied_to);
+    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied: Copied) {
+        (self.anchors, self.bases, self.copied) = (anchors, bases, copied);
     }
 
     /// Declares that no segment before this generation holds a record of the group.
@@ -163,6 +136,12 @@ impl GroupRetention {
 }
 
 impl Group {
+    /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
+    pub(crate) fn keep(&self, cx: &Context) -> Retention {
+        let has_writer = self.apply.control().epoch() > 0 && !is(Bug::WritersLogsHaveAWindow);
+        self.apply.keep.unwrap_or(if has_writer { Retention::UntilTrimmed } else { cx.config.keep })
+    }
+
     /// The entries before this index are trimmed or truncated, so no retention policy covers them.
     pub(super) fn released_index(&self) -> u64 {
         self.retention.trim_index.max(if self.apply.has_control() { self.apply.control().first_index() } else { 0 })
@@ -179,13 +158,13 @@ impl Group {
         bases.at(slot).into_iter().chain(anchors.at(slot)).max_by_key(|anchor| anchor.sequence)
     }
 
-    /// Whether the state machine still needs an entry before an anchor.
-    fn machine_needs(&self, anchor: &Anchor) -> bool {
+    /// Whether the state machine still needs an entry before a position.
+    fn machine_needs(&self, up_to: LogPosition) -> bool {
         // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
         let next = self.delivery.machine_next();
-        let is_replayed = || next < anchor.next_index && next >= self.first_index();
-        anchor.slot > self.apply.slot
-            || self.has_machine() && (self.restored_index() + 1 < anchor.next_index || is_replayed())
+        let is_replayed = || next < up_to.next_index && next >= self.first_index();
+        up_to.slot > self.apply.slot
+            || self.has_machine() && (self.restored_index() + 1 < up_to.next_index || is_replayed())
     }
 
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
@@ -243,32 +222,11 @@ pub(crate) struct RetentionState {
     pub(super) last_scan: LastScan,
     /// How many entries to retain in the log although a checkpoint covers them.
     hold_entries: u64,
-    /// Checkpointed entries (`hold_entries`) are retained only while the WAL is at most this large.
-    hold_bytes_max: u64,
-    /// When to log again why a full WAL cannot be trimmed.
-    log_full_again_ns: u64,
 }
 
 impl RetentionState {
     pub(crate) fn new(bytes: u64, index_bytes_max: usize, config: &Config) -> Self {
-        Self {
-            bytes,
-            index_bytes_max,
-            last_scan: LastScan::default(),
-            hold_entries: config.hold_entries,
-            hold_bytes_max: config.wal_mib_max * MIB / 2,
-            log_full_again_ns: 0,
-        }
-    }
-
-    /// How many checkpointed entries to retain, given the WAL's size.
-    fn hold_entries(&self, log_bytes: u64) -> u64 {
-        if self.has_room(log_bytes) { self.hold_entries } else { 0 }
-    }
-
-    /// Whether the WAL is well below the size at which proposals are rejected.
-    fn has_room(&self, log_bytes: u64) -> bool {
-        log_bytes <= self.hold_bytes_max
+        Self { bytes, index_bytes_max, last_scan: LastScan::default(), hold_entries: config.hold_entries }
     }
 }
 
@@ -299,9 +257,12 @@ impl Storage {
         is_due
     }
 
-    /// Whether the WAL uses more disk space than it should.
+    /// Whether the WAL is so large that checkpoints and compaction should shorten it.
     pub(super) fn is_over_disk_budget(&self) -> bool {
-        self.writer.bytes_live() > self.retention.bytes || self.writer.out_of_space().is_some() || self.is_shrinking()
+        self.writer.bytes_live() > self.retention.bytes
+            || self.writer.out_of_space().is_some()
+            || self.index_pressure() >= Pressure::High
+            || self.is_shrinking()
     }
 
     /// Whether the WAL should reclaim segments: for disk space, index memory, a trim request, or to be rid of damage.
@@ -317,7 +278,7 @@ impl Storage {
         while self.is_over_budget(groups)
             && let Some(oldest) = self.writer.oldest()
             && oldest.sealed
-            && (!self.repairs.has_lost_start() || self.is_short_of_space())
+            && (!self.repairs.has_lost_start() || self.pressure() > Pressure::Low)
             && self.may_reclaim(oldest.generation, cx, groups)
         {
             mark(Mark::SegmentReleased);
@@ -340,6 +301,7 @@ impl Storage {
             self.index.forget(generation);
             self.reclaim_segment(oldest);
             self.on_segment_reclaimed(generation, groups);
+            self.size_reserve(groups);
         }
     }
 
@@ -375,6 +337,11 @@ impl Storage {
         self.index.get(group.ids.uid, slot.0).is_some_and(|location| location.generation > generation)
     }
 
+    /// Whether a slot has a compaction copy in a segment newer than `generation`.
+    pub(super) fn has_copy_after(&self, group: &Group, slot: Slot, generation: u64) -> bool {
+        group.retention.copied.contains(slot) && self.is_stored_after(group, slot, generation)
+    }
+
     /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
     /// all durably re-appended to a later segment.
     pub(super) fn last_slot_in_segment(&self, group: &Group, generation: u64) -> Slot {
@@ -400,7 +367,7 @@ impl Storage {
             return Some(group.retention.reclaimed_to);
         }
         let to = self.log_start_without_copies(group, generation)?;
-        if to == group.retention.reclaimed_to || to > group.retention.copied_to {
+        if to == group.retention.reclaimed_to || !group.retention.copied.contains(to) {
             return Some(to);
         }
         let old = self.last_old_copy(group, generation, to);
@@ -409,15 +376,14 @@ impl Storage {
         Some(base.map_or(to, |base| base.min(to)))
     }
 
-    /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
-    /// removed slot.
+    /// The last slot up to `to` without a copy after the oldest segment; otherwise the last removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
-        let GroupRetention { reclaimed_to, copied_to, ref old_copy, .. } = group.retention;
-        debug_assert!(reclaimed_to < to && to <= copied_to);
+        let GroupRetention { reclaimed_to, copied, ref old_copy, .. } = group.retention;
+        debug_assert!(reclaimed_to < to && copied.contains(to));
         if let Some((.., last)) = old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to)) {
             return last;
         }
-        let is_old = |slot: &u64| !self.is_stored_after(group, Slot(*slot), generation);
+        let is_old = |slot: &u64| !self.has_copy_after(group, Slot(*slot), generation);
         let last = (reclaimed_to.0 + 1..=to.0).rev().find(is_old).map_or(reclaimed_to, Slot);
         old_copy.set(Some((generation, to, last)));
         last
@@ -440,32 +406,47 @@ impl Storage {
         match self.log_start_after_reclaim(group, generation) {
             None => Some(TrimBlocker::Summary),
             Some(start) if start == group.retention.reclaimed_to => None,
-            Some(start) => {
-                self.trim_blocker(group, group.anchor_at(start).expect("the log begins at an anchor"), window, cx)
-            }
+            Some(start) => self.trim_blocker(
+                group,
+                group.anchor_at(start).expect("the log begins at an anchor").position(),
+                window,
+                cx,
+            ),
         }
     }
 
-    /// Why a group's log cannot be trimmed up to an anchor (a possible log start); `None` if it can.
+    /// Why a group's log cannot be trimmed up to a position; `None` if it can.
     pub(super) fn trim_blocker(
         &self,
         group: &Group,
-        up_to: &Anchor,
+        up_to: LogPosition,
         window: RetentionWindow,
         cx: &Context,
     ) -> Option<TrimBlocker> {
         if self.is_only_purging() && group.kind.is_user_group() && !group.replica.is_witness() {
             return Some(TrimBlocker::Retention);
         }
-        self.blocking_consumer(group, up_to, self.retention.hold_entries(self.writer.bytes_live()), cx)
+        self.retainer(group, up_to, window, cx)
+    }
+
+    /// The consumer or the retention policy that needs an entry up to a position.
+    pub(super) fn retainer(
+        &self,
+        group: &Group,
+        up_to: LogPosition,
+        window: RetentionWindow,
+        cx: &Context,
+    ) -> Option<TrimBlocker> {
+        let hold_entries = if self.pressure() == Pressure::Low { self.retention.hold_entries } else { 0 };
+        self.blocking_consumer(group, up_to, hold_entries, cx)
             .or_else(|| self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention))
     }
 
-    /// The state machine, voter or reader that needs an entry up to an anchor, whatever the retention policy.
+    /// The state machine, voter or reader that needs an entry up to a position, whatever the retention policy.
     pub(super) fn blocking_consumer(
         &self,
         group: &Group,
-        up_to: &Anchor,
+        up_to: LogPosition,
         hold_entries: u64,
         cx: &Context,
     ) -> Option<TrimBlocker> {
@@ -481,7 +462,7 @@ impl Storage {
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
         let has_machine = group.has_machine();
-        let informs_voters = group.replica.is_witness() && !self.writer.bytes_over_limit();
+        let informs_voters = group.replica.is_witness() && self.pressure() < Pressure::Full;
         let serves_voters = has_machine && !checkpoints.supported && !is(Bug::SegmentsGoUnasked) || informs_voters;
         if serves_voters && slot > group.replica.low() {
             return Some(TrimBlocker::Voter);
@@ -496,12 +477,12 @@ impl Storage {
     fn is_only_purging(&self) -> bool {
         self.is_purging_damage()
             && !self.is_over_disk_budget()
-            && !self.is_short_of_space()
+            && self.pressure() == Pressure::Low
             && self.trim_requests.is_empty()
     }
 
-    /// Whether a group's retention policy covers any entry up to an anchor (a possible log start).
-    pub(super) fn is_retained(&self, group: &Group, up_to: &Anchor, window: RetentionWindow, cx: &Context) -> bool {
+    /// Whether a group's retention policy covers any entry up to a position.
+    pub(super) fn is_retained(&self, group: &Group, up_to: LogPosition, window: RetentionWindow, cx: &Context) -> bool {
         if up_to.next_index <= group.first_index().max(group.released_index()) || is(Bug::PromisesToKeepAreIgnored) {
             return false;
         }
@@ -520,25 +501,7 @@ impl Storage {
     /// trimmed past a large checkpoint during its transfer. Ignored when space is short, so that such peers never cause
     /// rejections.
     fn served_from(&self, group: &Group, cx: &Context) -> Option<Slot> {
-        let has_room = self.retention.has_room(self.writer.bytes_live())
-            && self.writer.out_of_space().is_none()
-            && self.index_bytes() <= self.retention.index_bytes_max;
-        group.checkpoints.served_from(cx.now_ns).filter(|_| has_room)
-    }
-
-    /// Reports what blocks trimming a full WAL.
-    pub(super) fn report_log_full(&mut self, blockers: &[(GroupIdx, TrimBlocker)], cx: &Context, groups: &Groups) {
-        // Ignore missing summaries: they will be written soon.
-        let lasting = blockers.iter().find(|(_, blocker)| *blocker != TrimBlocker::Summary);
-        let Some((idx, blocker)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
-        if cx.now_ns < self.retention.log_full_again_ns {
-            return;
-        }
-        self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_REPORT_NS;
-        let group = &groups[*idx];
-        let (group, why) = (group.ids.id, blocker.text(group.checkpoints.is_periodic(), retention_policy(group, cx)));
-        tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
-        cx.emit_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
+        group.checkpoints.served_from(cx.now_ns).filter(|_| self.pressure() == Pressure::Low)
     }
 
     /// Discards a group's log: an installed state replaces everything up to `slot`.
@@ -563,7 +526,7 @@ impl Storage {
     /// Explains why a full WAL cannot reclaim its oldest segment, for the report of a failed simulation.
     #[cfg(feature = "simulation")]
     pub(crate) fn explain_full_wal(&self, cx: &Context, groups: &Groups) -> Option<String> {
-        if !self.writer.bytes_over_limit() && self.writer.out_of_space().is_none() {
+        if self.pressure() < Pressure::Full {
             return None;
         }
         let oldest = self.writer.oldest()?;
@@ -589,7 +552,7 @@ impl Storage {
             oldest.generation,
             oldest.sealed,
             self.writer.bytes_live(),
-            self.space,
+            (self.account(cx, groups), self.writer.room_bytes()),
             self.compaction
         ))
     }
@@ -598,12 +561,7 @@ impl Storage {
 /// A group's retention policy; `None` if the replica need not retain entries.
 pub(crate) fn retention_policy(group: &Group, cx: &Context) -> Option<Retention> {
     let retains = group.kind.is_user_group() && !group.replica.is_witness() && !group.checkpoints.supported;
-    retains.then(|| group.apply.keep.unwrap_or(cx.config.keep))
-}
-
-/// The group that uses the most WAL space, and its bytes.
-pub(super) fn largest_group(groups: &Groups) -> Option<(GroupId, u64)> {
-    groups.user_groups().map(|group| (group.ids.id, group.retained_bytes())).max_by_key(|(_, bytes)| *bytes)
+    retains.then(|| group.keep(cx))
 }
 
 /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.

@@ -12,7 +12,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReadPurpose;
 
-/// The size of one read. Adjacent records of this size bypass the page cache.
+/// The size of one read.
 const READ_BYTES: u64 = 256 << 10;
 /// A pass counts as at least this many bytes, so that a small WAL is not read all the time.
 const PASS_BYTES_MIN: u64 = 16 << 20;

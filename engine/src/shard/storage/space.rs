@@ -1,33 +1,27 @@
-//! Divides `wal_mib_max` among `until_trimmed` groups, retention windows, summaries and compaction.
+//! Admission by space: divides `wal_mib_max` among `until_trimmed` groups, retention windows, summaries and compaction.
 //!
 //! Invariant: `until_trimmed` groups never take the space that other groups and compaction need.
 
-use synod_core::Slot;
-use synod_wal::PAGE_BYTES;
-use synod_wal::record::RECORD_HEADER_BYTES;
 use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
-use super::retention::{RetentionWindow, retention_policy};
+use super::account::SLACK_DIVISOR;
+use super::retention::retention_policy;
 use super::summaries::summaries_bytes;
 use crate::api::keep::Retention;
-use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES, SUMMARY_SPACING};
+use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_DIVISOR, SUMMARY_BYTES};
 use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
+use crate::shard::context::events::Event;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::state::anchors::{Anchor, WRITTEN_AT_START};
 
-/// Segments reserved for votes and compaction copies.
+/// Segments reserved for values in flight and compaction copies.
 const RESERVED_SEGMENTS: u64 = 4;
-/// A full WAL is compacted if that frees at least 1/N of it.
-const COMPACTION_DIVISOR: u64 = 16;
 /// The WAL shrinks once groups that have left the shard take more than 1/N of it.
 const DEPARTED_DIVISOR: u64 = 4;
-/// The record size of a value without user entries, such as the command that opens a session.
-const COMMAND_BYTES: u64 = RECORD_HEADER_BYTES as u64 + 16;
-/// The interval between log messages about rejected sessions.
+/// The interval between log messages about rejected sessions, and between those about a full WAL.
 const REPORT_NS: u64 = 60_000_000_000;
 
 /// The last measurement of WAL space usage.
@@ -46,6 +40,7 @@ pub(super) struct SpaceUsage {
     /// Since when some group has rejected proposals for lack of space.
     full_since_ns: Option<u64>,
     report_ns: u64,
+    log_full_report_ns: u64,
 }
 
 impl Default for SpaceUsage {
@@ -58,38 +53,31 @@ impl Default for SpaceUsage {
             shrink_before: 0,
             full_since_ns: None,
             report_ns: 0,
+            log_full_report_ns: 0,
         }
     }
 }
 
-/// A position in a group's log: a slot, and [`Anchor::written`] after it.
-pub(super) type LogPosition = (Slot, u64);
+/// How close a shard is to the nearest of its limits: `wal_mib_max`, twice `index_mib`, and the disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Pressure {
+    Low,
+    /// Above half: entries are no longer kept merely to spare a peer a checkpoint transfer.
+    Medium,
+    /// Above three quarters: holds end, and compaction runs without pauses.
+    High,
+    /// Proposals are rejected.
+    Full,
+}
 
-impl Group {
-    /// The start of the group's log. No anchor record marks it if entries precede the group's first summary.
-    pub(super) fn log_start(&self) -> LogPosition {
-        let slot = self.retention.reclaimed_to;
-        (slot, self.anchor_at(slot).map_or(WRITTEN_AT_START, |anchor| anchor.written))
-    }
-
-    /// WAL bytes that the group's retained entries use.
-    pub(crate) fn retained_bytes(&self) -> u64 {
-        self.records.written.saturating_sub(self.log_start().1)
-    }
-
-    /// Bytes that compaction writes for the range between two positions: entries, commands and intermediate states.
-    pub(super) fn copy_bytes(&self, (from, written_from): LogPosition, (to, written_to): LogPosition) -> u64 {
-        let batches_to = |slot: Slot| self.indexes.partition_point(|(first, _)| *first <= slot) as u64;
-        let commands = to.0.saturating_sub(from.0).saturating_sub(batches_to(to).saturating_sub(batches_to(from)));
-        let states = self.retention.anchors.bytes_within(from..to) + self.retention.bases.bytes_within(from..to);
-        written_to.saturating_sub(written_from) + commands * COMMAND_BYTES + states
-    }
-
-    /// Bytes left after compaction, if the log may begin at any anchor that satisfies `may_begin`.
-    pub(super) fn live_bytes(&self, may_begin: impl Fn(&Anchor) -> bool) -> u64 {
-        let last = self.last_anchors(may_begin).max_by_key(|anchor| anchor.slot);
-        let begin = last.map_or(self.log_start(), |anchor| (anchor.slot, anchor.written));
-        self.copy_bytes(begin, (self.apply.slot, self.records.written))
+impl Pressure {
+    fn of(used: u64, limit: u64) -> Self {
+        match used {
+            _ if used <= limit / 2 => Self::Low,
+            _ if used <= limit / 4 * 3 => Self::Medium,
+            _ if used <= limit => Self::High,
+            _ => Self::Full,
+        }
     }
 }
 
@@ -113,6 +101,7 @@ impl Storage {
     pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
         self.scattered.forget(oldest.generation);
+        self.superblock.schedule();
         if self.is_shrinking() {
             self.writer.shrink(oldest.generation, &mut self.disk_ops);
         } else {
@@ -121,35 +110,55 @@ impl Storage {
         self.space.departed_bytes = self.space.departed_bytes.saturating_sub(oldest.bytes_used);
     }
 
-    /// Whether the WAL is near a limit at which proposals are rejected.
-    pub(super) fn is_short_of_space(&self) -> bool {
-        self.writer.bytes_live() >= self.writer.bytes_max() / 2
-            || self.writer.out_of_space().is_some()
-            || self.index_bytes() > self.retention.index_bytes_max
+    pub(super) fn pressure(&self) -> Pressure {
+        match self.writer.out_of_space() {
+            Some(_) => Pressure::Full,
+            None => Pressure::of(self.writer.bytes_live(), self.writer.bytes_max()).max(self.index_pressure()),
+        }
     }
 
-    /// Whether compacting the whole WAL would free enough space. Walks all anchors: too expensive for every retention
-    /// scan.
-    pub(super) fn compaction_frees(&self, window: RetentionWindow, cx: &Context, groups: &Groups) -> bool {
-        let live = |group: &Group| group.live_bytes(|anchor| self.trim_blocker(group, anchor, window, cx).is_none());
-        let live = groups.iter().map(live).sum::<u64>() + summaries_bytes(groups);
-        // Overhead and unused segment tails do not count: compaction does not reduce them.
-        let overhead = self.segment_overhead(groups);
-        let sealed = self.writer.segments().filter(|segment| segment.sealed);
-        let used: u64 = sealed.map(|segment| segment.bytes_used.saturating_sub(overhead)).sum();
-        live + self.writer.bytes_live() / COMPACTION_DIVISOR <= used
+    pub(super) fn index_pressure(&self) -> Pressure {
+        Pressure::of(self.index_bytes() as u64, 2 * self.retention.index_bytes_max as u64)
     }
 
-    /// Bytes per segment that compaction cannot free: the header, and a share of the summaries.
-    fn segment_overhead(&self, groups: &Groups) -> u64 {
-        2 * PAGE_BYTES as u64 + summaries_bytes(groups).min(self.writer.segment_capacity() / SUMMARY_SPACING)
+    /// Whether the shard rejects all proposals for lack of space.
+    pub(crate) fn is_full(&self) -> bool {
+        self.pressure() == Pressure::Full
+    }
+
+    /// Whether the WAL or its index has reached its configured limit.
+    pub(crate) fn is_at_limit(&self) -> bool {
+        self.writer.bytes_over_limit() || self.index_pressure() == Pressure::Full
+    }
+
+    /// Whether the values that leaders had in flight at the limit have had their room too.
+    pub(super) fn is_beyond_limit(&self) -> bool {
+        self.writer.bytes_live() > self.writer.bytes_max() + RESERVED_SEGMENTS * self.writer.segment_bytes()
+            || self.index_bytes() > 3 * self.retention.index_bytes_max
+    }
+
+    /// The bytes by which the WAL may grow before compaction must have made room.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let is_pressed = self.is_full() || self.is_shrinking() || self.index_pressure() >= Pressure::High;
+        if is_pressed { 0 } else { self.writer.bytes_max() - self.writer.bytes_live() }
+    }
+
+    /// Reports why a WAL at its limit does not shrink.
+    pub(super) fn report_log_full(&mut self, cx: &Context, groups: &Groups) {
+        if self.writer.bytes_over_limit() && !self.compaction.is_active() && cx.now_ns >= self.space.log_full_report_ns
+        {
+            self.space.log_full_report_ns = cx.now_ns + REPORT_NS;
+            let (group, why) = self.advice(Overload::Log, cx, groups);
+            tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
+            cx.emit_event(Event::LogFull { shard: cx.shard, group, why });
+        }
     }
 
     /// The most that the groups' windows may retain together. With more, a WAL at its limit could have too little
     /// waste to be compacted, and would reject proposals for good.
     pub(super) fn room_for_windows(&self, groups: &Groups) -> u64 {
         // The oldest and the open segment are only partly within the windows.
-        self.room_beside(2, groups).saturating_sub(self.writer.bytes_max() / COMPACTION_DIVISOR)
+        self.room_beside(2, groups).saturating_sub(self.writer.bytes_max() / SLACK_DIVISOR)
     }
 
     /// The bytes of values that the WAL holds at its limit, if `reserved` segments hold none.
@@ -164,12 +173,13 @@ impl Storage {
         for group in groups.user_groups() {
             match retention_policy(group, cx) {
                 Some(Retention::UntilTrimmed) => {
-                    kept += group.live_bytes(|anchor| anchor.next_index <= group.released_index())
+                    let released = group.last_slot_before(group.released_index());
+                    kept += self.copy_bytes(group, released, group.replica.log().last());
                 }
                 Some(Retention::Window) | None => others += 1,
             }
         }
-        let compaction = if others > 0 { self.writer.bytes_max() / COMPACTION_DIVISOR } else { 0 };
+        let compaction = if others > 0 { self.writer.bytes_max() / SLACK_DIVISOR } else { 0 };
         let taken = kept + others * self.retention_window(groups).bytes + compaction + summaries_bytes(groups);
         self.room_beside(RESERVED_SEGMENTS, groups).saturating_sub(taken)
     }
@@ -232,7 +242,7 @@ impl Storage {
         } else if self.writer.bytes_over_limit() || self.is_out_of_space(group, queued_bytes, cx) {
             mark(Mark::LogOverLimit);
             Some(Overload::Log)
-        } else if self.index_bytes() > 2 * self.retention.index_bytes_max {
+        } else if self.index_pressure() == Pressure::Full {
             Some(Overload::Index)
         } else {
             None

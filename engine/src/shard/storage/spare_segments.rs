@@ -1,13 +1,17 @@
 //! Preallocates spare WAL segments, and handles a full or stalled disk.
 //!
 //! Invariants:
-//! - No more spare segments are requested than configured.
-//! - On a nearly full disk, user values never consume the space reserved for reclaiming space.
+//! - The spare segments hold the *reserve*: the room that compaction needs to pass over the whole WAL.
+//! - On a nearly full disk, user values never consume the reserve.
 
-use synod_core::{Body, Message};
+use std::collections::BTreeMap;
+
+use synod_core::{Body, Message, Slot};
 
 use super::Storage;
-use super::retention::largest_group;
+use super::summaries::summaries_bytes;
+use crate::api::limits::SUMMARY_SPACING;
+use crate::api::outcome::Overload;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
@@ -35,6 +39,11 @@ pub(super) struct SpareSegments {
     target: usize,
     requested: usize,
     next_ns: u64,
+    reserve_bytes: u64,
+    /// By segment, the size of the values that its summaries are the first to cover.
+    summarized: BTreeMap<u64, u64>,
+    /// The disk was last reported as full.
+    is_reported_full: bool,
     /// When to retry preallocation on a full disk.
     pub(super) retry_ns: u64,
     /// Since when the WAL has had no open segment.
@@ -43,17 +52,79 @@ pub(super) struct SpareSegments {
     reserve_until_ns: u64,
     /// Whether the disk might not hold all the WAL frames that fit in memory.
     is_low_on_space: bool,
-    /// Whether any peer's disk was full at the last tick.
+    /// Whether any peer was out of space at the last tick.
     any_peer_full: bool,
 }
 
 impl Storage {
     /// Opens the WAL, with a `target` number of spare segments. Only a new WAL preallocates them all at once.
-    pub(crate) fn open_wal(&mut self, target: usize) {
+    pub(crate) fn open_wal(&mut self, target: usize, groups: &Groups) {
+        for group in groups.iter() {
+            let anchors = &group.retention.anchors;
+            for (previous, anchor) in anchors.iter().zip(anchors.iter().skip(1)) {
+                self.count_summarized(group, previous.slot, anchor.slot, anchor.location.generation);
+            }
+        }
+        self.size_reserve(groups);
         let requested = if self.wal_end.recovered_end == 0 { target } else { 0 };
         (self.spares.target, self.spares.requested) = (target, requested);
         self.writer.start(&mut self.disk_ops);
         self.writer.prepare_ahead(requested, &mut self.disk_ops);
+    }
+
+    /// Notes that a summary in a segment covers the slots after `from` up to `to`.
+    pub(super) fn count_summarized(&mut self, group: &Group, from: Slot, to: Slot, generation: u64) {
+        *self.spares.summarized.entry(generation).or_default() += self.value_bytes(group, from, to);
+    }
+
+    /// Adapts the reserve and the spare segments to the WAL's size.
+    pub(super) fn size_reserve(&mut self, groups: &Groups) {
+        let (capacity, size) = (self.writer.segment_capacity(), self.writer.bytes_live());
+        // A segment is freed once the copies reach a summary of its last values. That is not the next summary if they
+        // were in flight at the roll.
+        self.spares.summarized = self.spares.summarized.split_off(&self.oldest_generation());
+        let overhang =
+            self.spares.summarized.values().copied().fold(SUMMARY_SPACING * summaries_bytes(groups), u64::max);
+        let overhang = overhang.min(size.saturating_sub(self.writer.segment_bytes()));
+        // All dead bytes may lie behind live segments, whose copies gain padding and apply states.
+        let growth = size / self.writer.segment_bytes() * (capacity / 32 + self.state_overhead(groups));
+        self.spares.reserve_bytes = capacity + overhang + growth + self.margin_bytes();
+        let segments = (self.spares.reserve_bytes + self.margin_bytes()).div_ceil(capacity);
+        self.writer.set_spare_segments(segments as usize, &mut self.disk_ops);
+    }
+
+    /// The reserve's room for votes and commands. Leaders stop as much earlier, for their values in flight.
+    fn margin_bytes(&self) -> u64 {
+        self.writer.segment_capacity() / 4
+    }
+
+    /// Whether only the room for a start and for a trim's summaries is left. Elections and installed checkpoints have no
+    /// bound, so they must stop somewhere.
+    pub(crate) fn is_reserve_spent(&self) -> bool {
+        self.writer.out_of_space().is_some()
+            && self.writer.room_bytes() < 2 * self.margin_bytes() + self.frames.open_bytes() as u64
+    }
+
+    /// Whether the pending frames leave the reserve and `extra` bytes free.
+    fn has_reserve_and(&self, extra: u64) -> bool {
+        self.writer.room_bytes() >= self.spares.reserve_bytes + extra + self.frames.open_bytes() as u64
+    }
+
+    /// Whether this shard may propose entries beside `unchosen` bytes, which the next leader would write again.
+    /// `is_contended`: waiting would only leave the room to other leaders' bulk.
+    pub(crate) fn has_room_to_propose(&self, unchosen: u64, is_contended: bool, cx: &Context) -> bool {
+        if self.keeps_reserve(cx) {
+            self.has_reserve_and(self.margin_bytes() + unchosen)
+        } else {
+            is_contended || self.writer.has_reserve(self.frames.open_bytes() as u64)
+        }
+    }
+
+    /// Whether records of this size can be copied out of the oldest segment.
+    pub(super) fn has_room_to_copy(&self, bytes: impl FnOnce() -> u64) -> bool {
+        // The segments of a full disk are filled to their ends.
+        self.writer.out_of_space().is_none()
+            || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
     }
 
     /// Handles a report of free disk space, measured after a preallocation. A follower can fill its spare segments
@@ -73,7 +144,7 @@ impl Storage {
     /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
     /// shards' WALs on the same disk.
     pub(crate) fn replenish_spares(&mut self, cx: &Context, peers: &Peers) {
-        self.spares.any_peer_full = peers.iter().any(|peer| peer.disk_full);
+        self.spares.any_peer_full = peers.iter().any(|peer| peer.lacks_room().is_some());
         self.spares.closed_since_ns = match self.writer.open_generation() {
             Some(_) => None,
             None => self.spares.closed_since_ns.or(Some(cx.now_ns)),
@@ -95,59 +166,55 @@ impl Storage {
 
     /// Whether other leaders' values must leave the reserve free. With ample space, queueing them for the next segment is
     /// cheaper than retransmission.
-    pub(crate) fn keeps_reserve(&self, cx: &Context) -> bool {
+    fn keeps_reserve(&self, cx: &Context) -> bool {
         self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns
     }
 
-    /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
-    /// disk is reserved for records that free space: catalog commands, truncations, membership changes, summaries, and the
-    /// next startup.
+    /// Whether the disk and the WAL have space for a message's value; if not, the sender retransmits it. Values that
+    /// free space are exempt: catalog commands, truncations and membership changes.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
-        if !self.keeps_reserve(cx) || is(Bug::FollowersTakeTheReserve) {
+        let unchosen = || self.value_bytes(group, group.replica.log().chosen(), group.replica.log().last());
+        let lacks_reserve =
+            self.keeps_reserve(cx) && !self.has_reserve_and(unchosen()) && !is(Bug::FollowersTakeTheReserve);
+        if !lacks_reserve && (!self.is_beyond_limit() || is(Bug::FollowersIgnoreTheLimit)) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
         let Body::Batch(batch) = &value.body else { return true };
-        if !group.kind.is_user_group() || releases_entries(batch.header().client) || *slot <= group.replica.log().last()
-        {
-            return true;
-        }
-        // The spare segment is opened as soon as the current one fills, so part of the current one is reserved too.
-        let reserve = self.writer.segment_capacity() + self.writer.frame_bytes_max() as u64 / 4;
-        let needed = self.frames.open_bytes() as u64 + u64::from(batch.header().bytes);
-        let has_room = self.writer.room_bytes() >= reserve + needed;
-        if !has_room {
+        // Half of a large entry could never be trimmed.
+        let completes_entry = !lacks_reserve && batch.header().part.is_some_and(|part| part.number > 0);
+        let is_exempt = !group.kind.is_user_group()
+            || releases_entries(batch.header().client)
+            || *slot <= group.replica.log().last()
+            || completes_entry;
+        if !is_exempt {
             mark(Mark::ValueLeftForReserve);
         }
-        has_room
+        is_exempt
     }
 
-    /// Whether full disks leave a group without a write quorum.
-    pub(crate) fn voters_are_full(&self, group: &Group, peers: &Peers) -> bool {
+    /// The other voters' limit that leaves a group without a write quorum, if any.
+    pub(crate) fn voters_overload(&self, group: &Group, peers: &Peers) -> Option<Overload> {
         if !self.spares.any_peer_full {
-            return false;
+            return None;
         }
         let replica = &group.replica;
         let voters = &replica.configuration().voters;
         let is_voter =
             |peer: &&Peer| voters.iter().any(|voter| voter.node == peer.node) && peers.is_counterpart(group, peer);
         let up = || peers.iter().filter(is_voter).filter(|peer| peer.is_up());
-        up().any(|peer| peer.disk_full) && 1 + up().filter(|peer| !peer.disk_full).count() < replica.quorums().phase_2
+        let with_room = 1 + up().filter(|peer| peer.lacks_room().is_none()).count();
+        up().find_map(Peer::lacks_room).filter(|_| with_room < replica.quorums().phase_2)
     }
 
     /// Reports transitions into and out of the disk-full state.
-    pub(super) fn report_disk_full(&mut self, was_full: bool, cx: &Context, groups: &Groups) {
+    pub(super) fn report_disk_full(&mut self, cx: &Context, groups: &Groups) {
+        let was_full = std::mem::replace(&mut self.spares.is_reported_full, self.writer.out_of_space().is_some());
         match self.writer.out_of_space() {
             Some(cause) if !was_full => {
                 (self.spares.retry_ns, self.spares.reserve_until_ns) = (cx.now_ns + RETRY_PREALLOCATION_NS, u64::MAX);
-                let (largest, bytes) = largest_group(groups).unwrap_or_default();
-                tracing::error!(
-                    %cause,
-                    largest_group = largest,
-                    holds_mib = bytes >> 20,
-                    "disk full: no room for a further segment of the WAL. Proposals are rejected until you free disk \
-                     space or trim entries that are no longer needed (`synod trim`)"
-                );
+                let (_, advice) = self.advice(Overload::Disk, cx, groups);
+                tracing::error!(%cause, advice, "disk full: no room for a further segment of the WAL. Proposals are rejected");
                 cx.emit_event(Event::DiskFull { shard: cx.shard });
             }
             None if was_full => {

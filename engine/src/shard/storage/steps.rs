@@ -171,12 +171,13 @@ impl Shard {
         {
             return;
         }
-        storage.report_log_full(&blockers, cx, groups);
         let mut retaining = Vec::new();
         for (idx, blocker) in &blockers {
             match blocker {
                 TrimBlocker::StateMachine if self.groups[*idx].checkpoints.is_periodic() => {
-                    self.catch_up.schedule_checkpoint(*idx, &self.cx, &mut self.groups)
+                    self.catch_up.schedule_checkpoint(*idx, &self.cx, &mut self.groups);
+                    // A checkpoint may need the space that compaction frees.
+                    retaining.extend(self.storage.writer.out_of_space().map(|_| *idx));
                 }
                 TrimBlocker::Unchosen => self.rewrite_unchosen(*idx, oldest.generation),
                 TrimBlocker::Summary => {}
@@ -190,18 +191,22 @@ impl Shard {
         if !retaining.is_empty() && retaining.len() == blockers.len() && !self.catalog.is_migrating() {
             self.storage.start_compaction(oldest, &retaining, window, &self.cx, &self.groups);
         }
+        // Missing summaries will be written soon.
+        if blockers.iter().any(|(_, blocker)| *blocker != TrimBlocker::Summary) {
+            self.storage.report_log_full(&self.cx, &self.groups);
+        }
     }
 
     /// Re-appends a group's unchosen values that are in the oldest segment, once per segment.
     fn rewrite_unchosen(&mut self, idx: GroupIdx, generation: u64) {
-        let (group, Storage { index, writer, .. }) = (&mut self.groups[idx], &self.storage);
+        let (group, storage @ Storage { index, .. }) = (&mut self.groups[idx], &self.storage);
         let is_old = |slot: &Slot| index.get(group.ids.uid, slot.0).is_some_and(|at| at.generation <= generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The WAL index does not yet reflect records in flight, which may be a value's newest location.
         let in_flight = !group.records.are_durable();
-        if group.retention.rewritten_for == generation || old.is_empty() || in_flight || writer.out_of_space().is_some()
-        {
+        let fits = storage.has_room_to_copy(|| storage.value_bytes(group, log.chosen(), log.last()));
+        if group.retention.rewritten_for == generation || old.is_empty() || in_flight || !fits {
             return;
         }
         mark(Mark::UnchosenRewritten);
@@ -226,7 +231,16 @@ impl Shard {
                 let trimmed = &mut self.groups[idx].retention.trim_index;
                 *trimmed = before.max(*trimmed);
                 assert!(self.storage.trim_requests.len() < TRIM_REQUESTS_MAX, "the limit was just checked");
-                self.storage.trim_requests.push(TrimRequest { idx, before, until_ns, reply });
+                let oldest = self.storage.oldest_generation();
+                self.storage.trim_requests.push(TrimRequest {
+                    idx,
+                    before,
+                    until_ns,
+                    oldest,
+                    is_exhausted: false,
+                    reply,
+                });
+                self.storage.superblock.on_trim();
                 self.storage.schedule_retention_scan();
                 self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
             }

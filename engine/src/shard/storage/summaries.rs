@@ -13,6 +13,7 @@ use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
 use super::retention::TrimBlocker;
+use super::space::Pressure;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::codec::persist::interim_header;
 use crate::marks::{Mark, mark};
@@ -30,6 +31,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Interim summaries are written at most this often, and once the WAL has grown by this many times their size.
 const INTERIM_INTERVAL_NS: u64 = 1_000_000_000;
 const INTERIM_SPACING: u64 = 64;
+/// Under a lighter load they follow new votes too, at no more than this rate.
+const INTERIM_BYTES_PER_SECOND: u64 = 8 << 10;
 
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
@@ -43,9 +46,16 @@ pub(super) struct SummaryQueue {
     checked: (u64, (u64, u64)),
     /// The WAL's end when they were last queued.
     interim_at: (u64, u64),
+    /// Whether a replica has written a record since then, and from when on that is reason enough.
+    has_votes: bool,
+    affordable_ns: u64,
 }
 
 impl SummaryQueue {
+    pub(super) fn on_votes(&mut self) {
+        self.has_votes = true;
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -91,7 +101,7 @@ impl Storage {
         if blocked.peek().is_none() || self.writer.open_generation().is_none() || !self.summaries.is_empty() {
             return;
         }
-        let spacing = if self.is_short_of_space() { SPACING_MIN } else { SUMMARY_SPACING };
+        let spacing = if self.pressure() > Pressure::Low { SPACING_MIN } else { SUMMARY_SPACING };
         let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
         let is_awaited = self.is_trim_requested(oldest.generation, groups) || self.is_purging_damage();
         if used < spacing * summaries_bytes(groups) && !is_awaited {
@@ -131,7 +141,7 @@ impl Storage {
         {
             if !groups[idx].is_vacant() {
                 let (header, body) = groups[idx].summary_record();
-                self.summaries.frame = self.frames.push(&interim_header(header), &[&body]).0.id;
+                self.summaries.frame = self.frames.push_redundant(&interim_header(header), &body);
             }
         }
     }
@@ -144,23 +154,33 @@ impl Storage {
     /// Queues interim summaries if they are due: a gap after the last summaries would cost the replicas their votes.
     pub(crate) fn step_interim_summaries(&mut self, cx: &Context, groups: &Groups) {
         let (checked_ns, checked_end) = self.summaries.checked;
-        if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end {
+        let follows_votes = self.summaries.has_votes
+            && self.summaries.affordable_ns <= cx.now_ns
+            && !is(Bug::IdleShardsWriteNoSummaries);
+        if cx.now_ns < checked_ns + INTERIM_INTERVAL_NS || self.end() == checked_end && !follows_votes {
             return;
         }
         let ((generation, offset), last) = (self.end(), self.summaries.interim_at);
         self.summaries.checked = (cx.now_ns, (generation, offset));
         let growth = if generation == last.0 { offset - last.1 } else { offset };
-        if growth >= INTERIM_SPACING * summaries_bytes(groups) {
+        let bytes = summaries_bytes(groups);
+        if follows_votes || growth >= INTERIM_SPACING * bytes {
+            self.summaries.affordable_ns = cx.now_ns + bytes * 1_000_000_000 / INTERIM_BYTES_PER_SECOND;
             self.queue_interim_summaries(groups);
         }
     }
 
     /// Queues an interim summary of every group, unless space is short.
     pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
-        if self.writer.out_of_space().is_none() && !self.writer.bytes_over_limit() {
+        if !self.is_full() {
             self.summaries.interim = groups.live_groups().collect();
-            self.summaries.interim_at = self.end();
+            (self.summaries.interim_at, self.summaries.has_votes) = (self.end(), false);
         }
+    }
+
+    /// Whether a replica has written a record since the last interim summaries were queued.
+    pub(crate) fn has_unsummarized_votes(&self) -> bool {
+        self.summaries.has_votes
     }
 
     /// Whether the queued interim summaries are all durable.

@@ -18,7 +18,7 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::request::ReplyTo;
-use crate::state::anchors::Anchor;
+use crate::state::anchors::{Anchor, LogPosition};
 use crate::state::group_idx::GroupIdx;
 
 /// The limit on concurrent trim requests per shard.
@@ -30,6 +30,10 @@ pub(super) struct TrimRequest {
     /// The first index to keep.
     pub(super) before: u64,
     pub(super) until_ns: u64,
+    /// The oldest segment when the request arrived.
+    pub(super) oldest: u64,
+    /// Compaction would free too little. The entries stay dead, and go with a later compaction.
+    pub(super) is_exhausted: bool,
     pub(super) reply: ReplyTo<Result<u64, Error>>,
 }
 
@@ -105,13 +109,24 @@ impl Storage {
         let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(request, oldest.generation, groups)) else {
             return Some(Ok(first_index));
         };
-        (request.until_ns <= cx.now_ns).then(|| {
+        let has_timed_out = request.until_ns <= cx.now_ns;
+        let is_under_way =
+            request.oldest < oldest.generation && !self.compaction_lacks_room() || self.compaction.is_active();
+        if request.is_exhausted || has_timed_out && is_under_way {
+            let is_covered = |anchor: LogPosition| anchor.next_index <= request.before;
+            let end = self.cut_anchor(group, is_covered);
+            if end == group.log_start() || self.blocking_consumer(group, end, 0, cx).is_none() {
+                return Some(Ok(first_index));
+            }
+        }
+        has_timed_out.then(|| {
             let window = self.retention_window(groups);
             let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
             let reason = match groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?))) {
                 Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
                 None => "trimming the rest timed out".into(),
             };
+            let reason = self.advice_without_reserve(cx, groups).map_or(reason, |(_, advice)| advice);
             Err(Error::new(ErrorKind::Unavailable, format!("the log now begins at index {first_index}; {reason}"))
                 .with_effect(true))
         })

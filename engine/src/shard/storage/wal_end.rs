@@ -26,9 +26,11 @@ pub(super) struct WalEnd {
     pub(super) lost_votes: bool,
     /// The sequence number of the WAL's last frame at startup.
     pub(super) recovered_end: u64,
+    /// The last durable frame with more than a marker or interim summaries. No vote depends on a later one.
+    pub(super) essential: u64,
     /// Votes are withheld until this time, or until all peers have connected.
     pub(super) votes_from_ns: Option<u64>,
-    /// When the last WAL frame was submitted, and whether it was an empty marker frame.
+    /// When the last WAL frame was submitted, and whether it needs no marker.
     pub(super) idle_since: (u64, bool),
     /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
     pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
@@ -36,14 +38,24 @@ pub(super) struct WalEnd {
 
 impl WalEnd {
     pub(super) fn ending_at(recovered_end: u64) -> Self {
-        Self { lost_votes: false, recovered_end, votes_from_ns: None, idle_since: (0, true), deferred: BTreeMap::new() }
+        Self {
+            lost_votes: false,
+            recovered_end,
+            essential: recovered_end,
+            votes_from_ns: None,
+            idle_since: (0, true),
+            deferred: BTreeMap::new(),
+        }
     }
 }
 
 impl Storage {
     /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
-    /// votes.
+    /// votes. They also end before they take the last room on a full disk.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
+        if self.is_reserve_spent() {
+            return false;
+        }
         let Some(from) = self.wal_end.votes_from_ns else { return true };
         if cx.now_ns >= from || peers.iter().all(|peer| peer.has_connected || peer.shard.is_none()) {
             self.wal_end.votes_from_ns = None;
@@ -110,8 +122,8 @@ impl Storage {
 
     /// When the empty marker frame is due, unless another WAL frame is written first.
     pub(crate) fn idle_marker_due_ns(&self) -> Option<u64> {
-        let (since, is_marker) = self.wal_end.idle_since;
-        (!is_marker).then_some(since + IDLE_MARKER_NS + 1)
+        let (since, is_redundant) = self.wal_end.idle_since;
+        (!is_redundant).then_some(since + IDLE_MARKER_NS + 1)
     }
 
     #[cfg(test)]

@@ -84,7 +84,7 @@ impl Writes {
     }
 
     /// Like [`Self::admit`], for a command that may free space. A full disk admits only
-    /// catalog commands, truncations and the progress of archives.
+    /// catalog commands, truncations, retention policies and the progress of archives.
     pub(crate) fn admit_command(
         &self,
         group: &Group,
@@ -125,9 +125,7 @@ impl Writes {
         } else if group.delivery.queue().is_some_and(|queue| queue.is_backlogged()) {
             Some(Overload::Machine)
         } else {
-            storage
-                .overload_for(group, self.queued_bytes(), cx)
-                .or_else(|| storage.voters_are_full(group, peers).then_some(Overload::Disk))
+            storage.overload_for(group, self.queued_bytes(), cx).or_else(|| storage.voters_overload(group, peers))
         }
     }
 

@@ -30,6 +30,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
@@ -287,7 +288,7 @@ fn route(
     let connection = state.connection.filter(|_| state.is_up())?;
     let route = Route { peer: Some((peer, connection)), epoch };
     peers
-        .supports_forwarding(peer)
+        .runs(peer, Release::Forwarding)
         .map(|supported| if supported { Ok(route) } else { Err(SubmitError::NeedsUpgrade(state.node)) })
 }
 

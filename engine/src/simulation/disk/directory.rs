@@ -23,6 +23,8 @@ use super::{
 pub(super) enum Name {
     Segment(u64),
     Unfinished(u64),
+    /// A deleted segment that the process still has open.
+    Unlinked(u64),
 }
 
 type FileId = u64;
@@ -138,8 +140,11 @@ impl Directory {
         Ok(&self.files[file])
     }
 
+    /// A file for writing, which needs no name once it is open.
     pub(super) fn file_mut(&mut self, name: Name) -> io::Result<&mut File> {
-        let file = self.current.get(&name).ok_or(io::ErrorKind::NotFound)?;
+        let unlinked =
+            || if let Name::Segment(generation) = name { self.current.get(&Name::Unlinked(generation)) } else { None };
+        let file = self.current.get(&name).or_else(unlinked).ok_or(io::ErrorKind::NotFound)?;
         Ok(self.files.get_mut(file).expect("a named file exists"))
     }
 

@@ -6,10 +6,8 @@ use std::{collections::VecDeque, io, rc::Rc};
 
 use synod_wal::{DiskDone, DiskError, DiskOp, RecordPlace, segment_name};
 
-use super::{
-    Data, OpId, OpKind, Outcome, SimDisk,
-    directory::{Directory, Name},
-};
+use super::{Data, OpId, OpKind, Outcome, SUPERBLOCK, SimDisk, directory::Name};
+use crate::data_dir::superblock::Superblock;
 use crate::planted::{Bug, is};
 
 /// One step of an operation: a crash may come before or after it, not during it.
@@ -85,9 +83,11 @@ impl Job {
     }
 
     /// Applies a write without syncing it. Does nothing if the file is missing.
-    pub(super) fn land(&self, directory: &mut Directory) {
-        if let Op::Write { generation, offset, data, .. } = &self.op {
-            let _ = directory.write(Name::Segment(*generation), *offset, data, data.bytes().len());
+    pub(super) fn land(&self, disk: &mut SimDisk) {
+        if let Op::Write { generation: SUPERBLOCK, data, .. } = &self.op {
+            disk.superblock = Superblock::decode(data.bytes()).expect("it was just encoded");
+        } else if let Op::Write { generation, offset, data, .. } = &self.op {
+            let _ = disk.directory.write(Name::Segment(*generation), *offset, data, data.bytes().len());
         }
     }
 
@@ -151,6 +151,14 @@ impl SimDisk {
             job.steps = Some(job.plan(self));
         }
         let (step, name) = job.steps.as_mut().expect("just planned").pop_front()?;
+        if name == Name::Segment(SUPERBLOCK) && step != Step::Read {
+            if outcome == Outcome::Done {
+                job.land(self)
+            } else {
+                self.lose_superblock()
+            }
+            return Some(step);
+        }
         let taken = match fault(outcome) {
             None => self.succeed(job, step, name),
             Some(error) => self.fail(job, step, name, outcome).and(Err(error)),
@@ -175,7 +183,7 @@ impl SimDisk {
     fn succeed(&mut self, job: &mut Job, step: Step, name: Name) -> io::Result<()> {
         match (step, &job.op) {
             (Step::Land, Op::Write { offset, data, .. }) => {
-                let room = self.directory.file(name)?.current.len();
+                let room = self.directory.file_mut(name)?.current.len();
                 assert!(offset + data.bytes().len() as u64 <= room, "a write behind the end of {name:?}");
                 self.directory.write(name, *offset, data, data.bytes().len())
             }
@@ -198,6 +206,7 @@ impl SimDisk {
                 self.refuse_existing(target)?;
                 self.directory.rename(name, target)
             }
+            (Step::Remove, _) if self.directory.file(name).is_err() => Ok(()),
             (Step::Remove, _) => self.directory.remove(name),
             (Step::SyncDirectory, _) => {
                 self.directory.sync();

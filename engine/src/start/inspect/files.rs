@@ -4,6 +4,7 @@ use super::{Inspector, LogSurvey};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::data_dir::introductions::IntroductionsFile;
+use crate::data_dir::superblock::SuperblockFile;
 use crate::data_dir::{meta, pins};
 use crate::start::repair::open_peers;
 
@@ -13,7 +14,8 @@ impl Inspector {
         let peers = open_peers(&self.path, &self.meta).err().map(|error| error.to_string());
         let registrations =
             IntroductionsFile::open(&self.path, self.meta.incarnation).err().map(|error| error.to_string());
-        [peers, registrations, pins::read(&self.path).err()].into_iter().flatten().collect()
+        let superblocks = (0..self.shards()).map(|shard| SuperblockFile::new(&self.logs(), shard).read().err());
+        [peers, registrations, pins::read(&self.path).err()].into_iter().chain(superblocks).flatten().collect()
     }
 
     /// Verifies the checkpoints of a surveyed shard's groups, and returns their number.

@@ -46,11 +46,7 @@ impl Sources {
     pub(super) fn read(survivors: &[Survivor], config: &Config, damaged_too: bool) -> Result<Self, RepairError> {
         let mut sources = Self::default();
         for Survivor { path, meta, shards, .. } in survivors {
-            let expect = |shard: usize, incarnation| Expect {
-                shard: shard as u32,
-                incarnation,
-                segment_bytes: config.segment_mib * MIB,
-            };
+            let expect = |shard: usize, incarnation| Expect::new(shard as u32, incarnation, config.segment_mib * MIB);
             for (shard, log) in shards.iter().enumerate().filter(|(_, log)| log.dir.is_dir()) {
                 sources.add(meta, log.dir.clone(), Some(expect(shard, meta.logs[shard].log)))?;
                 sources.damaged.extend(log.damage.as_ref().map(|_| meta.node));

@@ -26,6 +26,7 @@ use crate::codec::wire::{kind, value_with};
 use crate::config::Config;
 use crate::data_dir::meta::{self, DataDirLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
+use crate::data_dir::superblock::SuperblockFile;
 use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogState, InitialConfig, ListedGroup};
@@ -209,7 +210,8 @@ impl ShardLog {
         (shard, peers): (usize, &Peers),
         mut damage: Option<String>,
     ) -> Result<Self, RepairError> {
-        let expect = Expect { shard: shard as u32, incarnation: log, segment_bytes: config.segment_mib * MIB };
+        let extent = SuperblockFile::new(dir.parent().unwrap_or(dir), shard).extent(log, meta.boot);
+        let expect = Expect::new(shard as u32, log, config.segment_mib * MIB).with(extent);
         let at = |error: io::Error| RepairError::Io { path: dir.to_owned(), error };
         let mut recoverer = Recoverer::default();
         let mut bases: HashMap<u128, ApplyState> = HashMap::new();

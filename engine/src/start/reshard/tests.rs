@@ -186,7 +186,7 @@ impl Open {
         let mut on = HashMap::new();
         for shard in 0..shards {
             let log = self.directory.log_id(shard);
-            let expect = Expect { shard: shard as u32, incarnation: log, segment_bytes: 4 * MIB };
+            let expect = Expect::new(shard as u32, log, 4 * MIB);
             let dir = meta::log_dir(&self.directory.logs(), shard);
             recover(&mut FileSource::new(&dir), expect, &mut |place, _, header, body| {
                 assert_eq!(*on.entry(header.uid).or_insert(shard), shard, "a group is on one shard");
@@ -220,7 +220,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         if entry.path().is_dir() {
             found.extend(files(&entry.path()));
             found.insert(entry.path(), Vec::new());
-        } else if entry.file_name() != "meta" {
+        } else if entry.file_name() != "meta" && entry.file_name() != "meta.new" {
             found.insert(entry.path(), fs::read(entry.path()).unwrap());
         }
     }
@@ -391,6 +391,7 @@ fn a_decision_that_fails_takes_nothing_away() {
     let room = Room::new();
     let open = room.open(3);
     let before = open.digests();
+    fs::remove_file(room.config.dir.join("meta.new")).unwrap();
     fs::create_dir(room.config.dir.join("meta.new")).unwrap();
     let error = open.reshard(STEPS.len()).unwrap_err().to_string();
     assert!(error.contains("start the node again, with either number"), "{error}");
@@ -520,7 +521,7 @@ fn new_segments_begin_with_summaries() {
     open.reshard(STEPS.len()).unwrap();
     assert_eq!(open.digests(), before);
     let mut heads: BTreeMap<u64, Vec<(u8, u128)>> = BTreeMap::new();
-    let expect = Expect { shard: 0, incarnation: open.directory.log_id(0), segment_bytes: 4 * MIB };
+    let expect = Expect::new(0, open.directory.log_id(0), 4 * MIB);
     let dir = meta::log_dir(&open.directory.logs(), 0);
     recover(&mut FileSource::new(&dir), expect, &mut |place, _, header, _| {
         heads.entry(place.generation).or_default().push((header.kind, header.uid));

@@ -16,6 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::storage::repair::damage::{GroupDamage, LostStart};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
+use crate::state::compacted::Copied;
 use crate::state::indexes::IndexRun;
 use crate::state::payload::PayloadLocation;
 use crate::state::span::{Candidate, Candidates, Span, SpanEnd, header_of};
@@ -187,6 +188,9 @@ impl History {
             let is_among_values = |gap: &&Gap| (start.values_after..end.first).contains(&gap.position);
             if let Some(copied) = self.copied_runs(slot, end.state.slot) {
                 runs.push(copied);
+                if recovered.copied.from == end.state.slot {
+                    recovered.copied.from = slot;
+                }
             } else {
                 if start.is_partial {
                     break;
@@ -202,7 +206,7 @@ impl History {
                 }
                 runs.push(replayed);
                 damage.spans.extend((!span.is_done()).then_some(span));
-                recovered.copied_to = slot;
+                recovered.copied = Copied { from: slot, to: slot };
             }
             // A repaired value follows the summary that covers it. Only this rebuild finds it there, so the segment
             // with the gap must stay until the value is compacted or trimmed.

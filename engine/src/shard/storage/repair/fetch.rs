@@ -267,9 +267,11 @@ impl Storage {
         let voters = other_voters(group, cx);
         let has_trimmed = |node| repair.search.starts.get(node).is_some_and(|start| start.slot >= slot);
         let is_trimmed_elsewhere = !voters.is_empty() && voters.iter().all(has_trimmed);
-        let is_retained = !is_trimmed_elsewhere && self.is_retained(group, &anchor, RetentionWindow::UNLIMITED, cx);
+        let is_retained =
+            !is_trimmed_elsewhere && self.is_retained(group, anchor.position(), RetentionWindow::UNLIMITED, cx);
         // `hold_entries` only saves peers a checkpoint transfer. In a quiet group it would block compaction for ever.
-        let blocker = self.blocking_consumer(group, &anchor, 0, cx).or(is_retained.then_some(TrimBlocker::Retention));
+        let blocker =
+            self.blocking_consumer(group, anchor.position(), 0, cx).or(is_retained.then_some(TrimBlocker::Retention));
         if blocker.is_none() {
             let first_index = anchor.next_index;
             tracing::warn!(group = group.ids.id, first_index, "trimmed a log past a damaged record that nothing needs");

@@ -69,6 +69,8 @@ impl Shard {
         // An empty entry keeps the damaged segments from counting as repaired meanwhile.
         let mut repair = std::mem::take(storage.repairs.groups.get_mut(&idx).expect("the group is being repaired"));
         let had_damage = repair.damage.count() > 0;
+        // A trim gives up the entries before the start of the log.
+        repair.damage.start.take_if(|lost| lost.end.next_index <= groups[idx].released_index());
         storage.use_replacements(&mut repair, &mut groups[idx], cx);
         if may_search && repair.search.due_ns() <= cx.now_ns && repair.appended.is_empty() {
             storage.replace_start(idx, &mut repair, &groups[idx], cx);

@@ -7,6 +7,7 @@ use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
+use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
@@ -225,7 +226,7 @@ pub(super) fn obstacle_to_request(
     let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= clients_max);
     let replicas = peers.replica_peers(&groups[idx]);
     let highest_node_with = |support| {
-        let matching = replicas.iter().filter(|peer| peers.supports_request_ids(**peer) == support);
+        let matching = replicas.iter().filter(|peer| peers.has_reached(**peer, Release::Forwarding) == support);
         matching.map(|peer| peers[*peer].node).max()
     };
     if let Some(node) = highest_node_with(Some(false)) {

@@ -44,7 +44,8 @@ impl Shard {
                     self.send_accepts_ahead();
                 }
             }
-            if self.storage.format_failed() || self.storage.frames().open() == 0 {
+            if self.storage.format_failed() || self.storage.frames().open() == 0 || !self.storage.make_room_for_frame()
+            {
                 return;
             }
             // No earlier slots await votes, so blocking the thread on this write delays nothing.
@@ -82,16 +83,17 @@ impl Shard {
 
     fn begin_pass(&self) -> Pass {
         let frames = self.storage.frames();
-        // Waiting would save no space that the bulk of other leaders does not take.
-        let is_reserve_open = self.writes.proposals.sharing.is_contended(self.cx.now_ns)
-            && !self.storage.keeps_reserve(&self.cx)
-            && self.storage.writer().out_of_space().is_none();
+        let is_contended = self.writes.proposals.sharing.is_contended(self.cx.now_ns);
         Pass {
             slots: 0,
             light_slots: 0,
             parts: 0,
             local_entries: 0,
-            has_reserve: is_reserve_open || self.storage.writer().has_reserve(frames.open_bytes() as u64),
+            has_reserve: self.storage.has_room_to_propose(
+                self.writes.proposals.slot_bytes as u64,
+                is_contended,
+                &self.cx,
+            ),
             inherited_frame: (frames.open() > 0).then(|| frames.newest()),
             compresses: self.cx.config.compression && self.peers.support_compression(),
         }

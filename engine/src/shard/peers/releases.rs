@@ -1,0 +1,63 @@
+//! The releases that the other nodes run. Every feature that all replicas must understand asks here.
+//!
+//! A quorum must be enough to use such a feature. So the superblock remembers the release of a node that is down, and
+//! heartbeats carry the release that all nodes have reached, for a node that has never met one of them.
+
+use super::Peers;
+use crate::api::outcome::NodeId;
+use crate::codec::wire::condition::{Condition, Release};
+use crate::planted::{Bug, is};
+
+impl Peers {
+    /// Whether a peer runs `release` or a later one. `None` until its first heartbeat on the connection.
+    pub(crate) fn runs(&self, peer: usize, release: Release) -> Option<bool> {
+        let peer = &self.all[peer];
+        let is_known = peer.fitness.running_release() > Release::Early || peer.is_up() && peer.heartbeat_sent_ns > 0;
+        is_known.then(|| peer.fitness.running_release() >= release)
+    }
+
+    /// Like [`Self::runs`], but also true of a peer that is down and had reached `release`.
+    pub(crate) fn has_reached(&self, peer: usize, release: Release) -> Option<bool> {
+        self.runs(peer, release).or_else(|| (self.last_release(self.all[peer].node) >= release).then_some(true))
+    }
+
+    /// Whether all peers that this shard works with read compressed batches. Any may get a replica later.
+    pub(crate) fn support_compression(&self) -> bool {
+        let mut peers = self
+            .iter()
+            .enumerate()
+            .filter(|(_, peer)| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
+        peers.all(|(peer, _)| self.has_reached(peer, Release::Writers) == Some(true)) || is(Bug::CompressionStartsEarly)
+    }
+
+    /// The release that all nodes are known to have reached.
+    pub(crate) fn cluster_release(&self) -> Release {
+        let members = self.iter().filter(|peer| peer.shard.is_some());
+        members.map(|peer| self.last_release(peer.node)).fold(Release::CURRENT, Release::min)
+    }
+
+    /// Learns from a peer's heartbeat. Hearsay never overrides a node's own report.
+    pub(crate) fn record_release(&mut self, peer: usize, condition: Condition) {
+        self.releases.insert(self.all[peer].node, condition.release());
+        if condition.cluster_release > Release::Early {
+            for other in self.all.iter().filter(|other| !other.has_connected) {
+                self.releases.entry(other.node).or_insert(condition.cluster_release);
+            }
+        }
+    }
+
+    fn last_release(&self, node: NodeId) -> Release {
+        self.releases.get(&node).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn releases(&self) -> impl Iterator<Item = (NodeId, u8)> {
+        self.releases.iter().map(|(node, release)| (*node, *release as u8))
+    }
+
+    /// The inverse of [`Self::releases`].
+    pub(crate) fn restore_releases(&mut self, stored: &[(NodeId, u8)]) {
+        if !is(Bug::PeerReleasesAreForgotten) {
+            self.releases.extend(stored.iter().map(|(node, number)| (*node, Release::of_number(*number))));
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Tells an operator why a shard is out of space, and which command helps.
+
+use synod_core::Slot;
+
+use super::Storage;
+use super::retention::{TrimBlocker, retention_policy};
+use crate::api::groups::name_of;
+use crate::api::keep::Retention;
+use crate::api::outcome::{GroupId, Overload};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+
+impl Storage {
+    /// The group that is in the way of a shard at a `limit`, and a text with the cause and the remedy.
+    pub(crate) fn advice(&self, limit: Overload, cx: &Context, groups: &Groups) -> (GroupId, String) {
+        let (cause, more_room) = match limit {
+            Overload::Disk => ("its disk is full", "free disk space"),
+            Overload::Index => ("its index has reached twice `index_mib`", "raise `index_mib`"),
+            _ if self.is_at_limit() => ("its WAL has reached `wal_mib_max`", "raise `wal_mib_max`"),
+            _ => ("the groups with `until_trimmed` have used their part of `wal_mib_max`", "raise `wal_mib_max`"),
+        };
+        let (account, window) = (self.account(cx, groups), self.retention_window(groups));
+        let (shard, live, size) = (cx.shard, account.live >> 20, account.size >> 20);
+        let state = format!("shard {shard} is out of space: {cause}, with {live} MiB live in a WAL of {size} MiB");
+        if let Some((id, text)) = self.advice_without_reserve(cx, groups) {
+            return (id, format!("{state}, and {text}"));
+        }
+        let is_undecided = |group: &&Group| {
+            self.segment_blocker(group, self.oldest_generation(), window, cx) == Some(TrimBlocker::Unchosen)
+        };
+        if let Some(group) = groups.iter().find(is_undecided).filter(|_| self.is_full()) {
+            let (id, remedy) = (group.ids.id, remedy(TrimBlocker::Unchosen, group, cx));
+            return (id, format!("{state}. In {}, {remedy}, or {more_room}", name_of(id)));
+        }
+        let counts = |group: &Group| {
+            group.kind.is_user_group()
+                && (self.is_full() || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
+        };
+        let largest =
+            self.live_groups(cx, groups).filter(|(group, ..)| counts(group)).max_by_key(|(group, cut, bytes)| {
+                if limit == Overload::Index { group.apply.slot.0.saturating_sub(cut.position.slot.0) } else { *bytes }
+            });
+        let Some((group, cut, bytes)) = largest else { return (0, format!("{state}: {more_room}")) };
+        let (id, mib) = (group.ids.id, bytes >> 20);
+        let text = match self.retainer(group, cut.blocked, window, cx) {
+            _ if self.is_full() && self.compaction.is_active() => {
+                format!("{state}. Compaction is freeing {} MiB: wait, or {more_room}", account.dead >> 20)
+            }
+            // Only whole segments are freed.
+            Some(blocker) if limit != Overload::Disk || account.size > self.writer.segment_bytes() => {
+                format!(
+                    "{state}. Group {id} is the largest, {mib} MiB, and {}, or {more_room}",
+                    remedy(blocker, group, cx)
+                )
+            }
+            _ => format!("{state}: {more_room}"),
+        };
+        (id, text)
+    }
+
+    /// If compaction has no room: the group with the oldest entries, and the remedy.
+    pub(super) fn advice_without_reserve(&self, cx: &Context, groups: &Groups) -> Option<(GroupId, String)> {
+        if !self.compaction_lacks_room() {
+            return None;
+        }
+        let (oldest, window) = (self.oldest_generation(), self.retention_window(groups));
+        let blocking =
+            groups.user_groups().filter_map(|group| Some((group, self.segment_blocker(group, oldest, window, cx)?)));
+        let (group, blocker) = blocking
+            .max_by_key(|(group, _)| self.value_bytes(group, Slot::ZERO, self.last_slot_in_segment(group, oldest)))?;
+        let (id, remedy) = (group.ids.id, remedy(blocker, group, cx));
+        Some((
+            id,
+            format!("compaction has no room. Group {id} holds the oldest segment, and {remedy}, or free disk space"),
+        ))
+    }
+}
+
+fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
+    let (node, id, end) = (cx.node, group.ids.id, group.apply.next_index);
+    let trim = format!("run `synod trim --node {node} --group {id} --before INDEX` with an index up to {end}");
+    match blocker {
+        TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
+        TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
+        TrimBlocker::StateMachine if group.checkpoints.is_periodic() => {
+            "its state machine needs a newer checkpoint: see the node's log for why none is taken".into()
+        }
+        TrimBlocker::StateMachine => {
+            "its state machine exists only in the log: make it take checkpoints or report a durable index".into()
+        }
+        TrimBlocker::Reader => {
+            group.pinned_below(end).map_or(trim, |pin| format!("a reader has pinned it, or trimming is paused ({pin})"))
+        }
+        TrimBlocker::Retention if group.keep(cx) == Retention::Window => {
+            format!("its entries are within its retention window: {trim}, lower `retain_mib`")
+        }
+        TrimBlocker::Retention => format!("it keeps its entries until they are trimmed: {trim}"),
+        TrimBlocker::Archive => {
+            "its entries are not archived yet: check `synod archive run`, end the archive with `synod archive release`"
+                .into()
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A node that is out of space names a remedy, and the remedy works.
+
+use synod::client::protocol::Request;
+use synod::config::Retention;
+use synod::{Config, Entries, GroupId};
+use synod_sim::small_disk::SmallDisk;
+
+use crate::cluster::TestCluster;
+use crate::process::{PATIENCE, temporary, wait_for};
+
+fn small(config: &mut Config) {
+    (config.keep, config.segment_mib, config.retain_mib) = (Retention::UntilTrimmed, 4, 4);
+}
+
+fn megabytes(count: usize) -> Vec<u8> {
+    [&[b'x'; 99_999][..], b"\n"].concat().repeat(10 * count)
+}
+
+/// Appends to a group until node 1 has been rejecting its proposals for a second.
+fn fill(cluster: &TestCluster, group: GroupId) {
+    let (mut client, entries) = (cluster.client(), Entries::one(&[7; 500_000]).unwrap());
+    wait_for("a full log", || {
+        client.call(1, &Request::Append { group, session: None, entries: entries.clone() }, PATIENCE).ok()?;
+        client.log(1, group, PATIENCE).ok()??.refuses.filter(|(_, seconds)| *seconds > 0)
+    });
+}
+
+/// The line of `synod status` with these words.
+fn advice(cluster: &TestCluster, words: &str) -> String {
+    wait_for(words, || cluster.run("status").stderr.lines().find(|line| line.contains(words)).map(String::from))
+}
+
+fn trim_as_advised(cluster: &TestCluster) {
+    let advice = advice(cluster, "run `synod trim");
+    let between = |start, end| advice.split_once(start).and_then(|(_, rest)| rest.split_once(end)).unwrap().0;
+    cluster.run(&between("run `synod ", "`").replace("INDEX", between("up to ", ","))).success();
+}
+
+#[test]
+fn a_full_wal_names_first_the_reader_and_then_the_trim() {
+    let cluster = TestCluster::start_with(1, 2, 1, |config| {
+        small(config);
+        config.wal_mib_max = 48;
+    });
+    cluster.append_all(1, &megabytes(5)).success();
+    cluster.run("tail --group 2 --reader slow --until-end").success();
+    fill(&cluster, 2);
+    assert!(advice(&cluster, "`synod reader drop`").contains("\"slow\""));
+    cluster.run("reader drop --group 2 slow").success();
+    trim_as_advised(&cluster);
+    cluster.append_all(2, &megabytes(5)).success();
+    cluster.check_tails(1, &megabytes(5));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_node_restarts_and_is_trimmed_on_a_disk_without_a_free_block() {
+    let mount = temporary();
+    let disk = SmallDisk::ext4(mount.path().join("disk"), 80);
+    let mut cluster = TestCluster::start_with(1, 2, 1, |config| {
+        small(config);
+        config.dir = disk.path().join("node");
+    });
+    cluster.append_all(1, &megabytes(20)).success();
+    fill(&cluster, 2);
+    for _ in 0..4 {
+        disk.fill(0).unwrap();
+        cluster.kill(1);
+        cluster.serve(1);
+        cluster.wait_leaders();
+    }
+    trim_as_advised(&cluster);
+    cluster.append_all(2, &megabytes(5)).success();
+    cluster.check_tails(1, &megabytes(20));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_wal_that_was_set_aside_is_named_when_it_blocks_the_rebuild() {
+    let mount = temporary();
+    let disk = SmallDisk::tmpfs(mount.path().to_owned(), 70);
+    let mut cluster = TestCluster::start_with(3, 1, 1, |config| {
+        small(config);
+        if config.node == 3 {
+            config.dir = disk.path().join("node");
+        }
+    });
+    cluster.append_all(1, &megabytes(28)).success();
+    cluster.check_tails(1, &megabytes(28));
+    cluster.stop(3);
+    std::fs::write(disk.path().join("node/shard-0.suspect"), "").unwrap();
+    cluster.serve(3);
+    let advice = advice(&cluster, "was set aside");
+    std::fs::remove_dir_all(advice.split(' ').find(|word| word.contains(".damaged-")).unwrap()).unwrap();
+    cluster.wait_whole();
+    cluster.check_tails(1, &megabytes(28));
+}
