@@ -108,7 +108,7 @@ pub struct ShardMetrics {
     pub log_bytes_max: u64,
     /// The size of the records that are still needed.
     pub(crate) log_live_bytes: u64,
-    /// With `lacks_room`: the cause and the remedy.
+    /// With `lacks_room`, or on a full disk: the cause and the remedy.
     pub(crate) space_advice: Option<String>,
     /// Whether a WAL write is stalled.
     pub log_stuck: bool,
@@ -295,9 +295,10 @@ impl Metrics {
         self.shards.iter().filter(|shard| shard.groups_refusing_writes > 0).map(of_shard).collect()
     }
 
-    /// For each shard that is out of space, the cause and the remedy.
+    /// If a shard is out of space, the remedies. They may concern the other shards on its disk.
     pub(crate) fn space_advice(&self) -> Vec<String> {
-        self.shards.iter().filter_map(|shard| shard.space_advice.clone()).collect()
+        let lacks_room = self.shards.iter().any(|shard| shard.lacks_room.is_some());
+        self.shards.iter().filter(|_| lacks_room).filter_map(|shard| shard.space_advice.clone()).collect()
     }
 
     pub(crate) fn groups_at_risk(&self) -> u64 {

@@ -692,6 +692,7 @@ impl Shard {
     pub(crate) fn is_drained(&mut self) -> bool {
         if self.shutdown.repeats > 0
             && self.storage.has_unsummarized_votes()
+            && self.storage.frames().is_idle()
             && self.storage.are_interim_summaries_durable()
         {
             self.shutdown.repeats -= 1;

@@ -485,13 +485,24 @@ impl Writer {
         self.prepare_ahead(segments, ops);
     }
 
+    /// Deletes the files that are only kept for reuse.
+    pub fn discard_surplus(&mut self, ops: &mut Vec<DiskOp>) {
+        while let Some(generation) = self.pop_surplus(Preparation::Ready) {
+            ops.push(DiskOp::Discard { generation });
+        }
+    }
+
+    /// Removes the last spare segment, if it is not needed and has this state.
+    fn pop_surplus(&mut self, state: Preparation) -> Option<u64> {
+        let has_surplus = self.spares.len() > self.config.spare_segments + usize::from(self.state == State::Rolling);
+        self.prepare_next =
+            self.spares.last_entry().filter(|last| has_surplus && last.get().state == state)?.remove_entry().0;
+        Some(self.prepare_next)
+    }
+
     /// Gives up the failed preallocations of segments that are not needed. The disk does not count as full for them.
     fn drop_failed_surplus(&mut self) {
-        while self.spares.len() > self.config.spare_segments + usize::from(self.state == State::Rolling)
-            && let Some(last) = self.spares.last_entry().filter(|last| last.get().state == Preparation::Failed)
-        {
-            self.prepare_next = last.remove_entry().0;
-        }
+        while self.pop_surplus(Preparation::Failed).is_some() {}
         if self.spares_ready() == self.spares.len() {
             self.out_of_space = None;
         }

@@ -55,6 +55,10 @@ pub(crate) enum Mail {
     SuperblockWritten,
     /// The WAL segment with this generation has no file.
     SegmentMissing(u64),
+    /// Another file has the name of the WAL segment with this generation.
+    SegmentReplaced(u64),
+    /// The free bytes on the WAL's disk.
+    FreeSpace(u64),
     /// A closure to run on the shard's thread.
     Run(Box<dyn FnOnce(&mut LocalShard<'_>) + Send>),
     /// A peer's connection, after the handshake.

@@ -1,5 +1,6 @@
-//! The thread that writes a shard's superblock, and checks that the segments which it names still exist.
+//! The thread that writes a shard's superblock, and watches the segments which it names, and the free space.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
@@ -23,7 +24,16 @@ impl SuperblockThread {
     pub(crate) fn start(logs: &Path, shard: usize, syncs: bool, mailbox: MailSender) -> Self {
         let (updates, queue) = mpsc::channel();
         let (file, wal) = (SuperblockFile::new(logs, shard), log_dir(logs, shard));
-        let worker = Worker { file, wal, syncs, mailbox, has_files: false, has_failed: false };
+        let worker = Worker {
+            file,
+            wal_inode: inode(&wal),
+            wal,
+            newest: (0, None),
+            syncs,
+            mailbox,
+            has_files: false,
+            has_failed: false,
+        };
         Self { updates, thread: super::spawn(&format!("synod-super-{shard}"), move || worker.run(&queue)) }
     }
 
@@ -42,6 +52,9 @@ impl SuperblockThread {
 struct Worker {
     file: SuperblockFile,
     wal: PathBuf,
+    wal_inode: Option<u64>,
+    /// The newest segment, and its inode when it was opened.
+    newest: (u64, Option<u64>),
     syncs: bool,
     mailbox: MailSender,
     /// A segment was seen in `wal`. A custom log store may keep them elsewhere.
@@ -56,7 +69,10 @@ impl Worker {
             match queue.recv_timeout(due.saturating_duration_since(Instant::now())) {
                 Ok(superblock) => {
                     latest = *superblock;
-                    self.has_files = self.has_files || !self.is_missing(latest.newest);
+                    if self.newest.0 != latest.newest {
+                        self.newest = (latest.newest, inode(&self.segment(latest.newest)));
+                        self.has_files |= self.newest.1.is_some();
+                    }
                     let result = self.write(&latest);
                     self.mailbox.send_wait(result.map_or_else(Mail::Failed, |()| Mail::SuperblockWritten));
                 }
@@ -71,8 +87,8 @@ impl Worker {
     }
 
     fn write(&mut self, superblock: &Superblock) -> Result<(), String> {
-        // A node whose directory was emptied is about to stop, and must leave it empty.
-        if !self.wal.exists() {
+        // A node whose directory was emptied or replaced is about to stop, and must leave it alone.
+        if inode(&self.wal) != self.wal_inode {
             return Ok(());
         }
         let written = self.file.write(superblock, self.syncs);
@@ -85,13 +101,27 @@ impl Worker {
     }
 
     fn check(&self, latest: &Superblock) {
-        if self.has_files && self.wal.exists() {
+        if let Ok(disk) = rustix::fs::statvfs(&self.wal) {
+            let _ = self.mailbox.send(Mail::FreeSpace(disk.f_bavail.saturating_mul(disk.f_frsize)));
+        }
+        if self.has_files && inode(&self.wal) == self.wal_inode {
+            if inode(&self.segment(latest.newest)).is_some_and(|now| Some(now) != self.newest.1) {
+                let _ = self.mailbox.send(Mail::SegmentReplaced(latest.newest));
+            }
             let missing = (latest.oldest..=latest.newest).filter(|generation| self.is_missing(*generation));
             missing.for_each(|generation| drop(self.mailbox.send(Mail::SegmentMissing(generation))));
         }
     }
 
     fn is_missing(&self, generation: u64) -> bool {
-        self.wal.join(segment_name(generation)).try_exists().is_ok_and(|exists| !exists)
+        self.segment(generation).try_exists().is_ok_and(|exists| !exists)
     }
+
+    fn segment(&self, generation: u64) -> PathBuf {
+        self.wal.join(segment_name(generation))
+    }
+}
+
+fn inode(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|found| found.ino())
 }

@@ -247,6 +247,13 @@ impl Shard {
         self.storage.on_segment_missing(generation, &mut self.cx);
     }
 
+    /// Another file has a segment's name. A copy of a sealed segment is as good as the original.
+    pub(crate) fn on_segment_replaced(&mut self, generation: u64) {
+        if self.storage.writer().open_generation() == Some(generation) {
+            self.on_segment_missing(generation);
+        }
+    }
+
     pub(crate) fn on_free_space(&mut self, bytes: u64) {
         self.storage.on_free_space(bytes, &self.cx);
     }

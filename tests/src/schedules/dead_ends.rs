@@ -15,7 +15,8 @@ const SEGMENT_BYTES: u64 = 256 << 10;
 fn cluster(nodes: usize, configure: impl Fn(&mut Config)) -> Shards {
     let world = Shards::new(Setup { nodes, segment_bytes: SEGMENT_BYTES, ..Setup::default() });
     let defaults = |config: &mut Config| (config.keep, config.retain_mib) = (Retention::UntilTrimmed, 1);
-    world.configured(defaults).configured(configure).led()
+    // A batch must fit into the frames of these small segments.
+    world.configured(defaults).configured(|config| config.batch_entries_max = 2).configured(configure).led()
 }
 
 fn leader(world: &mut Shards, group: GroupId) -> usize {
@@ -97,6 +98,7 @@ fn escape(seed: u64) {
     };
     (0..older / depth).for_each(|round| assert!(append_many(first + round % (groups + 1 - first)), "seed {seed}"));
     assert!((0..10_000).any(|_| !append_many(1)), "seed {seed} is never full");
+
     for at in 0..nodes {
         let end = world.info(at).next_index;
         world.nodes[at].sync_ms = 0;
@@ -126,7 +128,9 @@ fn escape(seed: u64) {
 }
 
 fn one_trim_frees_full_nodes_although_they_crash() {
-    (0..if std::env::var_os("SYNOD_DEEP").is_some() { 600 } else { 16 }).for_each(escape);
+    let seeds = 0..if std::env::var_os("SYNOD_DEEP").is_some() { 600 } else { 16 };
+    let failures = Vec::from_iter(seeds.filter_map(|seed| super::failure_of(|| escape(seed)).err()));
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 fn a_followers_wal_keeps_to_its_own_limit() {

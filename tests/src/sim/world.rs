@@ -372,6 +372,9 @@ impl World {
                 return Err(format!("the replicas of group {group} do not converge: {}", self.describe(group)));
             }
         }
+        // Compaction takes a few ticks for each segment before the damage.
+        let segments = self.nodes.iter().flat_map(|node| &node.disks).map(|disk| disk.segments().len() as u64).max();
+        let end = end + 4 * self.plan.tick_ns * segments.unwrap_or(0);
         while let Some(node) = self.rotten_nodes().first() {
             if self.now_ns > end {
                 return Err(format!("the WAL of node {} stays damaged: {}", node + 1, self.describe(1)));

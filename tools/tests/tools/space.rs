@@ -95,3 +95,18 @@ fn a_wal_that_was_set_aside_is_named_when_it_blocks_the_rebuild() {
     cluster.wait_whole();
     cluster.check_tails(1, &megabytes(28));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_trim_on_one_shard_makes_room_for_another() {
+    let mount = temporary();
+    let disk = SmallDisk::tmpfs(mount.path().to_owned(), 100);
+    let cluster = TestCluster::start_with(1, 2, 2, |config| {
+        small(config);
+        config.dir = disk.path().join("node");
+    });
+    fill(&cluster, 2);
+    fill(&cluster, 1);
+    cluster.run(&format!("trim --node 1 --group 2 --before {}", cluster.leader(2).1)).success();
+    cluster.append_all(1, &megabytes(20)).success();
+}

@@ -42,11 +42,13 @@ fn a_wal_without_its_end_is_set_aside_although_no_running_peer_knows_better() {
 }
 
 #[test]
-fn an_open_segment_that_is_deleted_on_all_nodes_is_restored() {
+fn an_open_segment_that_is_deleted_or_replaced_on_all_nodes_is_restored() {
     let mut cluster = start();
     cluster.append_all(1, b"before\n").success();
     cluster.check_tails(1, b"before\n");
-    (1..=3).for_each(|node| fs::remove_file(first_segment(&cluster, node)).unwrap());
+    (1..=2).for_each(|node| fs::remove_file(first_segment(&cluster, node)).unwrap());
+    let (segment, copy) = (first_segment(&cluster, 3), cluster.node_dir(3).join("copy"));
+    fs::copy(&segment, &copy).and_then(|_| fs::rename(&copy, &segment)).unwrap();
     cluster.append_all(1, b"after\n").success();
     (1..=3).for_each(|node| cluster.wait_log(node, "restored a segment"));
     (1..=3).for_each(|node| cluster.kill(node));

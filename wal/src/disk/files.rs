@@ -6,7 +6,7 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
-    os::unix::fs::{FileExt, OpenOptionsExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -56,6 +56,7 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
 #[derive(Debug, Clone)]
 pub(crate) struct SegmentFiles {
     directory: PathBuf,
+    directory_inode: u64,
     pub(crate) segment_bytes: u64,
     direct: bool,
     kind: FileSystem,
@@ -76,7 +77,9 @@ impl SegmentFiles {
         }
         let kind = platform::file_system(&directory).map_err(|error| failed(&error))?;
         let segment_bytes = config.segment_bytes;
-        let files = Self { directory: directory.clone(), segment_bytes, direct: false, kind, reserves: true };
+        let directory_inode = directory.metadata().map_err(|error| failed(&error))?.ino();
+        let files =
+            Self { directory: directory.clone(), directory_inode, segment_bytes, direct: false, kind, reserves: true };
         files.shorten_sealed().map_err(|error| failed(&error))?;
         let reserves = !kind.copies_on_write
             || kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok();
@@ -100,9 +103,12 @@ impl SegmentFiles {
         Ok(())
     }
 
-    /// Gives a segment's name to a copy of its open file, if the name is gone. Returns whether it was.
+    /// Gives a segment's name to a copy of its open file, if that file has lost the name. Returns whether it had.
     pub(crate) fn restore(&self, generation: u64, mut file: &File) -> io::Result<bool> {
-        if self.path(generation).try_exists()? {
+        let path = self.path(generation);
+        let has_name = path.try_exists()? && path.metadata()?.ino() == file.metadata()?.ino();
+        // Another directory at this path may belong to another node.
+        if has_name || self.directory.metadata()?.ino() != self.directory_inode {
             return Ok(false);
         }
         let unfinished = self.unfinished_path(generation);

@@ -251,10 +251,13 @@ impl Worker {
     /// Restores the segment whose writes have ended, if its file was deleted meanwhile.
     fn restore_written(&mut self) {
         let Some((generation, written)) = self.written.take() else { return };
+        self.close(generation);
         let file = self.files.file(generation);
         match self.files.restore(generation, &written) {
             Ok(false) => {}
-            Ok(true) => tracing::warn!(file, "restored a segment that was deleted while it was being written"),
+            Ok(true) => {
+                tracing::warn!(file, "restored a segment that was deleted or replaced while it was being written")
+            }
             Err(error) => tracing::error!(file, %error, "cannot restore a segment that was deleted"),
         }
     }

@@ -63,6 +63,8 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Failed(reason) => shard.on_failure(reason),
         Mail::SuperblockWritten => shard.on_superblock_written(),
         Mail::SegmentMissing(generation) => shard.on_segment_missing(generation),
+        Mail::SegmentReplaced(generation) => shard.on_segment_replaced(generation),
+        Mail::FreeSpace(bytes) => shard.on_free_space(bytes),
         Mail::Genesis(of, genesis) => shard.set_initial_members(of, &genesis),
         Mail::Migration(pass) => shard.on_migration_message(*pass),
         Mail::Wake => shard.on_producers_woken(),

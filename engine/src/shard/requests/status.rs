@@ -9,6 +9,7 @@ use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 use crate::api::groups::name_of;
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::GroupId;
+use crate::api::outcome::Overload;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::client::protocol::{GroupInfoV1, SHARDS};
@@ -280,7 +281,8 @@ impl Shard {
                 });
             }
         }
-        metrics.space_advice = metrics.lacks_room.map(|limit| self.storage.advice(limit, &self.cx, &self.groups).1);
+        let limit = metrics.lacks_room.or(self.storage.shares_full_disk().then_some(Overload::Disk));
+        metrics.space_advice = limit.map(|limit| self.storage.advice(limit, &self.cx, &self.groups).1);
         metrics
     }
 

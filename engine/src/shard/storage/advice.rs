@@ -18,7 +18,10 @@ impl Storage {
             Overload::Disk => ("its disk is full", "free disk space"),
             Overload::Index => ("its index has reached twice `index_mib`", "raise `index_mib`"),
             _ if self.is_at_limit() => ("its WAL has reached `wal_mib_max`", "raise `wal_mib_max`"),
-            _ => ("the groups with `until_trimmed` have used their part of `wal_mib_max`", "raise `wal_mib_max`"),
+            _ => (
+                "the groups with `until_trimmed` have used the part of `wal_mib_max` that windows leave",
+                "raise `wal_mib_max`",
+            ),
         };
         let (account, window) = (self.account(cx, groups), self.retention_window(groups));
         let (shard, live, size) = (cx.shard, account.live >> 20, account.size >> 20);
@@ -35,7 +38,7 @@ impl Storage {
         }
         let counts = |group: &Group| {
             group.kind.is_user_group()
-                && (self.is_full() || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
+                && (self.free_bytes() == 0 || retention_policy(group, cx) == Some(Retention::UntilTrimmed))
         };
         let largest =
             self.live_groups(cx, groups).filter(|(group, ..)| counts(group)).max_by_key(|(group, cut, bytes)| {
@@ -44,7 +47,7 @@ impl Storage {
         let Some((group, cut, bytes)) = largest else { return (0, format!("{state}: {more_room}")) };
         let (id, mib) = (group.ids.id, bytes >> 20);
         let text = match self.retainer(group, cut.blocked, window, cx) {
-            _ if self.is_full() && self.compaction.is_active() => {
+            _ if self.free_bytes() == 0 && (self.compaction.is_active() || account.needs_compaction(0)) => {
                 format!("{state}. Compaction is freeing {} MiB: wait, or {more_room}", account.dead >> 20)
             }
             // Only whole segments are freed.
@@ -80,6 +83,8 @@ impl Storage {
 fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
     let (node, id, end) = (cx.node, group.ids.id, group.apply.next_index);
     let trim = format!("run `synod trim --node {node} --group {id} --before INDEX` with an index up to {end}");
+    // A pin forbids the trim.
+    let pin = group.pinned_below(end);
     match blocker {
         TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
         TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
@@ -89,9 +94,10 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
         TrimBlocker::StateMachine => {
             "its state machine exists only in the log: make it take checkpoints or report a durable index".into()
         }
-        TrimBlocker::Reader => {
-            group.pinned_below(end).map_or(trim, |pin| format!("a reader has pinned it, or trimming is paused ({pin})"))
+        TrimBlocker::Reader | TrimBlocker::Retention if pin.is_some() => {
+            format!("a reader has pinned it, or trimming is paused ({})", pin.unwrap_or_default())
         }
+        TrimBlocker::Reader => format!("it holds entries for its peers: {trim}"),
         TrimBlocker::Retention if group.keep(cx) == Retention::Window => {
             format!("its entries are within its retention window: {trim}, lower `retain_mib`")
         }

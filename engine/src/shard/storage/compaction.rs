@@ -78,7 +78,7 @@ struct CompactionBatch {
     items: Vec<(GroupIdx, u128, CopyItem)>,
     /// The records of the items; `None` for each that is being read.
     records: Vec<Option<Vec<u8>>>,
-    /// Groups whose copy this batch completes, each with its copied slots.
+    /// For each group, the slots that are copied once this batch is durable.
     completed: Vec<(GroupIdx, u128, Copied)>,
     since_ns: u64,
     /// The last WAL frame with a copy; `None` while the records are being read.
@@ -148,6 +148,10 @@ impl Storage {
     ) {
         assert!(oldest.sealed, "only sealed segments are compacted");
         if self.compaction.is_active() || cx.now_ns < self.compaction.resume_ns || cx.stopping {
+            return;
+        }
+        // On a full disk, the repair needs the reserve first.
+        if self.writer.out_of_space().is_some() && self.repairs.is_busy() {
             return;
         }
         let storage = &*self;
@@ -313,11 +317,15 @@ impl Storage {
                     push(CopyItem::Base(anchor.position()), None);
                 }
             }
+            // Partial progress counts, so that a retry after damage takes no further space.
+            let copied = Copied { from: cut.position.slot, to: plan.next.prev() };
+            if copied.from < copied.to {
+                completed.push((idx, uid, copied));
+            }
             if plan.next <= to {
                 self.compaction.queue.push_front(plan);
                 break;
             }
-            completed.push((idx, uid, Copied { from: cut.position.slot, to }));
             if bytes >= BATCH_BYTES_MAX || items.len() >= BATCH_RECORDS_MAX {
                 break;
             }

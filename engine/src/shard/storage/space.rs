@@ -94,7 +94,8 @@ impl Storage {
 
     /// Whether the oldest segment's file is to be deleted rather than reused.
     pub(super) fn is_shrinking(&self) -> bool {
-        self.writer.oldest().is_some_and(|oldest| oldest.generation < self.space.shrink_before)
+        self.shares_full_disk()
+            || self.writer.oldest().is_some_and(|oldest| oldest.generation < self.space.shrink_before)
     }
 
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.

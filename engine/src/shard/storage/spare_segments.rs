@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use synod_core::{Body, Message, Slot};
+use synod_wal::PAGE_BYTES;
 
 use super::Storage;
 use super::summaries::summaries_bytes;
@@ -52,6 +53,8 @@ pub(super) struct SpareSegments {
     reserve_until_ns: u64,
     /// Whether the disk might not hold all the WAL frames that fit in memory.
     is_low_on_space: bool,
+    /// Whether other shards may lack a segment on this disk.
+    is_contended: bool,
     /// Whether any peer was out of space at the last tick.
     any_peer_full: bool,
 }
@@ -127,12 +130,22 @@ impl Storage {
             || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
     }
 
-    /// Handles a report of free disk space, measured after a preallocation. A follower can fill its spare segments
+    /// Handles a report of free disk space, measured after a preallocation and once a second.
+    /// A follower can fill its spare segments
     /// before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
         self.spares.is_low_on_space = bytes < needed && !is(Bug::FreeSpaceIsIgnored);
+        self.spares.is_contended = bytes < self.writer.segment_bytes() * (cx.shards as u64 - 1);
+        if self.spares.is_low_on_space && cx.shards > 1 && cx.started {
+            self.writer.discard_surplus(&mut self.disk_ops);
+        }
+    }
+
+    /// Whether this shard should give its dead bytes back to a full disk, even if it has room itself.
+    pub(crate) fn shares_full_disk(&self) -> bool {
+        self.spares.is_contended
     }
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
@@ -156,12 +169,22 @@ impl Storage {
         }
     }
 
-    /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not.
+    /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not,
+    /// or because an election would write the unchosen values again into the room for compaction.
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let may_lead = |peer: &Peer| !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
+        let is_too_costly = |bytes| {
+            bytes > PAGE_BYTES as u64
+                && self.writer.room_bytes() + self.margin_bytes() < self.spares.reserve_bytes + bytes
+        };
         self.writer.out_of_space().is_some()
-            && peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
+            && (peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
+                || !group.replica.leads() && is_too_costly(self.unchosen_bytes(group)))
+    }
+
+    pub(super) fn unchosen_bytes(&self, group: &Group) -> u64 {
+        self.value_bytes(group, group.replica.log().chosen(), group.replica.log().last())
     }
 
     /// Whether other leaders' values must leave the reserve free. With ample space, queueing them for the next segment is
@@ -173,20 +196,26 @@ impl Storage {
     /// Whether the disk and the WAL have space for a message's value; if not, the sender retransmits it. Values that
     /// free space are exempt: catalog commands, truncations and membership changes.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {
-        let unchosen = || self.value_bytes(group, group.replica.log().chosen(), group.replica.log().last());
-        let lacks_reserve =
-            self.keeps_reserve(cx) && !self.has_reserve_and(unchosen()) && !is(Bug::FollowersTakeTheReserve);
+        let lacks_reserve = self.keeps_reserve(cx)
+            && !self.has_reserve_and(self.unchosen_bytes(group))
+            && !is(Bug::FollowersTakeTheReserve);
         if !lacks_reserve && (!self.is_beyond_limit() || is(Bug::FollowersIgnoreTheLimit)) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
         let Body::Batch(batch) = &value.body else { return true };
         // Half of a large entry could never be trimmed.
-        let completes_entry = !lacks_reserve && batch.header().part.is_some_and(|part| part.number > 0);
+        let first_part =
+            batch.header().part.filter(|part| part.number > 0).map(|part| slot.0.saturating_sub(part.number.into()));
+        let is_oldest = |first| !self.is_stored_after(group, Slot(first), self.oldest_generation());
+        let completes_entry = first_part.is_some_and(|first| !lacks_reserve || is_oldest(first));
+        // Otherwise the election fails, and its candidate writes the value again in each attempt.
+        let is_adopted = matches!(message, Message::Accept { ballot, .. } if *ballot != value.origin);
         let is_exempt = !group.kind.is_user_group()
             || releases_entries(batch.header().client)
             || *slot <= group.replica.log().last()
-            || completes_entry;
+            || completes_entry
+            || is_adopted;
         if !is_exempt {
             mark(Mark::ValueLeftForReserve);
         }

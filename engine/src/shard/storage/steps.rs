@@ -205,7 +205,7 @@ impl Shard {
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(is_old).collect();
         // The WAL index does not yet reflect records in flight, which may be a value's newest location.
         let in_flight = !group.records.are_durable();
-        let fits = storage.has_room_to_copy(|| storage.value_bytes(group, log.chosen(), log.last()));
+        let fits = storage.has_room_to_copy(|| storage.unchosen_bytes(group));
         if group.retention.rewritten_for == generation || old.is_empty() || in_flight || !fits {
             return;
         }

@@ -163,9 +163,7 @@ impl Storage {
             && repair.damage.lacks(slot)
             && !repair.appended.contains_key(&slot)
             && !other_forms.contains(&header.flags);
-        let has_room =
-            || self.writer.out_of_space().is_none() || self.writer.room_bytes() > self.writer.segment_capacity();
-        if !is_wanted || group.frozen || self.memory_full() || !has_room() {
+        if !is_wanted || group.frozen || self.memory_full() || self.is_reserve_spent() {
             return;
         }
         let Ok(value) = value_with(header, body, PayloadLocation::Stub).map(header_of) else { return };
