@@ -34,8 +34,8 @@ impl SmallDisk {
     /// Like [`tmpfs`](Self::tmpfs), for a copy-on-write file system (btrfs) in an image beside the
     /// mount point.
     pub fn btrfs(at: PathBuf, mib: u64) -> Self {
-        // With the default nodes of 16 KiB, a few operations reserve all 8 MiB of a small disk's metadata, and any write may fail
-        // while the disk is nearly empty.
+        // With the default nodes of 16 KiB, a few operations reserve all 8 MiB of a small disk's metadata, and any
+        // write may fail while the disk is nearly empty.
         let options = ["-q", "--metadata", "single", "--nodesize", "4096"];
         or_panic(Self::mount_image(at, mib, Command::new("mkfs.btrfs").args(options)))
     }

@@ -133,6 +133,24 @@ fn one_trim_frees_full_nodes_although_they_crash() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
+fn restarts_on_a_full_disk_leave_the_reserve() {
+    let mut world = cluster(1, |config| config.groups = 2);
+    world.nodes[0].disk.limit_bytes(16 * SEGMENT_BYTES);
+    (0..20).for_each(|_| assert!(append(&mut world, 2, 10_000)));
+    assert!((0..1000).any(|_| !append(&mut world, 1, 10_000)));
+    // Other files take every block that is given back, and no process lives long enough to compact.
+    world.nodes[0].disk.limit_bytes(0);
+    world.nodes[0].sync_ms = 1;
+    for _ in 0..8 {
+        world.kill(0);
+        world.start(0);
+        world.run(3);
+    }
+    world.run(2000);
+    assert!(world.leads(0));
+    check_entry(&mut world, 0, 2, 1);
+}
+
 fn a_followers_wal_keeps_to_its_own_limit() {
     let mut world = cluster(3, |config| config.wal_mib_max = if config.node == 3 { 2 } else { 100 });
     (0..80).for_each(|_| assert!(append(&mut world, 1, 40_000)));
@@ -176,7 +194,8 @@ fn a_restarted_quorum_gives_a_log_its_first_writer() {
 
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     logs_that_are_truncated_to_their_last_entry_take_no_more shows LogsBeginOnlyAtAnchors,
-    one_trim_frees_full_nodes_although_they_crash shows StartsNeedASegment TrimsAreForgotten,
+    one_trim_frees_full_nodes_although_they_crash shows TrimsAreForgotten,
+    restarts_on_a_full_disk_leave_the_reserve shows StartsNeedASegment,
     a_followers_wal_keeps_to_its_own_limit shows FollowersIgnoreTheLimit,
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one shows WritersLogsHaveAWindow,
     a_restarted_quorum_gives_a_log_its_first_writer,

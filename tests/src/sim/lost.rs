@@ -101,7 +101,9 @@ impl World {
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
         let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.corruption.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
-        self.nodes[node].process.is_some() && (self.members.is_quiet() || self.survives_two_losses()) && !self.lost.checkpoint
+        self.nodes[node].process.is_some()
+            && (self.members.is_quiet() || self.survives_two_losses())
+            && !self.lost.checkpoint
             // A new replica needs the log or a checkpoint to rebuild its state machine.
             && !self.machines_need_votes()
             && (0..self.plan.nodes).all(|at| sound(&at))

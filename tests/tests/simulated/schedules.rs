@@ -101,6 +101,7 @@ tests! {
     a_reclaimed_segment_is_not_reported_as_lost,
     logs_that_are_truncated_to_their_last_entry_take_no_more,
     one_trim_frees_full_nodes_although_they_crash,
+    restarts_on_a_full_disk_leave_the_reserve,
     a_followers_wal_keeps_to_its_own_limit,
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one,
     a_restarted_quorum_gives_a_log_its_first_writer,

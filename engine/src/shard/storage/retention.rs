@@ -299,9 +299,8 @@ impl Storage {
                 group.retention.bases.forget(generation);
             }
             self.index.forget(generation);
-            self.reclaim_segment(oldest);
+            self.reclaim_segment(oldest, groups);
             self.on_segment_reclaimed(generation, groups);
-            self.size_reserve(groups);
         }
     }
 

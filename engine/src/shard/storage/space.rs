@@ -99,14 +99,18 @@ impl Storage {
     }
 
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.
-    pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo) {
+    pub(super) fn reclaim_segment(&mut self, oldest: SegmentInfo, groups: &Groups) {
         assert!(oldest.sealed, "only sealed segments are reclaimed");
         self.scattered.forget(oldest.generation);
         self.superblock.schedule();
         if self.is_shrinking() {
             self.writer.shrink(oldest.generation, &mut self.disk_ops);
+            self.size_reserve(groups);
+            // A smaller WAL needs a smaller reserve.
+            self.writer.discard_surplus(&mut self.disk_ops);
         } else {
             self.writer.release(oldest.generation, &mut self.disk_ops);
+            self.size_reserve(groups);
         }
         self.space.departed_bytes = self.space.departed_bytes.saturating_sub(oldest.bytes_used);
     }

@@ -130,9 +130,8 @@ impl Storage {
             || bytes() <= self.writer.room_bytes() + (self.writer.spares_ready() * self.writer.frame_bytes_max()) as u64
     }
 
-    /// Handles a report of free disk space, measured after a preallocation and once a second.
-    /// A follower can fill its spare segments
-    /// before the next preallocation fails, so it must start enforcing the reserve earlier.
+    /// Handles a report of free disk space, measured after a preallocation and once a second. A follower can fill its
+    /// spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
