@@ -23,7 +23,7 @@ mod writing;
 mod zeros;
 
 pub use blocking::BlockingDisk;
-pub use files::{FileSource, flush_tail, is_in_memory};
+pub use files::{FileSource, flush_tail, free_tails, is_in_memory};
 pub use helper::yield_to_shards;
 pub use portable::PortableDisk;
 pub use signal::Signal;

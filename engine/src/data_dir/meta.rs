@@ -46,6 +46,8 @@ pub(crate) const FORMAT: u32 = 8;
 pub(crate) const FORMAT_MARKED: u32 = 9;
 pub(super) const META: &str = "meta";
 const LOCK: &str = "lock";
+/// The space for a shard's superblock and for the spare copies of the small files.
+const START_BYTES: u64 = 256 << 10;
 const REPAIRED: &str = "repaired";
 const ERA: &str = "era-";
 /// How long to wait for the data directory's lock.
@@ -483,8 +485,15 @@ impl DataDir {
             return Err(DataDirError::Damaged(logs));
         }
         meta.boot += 1;
-        write_meta(path, &meta)?;
         // Earlier releases leave no blocks for a full disk.
+        match write_meta(path, &meta) {
+            Err(DataDirError::Io { error, .. }) if error.kind() == std::io::ErrorKind::StorageFull => {
+                (0..meta.logs.len())
+                    .for_each(|shard| drop(synod_wal::disk::free_tails(&log_dir(&logs, shard), START_BYTES)));
+                write_meta(path, &meta)?;
+            }
+            written => written?,
+        }
         [peers::PEERS, super::pins::PINS].into_iter().for_each(|name| sealed::reserve(path, name));
         // Finish any WAL replacement that a crash interrupted.
         for shard in 0..meta.logs.len() {

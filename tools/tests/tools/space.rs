@@ -63,6 +63,14 @@ fn a_node_restarts_and_is_trimmed_on_a_disk_without_a_free_block() {
     });
     cluster.append_all(1, &megabytes(20)).success();
     fill(&cluster, 2);
+    cluster.stop(1);
+    // As an earlier release leaves the directory.
+    for name in ["meta.new", "shard-0.superblock"] {
+        std::fs::remove_file(disk.path().join("node").join(name)).unwrap();
+    }
+    disk.fill(0).unwrap();
+    cluster.serve(1);
+    cluster.wait_leaders();
     for _ in 0..4 {
         disk.fill(0).unwrap();
         cluster.kill(1);
@@ -109,4 +117,20 @@ fn a_trim_on_one_shard_makes_room_for_another() {
     fill(&cluster, 1);
     cluster.run(&format!("trim --node 1 --group 2 --before {}", cluster.leader(2).1)).success();
     cluster.append_all(1, &megabytes(20)).success();
+}
+
+#[test]
+fn a_stop_right_after_a_trim_does_not_undo_it() {
+    let mut cluster = TestCluster::start_with(1, 1, 1, small);
+    let first_index = |cluster: &TestCluster| cluster.client().log(1, 1, PATIENCE).unwrap().unwrap().first_index;
+    for _ in 0..3 {
+        cluster.append_all(1, &megabytes(20)).success();
+        let before = first_index(&cluster);
+        cluster.run(&format!("trim --node 1 --group 1 --before {}", cluster.leader(1).1)).success();
+        let trimmed = first_index(&cluster);
+        cluster.stop(1);
+        cluster.serve(1);
+        cluster.wait_leaders();
+        assert!(before < trimmed && trimmed <= first_index(&cluster));
+    }
 }

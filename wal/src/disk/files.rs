@@ -19,7 +19,7 @@ use crate::{
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
-    segment::{SEGMENT_BYTES_MIN, SegmentHeader, sealed_disk_usage, segment_generation, segment_name},
+    segment::{End, SEGMENT_BYTES_MIN, SegmentHeader, sealed_disk_usage, segment_generation, segment_name},
 };
 
 /// Suffix of a segment file that is still being created.
@@ -38,6 +38,46 @@ pub fn flush_tail(directory: &Path, generation: u64) -> Result<(), DiskError> {
     let flush = || OpenOptions::new().read(true).write(true).open(&path)?.sync_all();
     flush().map_err(|error| DiskError::from_io("flush", path.display().to_string(), &error))?;
     sync_directory(directory).map_err(|error| DiskError::from_io("flush", directory.display().to_string(), &error))
+}
+
+/// Frees about `bytes` behind the last frames of sealed segments, for a start on a disk without a free block.
+///
+/// # Errors
+/// If the directory cannot be read, or a file cannot be changed.
+pub fn free_tails(directory: &Path, mut bytes: u64) -> io::Result<()> {
+    // A sparse file cannot be reused, so those that are reclaimed last go first.
+    let mut ends = sealed_ends(directory)?;
+    while let Some(end) = ends.pop().filter(|_| bytes > 0) {
+        let file = File::options().write(true).open(directory.join(segment_name(end.generation)))?;
+        let before = file.metadata()?;
+        make_sparse(&file, end.offset, before.len())?;
+        bytes = bytes.saturating_sub(before.blocks().saturating_sub(file.metadata()?.blocks()) * 512);
+    }
+    Ok(())
+}
+
+/// Frees a file's blocks from `end` to `size`. That needs no free space.
+fn make_sparse(file: &File, end: u64, size: u64) -> io::Result<()> {
+    file.set_len(end)?;
+    file.set_len(size)?;
+    file.sync_all()
+}
+
+/// The ends that segments' headers record for their predecessors, oldest first.
+fn sealed_ends(directory: &Path) -> io::Result<Vec<End>> {
+    let mut source = FileSource::new(directory);
+    let mut generations = source.generations()?;
+    generations.sort_unstable();
+    let mut header = |generation| {
+        let mut page = [0; PAGE_BYTES];
+        // Unreadable files are left to recovery.
+        source.read_at(generation, 0, &mut page).ok().filter(|bytes| *bytes == PAGE_BYTES)?;
+        SegmentHeader::decode(&page).ok().filter(|header| header.generation == generation)
+    };
+    let headers = Vec::from_iter(generations.into_iter().filter_map(&mut header));
+    let owner = |header: &SegmentHeader| (header.incarnation, header.shard);
+    let pairs = headers.iter().zip(headers.iter().skip(1)).filter(|(sealed, next)| owner(sealed) == owner(next));
+    Ok(pairs.filter_map(|(sealed, next)| next.previous.filter(|end| end.generation == sealed.generation)).collect())
 }
 
 /// Whether a path is on an in-memory file system, where nothing survives a reboot. Always false outside Linux.
@@ -89,17 +129,7 @@ impl SegmentFiles {
 
     /// Frees the unused tails of sealed segments, in case a crash or an older release left them allocated.
     fn shorten_sealed(&self) -> io::Result<()> {
-        let mut source = FileSource::new(&self.directory);
-        let mut page = AlignedBuf::new(PAGE_BYTES);
-        page.resize(PAGE_BYTES);
-        for generation in source.generations()? {
-            // Unreadable files are left to recovery.
-            let whole = source.read_at(generation, 0, &mut page).is_ok_and(|bytes| bytes == PAGE_BYTES);
-            let header = SegmentHeader::decode(&page).ok().filter(|header| whole && header.generation == generation);
-            if let Some(end) = header.and_then(|header| header.previous) {
-                self.shorten(end.generation, end.offset);
-            }
-        }
+        sealed_ends(&self.directory)?.into_iter().for_each(|end| self.shorten(end.generation, end.offset));
         Ok(())
     }
 
@@ -147,10 +177,7 @@ impl SegmentFiles {
         if let Err(error) = copy_frames(&file, bytes, &SegmentHeader { segment_bytes: wanted, ..header }, &unfinished) {
             tracing::debug!(file = self.file(generation), %error, "an old segment cannot be copied: it is made sparse");
             let _ = std::fs::remove_file(&unfinished);
-            // Making the file sparse needs no free space, so it works on a full disk.
-            file.set_len(bytes)?;
-            file.set_len(full)?;
-            return file.sync_all();
+            return make_sparse(&file, bytes, full);
         }
         std::fs::rename(&unfinished, self.path(generation))?;
         sync_directory(&self.directory)

@@ -228,8 +228,10 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         while let Some(job) = self.next_job() {
-            if self.stop.load(Ordering::Relaxed) {
-                break;
+            // Reclaimed segments go even at a stop: the next start would bring their entries back.
+            let reclaims = matches!(job, Job::Discard { .. } | Job::Prepare { recycle: Some(_), .. });
+            if self.stop.load(Ordering::Relaxed) && !reclaims {
+                continue;
             }
             match job {
                 Job::Prepare { generation, recycle } => {

@@ -43,6 +43,11 @@ impl SuperblockUpdates {
         (self.has_trims, self.due_ns) = (true, 0);
     }
 
+    /// Whether all trims and reclaimed segments are recorded, and the operations on their files are with the driver.
+    pub(super) fn is_current(&self) -> bool {
+        self.due_ns > 0 && !self.is_in_flight && self.held.is_empty()
+    }
+
     /// Returns `op`, unless it must wait until `oldest` is recorded as the oldest segment.
     pub(super) fn admit(&mut self, op: DiskOp, oldest: u64) -> Option<DiskOp> {
         let changes_files = matches!(op, DiskOp::Prepare { .. } | DiskOp::Discard { .. });

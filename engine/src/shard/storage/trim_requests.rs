@@ -104,12 +104,16 @@ impl Storage {
     fn step_trim(&self, request: &TrimRequest, cx: &Context, groups: &Groups) -> Option<Result<u64, Error>> {
         let group = &groups[request.idx];
         assert!(!group.is_vacant(), "trim requests end with their group");
+        let has_timed_out = request.until_ns <= cx.now_ns;
+        // A restart right after the response must not undo the trim.
+        if !self.superblock.is_current() && !has_timed_out {
+            return None;
+        }
         let first_index = group.visible_first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
         let Some(oldest) = oldest.filter(|oldest| self.trim_covers_segment(request, oldest.generation, groups)) else {
             return Some(Ok(first_index));
         };
-        let has_timed_out = request.until_ns <= cx.now_ns;
         let is_under_way =
             request.oldest < oldest.generation && !self.compaction_lacks_room() || self.compaction.is_active();
         if request.is_exhausted || has_timed_out && is_under_way {
