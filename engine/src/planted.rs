@@ -262,6 +262,8 @@ synod_core::bugs! {
     ClaimsAreIgnored,
     /// A group is dropped before its entries are archived.
     DropsIgnoreClaims,
+    /// A new group does not begin with the cluster's claim.
+    NewGroupsAreUnclaimed,
     /// Beside bulk, the Accepts of light groups wait for their leader's WAL.
     LightGroupsWaitForTheWal,
     /// A single light slot waits for the frames that other leaders have filled with bulk.
@@ -278,6 +280,8 @@ synod_core::bugs! {
     ExtentsAreIgnored,
     /// A segment's file is reused while the superblock still names it.
     SegmentsGoBeforeTheSuperblock,
+    /// A start with damage records a new extent before its summaries are durable.
+    StartsForgetRedundantFrames,
     /// A running shard does not react to a deleted segment.
     MissingSegmentsAreIgnored,
     /// A restart forgets how far the peers' WALs reached.

@@ -289,10 +289,10 @@ pub fn recover(
     let damaged = |generation, offset, sequence, why| {
         Err(RecoverError::Damaged { file: files.name(generation), offset, sequence, uid: None, why })
     };
-    if end.sequence < expect.extent.essential {
+    if let Some(last) = expect.extent.early_end(&recovery.segments, end.sequence) {
         let Extent { essential, newest, .. } = expect.extent;
         let why = format!("the WAL ends there, but its superblock records frame {essential} and segment {newest}");
-        return damaged(end.generation, end.offset, end.sequence + 1, why);
+        return damaged(end.generation, end.offset, last + 1, why);
     }
     if let Some(oldest) = expect.extent.missing_start(first.generation..=end.generation) {
         return damaged(oldest, 0, before.sequence, "the file is missing, but the superblock records it".into());

@@ -181,7 +181,7 @@ impl Writer {
         assert!(config.segment_bytes.is_multiple_of(PAGE_BYTES as u64), "segment_bytes must be a multiple of 4096");
         assert!(SEGMENT_BYTES_MIN <= config.segment_bytes, "segment_bytes must be at least {SEGMENT_BYTES_MIN}");
         let has_room = |newest: &SegmentInfo| {
-            newest.segment_bytes == config.segment_bytes && disk_usage(newest) < newest.segment_bytes
+            newest.segment_bytes == config.segment_bytes && newest.bytes_used < newest.segment_bytes
         };
         Self {
             tag: wal_tag(config.incarnation, config.shard),
@@ -251,6 +251,11 @@ impl Writer {
             self.seal_segment(ops);
         }
         fits
+    }
+
+    /// Announces, before the start, that the caller asks [`Self::make_room`] before every frame.
+    pub fn allow_packing(&mut self) {
+        self.is_packing = true;
     }
 
     /// Whether [`append`](Self::append) may be called now.
@@ -404,7 +409,13 @@ impl Writer {
         spare.state = Preparation::Failed;
         self.out_of_space = Some(cause.clone());
         let none = self.spares.values().all(|spare| spare.state == Preparation::Failed);
-        self.opened || self.is_resumable || self.state != State::Rolling || !none
+        let is_survivable = self.opened || self.is_resumable || self.state != State::Rolling || !none;
+        if let Some(newest) =
+            self.segments.back().filter(|newest| !is_survivable && newest.segment_bytes != self.config.segment_bytes)
+        {
+            tracing::error!(mib = newest.segment_bytes >> 20, "on a full disk, start with the previous `segment_mib`");
+        }
+        is_survivable
     }
 
     /// If an earlier preallocation failed and a later one succeeded, gives the later file to the earlier segment.
@@ -589,7 +600,9 @@ impl Writer {
             return;
         }
         if self.state == (State::Resuming { ticket }) {
-            (self.state, self.opened) = (State::Open, true);
+            let has_room = |open: &SegmentInfo| open.bytes_used + self.frame_bytes_max() as u64 <= open.segment_bytes;
+            let is_open = self.is_packing || self.segments.back().is_some_and(has_room);
+            (self.state, self.opened) = (if is_open { State::Open } else { State::Rolling }, true);
             return events.push(WalEvent::Rolled { generation: self.newest_generation() });
         }
         let frame = self.in_flight.iter_mut().find(|frame| frame.ticket == ticket).expect("a write in flight");

@@ -28,6 +28,7 @@ use rustix::io::Errno;
 use synod_core::{ReplicaId, Slot};
 use synod_transport::hello::ReplicaRule;
 
+use super::superblock::SuperblockFile;
 use crate::api::formats::Format;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
@@ -486,14 +487,18 @@ impl DataDir {
         }
         meta.boot += 1;
         // Earlier releases leave no blocks for a full disk.
-        match write_meta(path, &meta) {
-            Err(DataDirError::Io { error, .. }) if error.kind() == std::io::ErrorKind::StorageFull => {
-                (0..meta.logs.len())
-                    .for_each(|shard| drop(synod_wal::disk::free_tails(&log_dir(&logs, shard), START_BYTES)));
-                write_meta(path, &meta)?;
+        for shard in 0..meta.logs.len() {
+            let has_blocks = sealed::temporary(path, META).metadata().is_ok_and(|spare| spare.len() > 0)
+                && SuperblockFile::new(&logs, shard).path().exists();
+            let is_full = || {
+                rustix::fs::statvfs(path)
+                    .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < (shard as u64 + 1) * START_BYTES)
+            };
+            if !has_blocks && is_full() {
+                let _ = synod_wal::disk::free_tails(&log_dir(&logs, shard), START_BYTES);
             }
-            written => written?,
         }
+        write_meta(path, &meta)?;
         [peers::PEERS, super::pins::PINS].into_iter().for_each(|name| sealed::reserve(path, name));
         // Finish any WAL replacement that a crash interrupted.
         for shard in 0..meta.logs.len() {

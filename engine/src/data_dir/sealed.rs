@@ -68,7 +68,7 @@ pub(super) fn reserve(dir: &Path, name: &str) {
     }
 }
 
-fn temporary(dir: &Path, name: &str) -> PathBuf {
+pub(super) fn temporary(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.new"))
 }
 

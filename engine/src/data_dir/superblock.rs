@@ -79,6 +79,10 @@ impl SuperblockFile {
         Self { logs: logs.to_owned(), path: logs.join(format!("shard-{shard}{SUFFIX}")) }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The first intact copy; an empty superblock if the file does not exist.
     pub(crate) fn read(&self) -> Result<Superblock, String> {
         let file = match File::open(&self.path) {

@@ -81,6 +81,25 @@ fn no_single_page_of_an_idle_wal_costs_the_vote() {
     }
 }
 
+fn a_damaged_marker_costs_no_vote_at_a_second_start() {
+    let mut world = cluster(Setup { nodes: 1, ..Setup::default() }, |_| ());
+    world.run(3000);
+    load(&mut world, 1, 300);
+    // The superblock ends with a marker, and the WAL with two more votes.
+    load(&mut world, 2, 1);
+    world.kill(0);
+    let found = recover(&mut world.nodes[0].disk.clone(), expect(&world, 0), &mut |_, _, _, _| ()).unwrap();
+    let back = found.next_sequence - world.nodes[0].disk.extent().durable;
+    zero(&mut world, 0, back as usize, 1);
+    world.nodes[0].stalled = true;
+    for _ in 0..3 {
+        world.start(0);
+        world.turn(0);
+        world.release_disk(0);
+        world.kill(0);
+    }
+}
+
 fn lost_oldest_segments_are_fetched() {
     for lost in [1..=1, 1..=2] {
         let mut world = filled(None);
@@ -129,6 +148,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_wal_that_has_lost_its_end_does_not_vote shows ExtentsAreIgnored,
     restarted_peers_expose_an_older_copy_of_a_node shows WatermarksAreForgotten,
     no_single_page_of_an_idle_wal_costs_the_vote shows IdleShardsWriteNoSummaries,
+    a_damaged_marker_costs_no_vote_at_a_second_start shows StartsForgetRedundantFrames,
     lost_oldest_segments_are_fetched,
     segments_that_are_deleted_under_a_running_node_are_restored shows MissingSegmentsAreIgnored,
     a_reclaimed_segment_is_not_reported_as_lost shows SegmentsGoBeforeTheSuperblock,

@@ -9,7 +9,7 @@ use synod::config::Retention;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::TestCluster;
-use crate::process::{arg, run, temporary};
+use crate::process::{arg, run, temporary, wait_for};
 
 fn start() -> TestCluster {
     TestCluster::start_with(3, 1, 1, |config| (config.keep, config.segment_mib) = (Retention::UntilTrimmed, 4))
@@ -39,6 +39,20 @@ fn a_wal_without_its_end_is_set_aside_although_no_running_peer_knows_better() {
     [3, 2].into_iter().for_each(|node| cluster.serve(node));
     cluster.wait_whole();
     cluster.check_tails(1, b"acknowledged\n");
+}
+
+#[test]
+fn a_copy_that_replaces_a_running_wal_is_exposed() {
+    let mut cluster = start();
+    let (wal, copy) = (cluster.node_dir(1).join("shard-0"), temporary());
+    fs::copy(first_segment(&cluster, 1), copy.path().join("0000000000000001.seg")).unwrap();
+    cluster.append_all(1, b"acknowledged\n").success();
+    cluster.check_tails(1, b"acknowledged\n");
+    fs::rename(&wal, wal.with_file_name("original")).and_then(|()| fs::rename(copy.path(), &wal)).unwrap();
+    wait_for("the verdict", || {
+        (run(&["wal", "verify", arg(&cluster.node_dir(1))]).status.code() == Some(1)).then_some(())
+    });
+    cluster.kill(1);
 }
 
 #[test]

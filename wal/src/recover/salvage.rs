@@ -102,7 +102,9 @@ pub fn salvage(
     }
     if let Some(&SegmentInfo { generation, bytes_used: offset, .. }) = recovery.segments.last() {
         let sequence = reader.sequence.unwrap_or(0);
-        let has_lost_end = is_truncated || generation < highest_named || sequence < expect.extent.essential;
+        let has_lost_end = is_truncated
+            || generation < highest_named
+            || expect.extent.early_end(&recovery.segments, sequence).is_some();
         if has_lost_end {
             reader.gap(generation, offset, expect.segment_bytes);
         }

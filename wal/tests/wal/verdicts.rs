@@ -160,6 +160,8 @@ fn a_wal_is_compared_with_its_extent_unless_an_earlier_release_may_have_trimmed_
         (whole, true),
         (Extent { oldest: 3, durable: 4, ..whole }, true),
         (Extent { essential: 4, durable: 4, ..whole }, false),
+        // An earlier release has continued a WAL whose end was lost.
+        (Extent { newest: 2, ..whole }, false),
         (Extent { oldest: 1, ..whole }, false),
         (Extent { oldest: 1, newest: 3, ..whole }, true),
         (Extent { oldest: 1, newest: 3, is_from_last_run: true, ..whole }, false),

@@ -129,8 +129,11 @@ impl Shard {
             let is_election = group.election.timer() == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
             let is_early = is_election && group.election.early_tries > 0;
+            // Half of a large entry could never be trimmed.
+            let completes_entry =
+                group.election.timer() == Timer::Learn && group.apply.entry_boundary() < group.apply.slot;
             if self.storage.wal_stuck(&self.cx)
-                || self.storage.yields_leadership(group, &self.cx, &self.peers)
+                || self.storage.yields_leadership(group, &self.cx, &self.peers) && !completes_entry
                 || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
                 || group.is_learn_queued()
             {

@@ -73,9 +73,18 @@ impl Storage {
         let (group, blocker) = blocking
             .max_by_key(|(group, _)| self.value_bytes(group, Slot::ZERO, self.last_slot_in_segment(group, oldest)))?;
         let (id, remedy) = (group.ids.id, remedy(blocker, group, cx));
+        // A repair can use up the reserve, and only a new WAL gets it back.
+        let has_peers = groups.user_groups().all(|group| group.replica.configuration().voters.len() > 2);
+        let rebuild = if has_peers {
+            "; or, while all other nodes have their data, empty this one (`synod init --replace`)"
+        } else {
+            ""
+        };
         Some((
             id,
-            format!("compaction has no room. Group {id} holds the oldest segment, and {remedy}, or free disk space"),
+            format!(
+                "compaction has no room. Group {id} holds the oldest segment, and {remedy}, or free disk space{rebuild}"
+            ),
         ))
     }
 }
@@ -85,7 +94,8 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
     let trim = format!("run `synod trim --node {node} --group {id} --before INDEX` with an index up to {end}");
     // A pin forbids the trim.
     let pin = group.pinned_below(end);
-    match blocker {
+    let is_unarchived = blocker == TrimBlocker::Retention && group.unarchived_index().is_some_and(|index| index < end);
+    match if is_unarchived { TrimBlocker::Archive } else { blocker } {
         TrimBlocker::Voter => "an unreachable voter still needs its entries: restart or replace that node".into(),
         TrimBlocker::Unchosen | TrimBlocker::Summary => "old proposals are undecided: start a quorum of voters".into(),
         TrimBlocker::StateMachine if group.checkpoints.is_periodic() => {
@@ -103,7 +113,7 @@ fn remedy(blocker: TrimBlocker, group: &Group, cx: &Context) -> String {
         }
         TrimBlocker::Retention => format!("it keeps its entries until they are trimmed: {trim}"),
         TrimBlocker::Archive => {
-            "its entries are not archived yet: check `synod archive run`, end the archive with `synod archive release`"
+            "its entries are not archived yet: check `synod archive run`, run it with `--when-stalled gap`, end the archive with `synod archive release`"
                 .into()
         }
     }

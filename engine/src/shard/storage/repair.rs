@@ -213,6 +213,12 @@ impl Storage {
             && self.repairs.groups.is_empty()
     }
 
+    /// Whether damage may still lie after the last durable summaries.
+    pub(super) fn is_damage_unsummarized(&self) -> bool {
+        self.repairs.needs_summaries
+            || self.repairs.damaged_through > 0 && !(self.summaries.is_empty() && self.are_interim_summaries_durable())
+    }
+
     /// Concludes the repairs if this reclaimed segment was the last damaged one.
     pub(super) fn on_segment_reclaimed(&mut self, generation: u64, groups: &Groups) {
         if generation == self.repairs.damaged_through {

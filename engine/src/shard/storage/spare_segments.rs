@@ -71,6 +71,7 @@ impl Storage {
         self.size_reserve(groups);
         let requested = if self.wal_end.recovered_end == 0 { target } else { 0 };
         (self.spares.target, self.spares.requested) = (target, requested);
+        self.writer.allow_packing();
         self.writer.start(&mut self.disk_ops);
         self.writer.prepare_ahead(requested, &mut self.disk_ops);
     }
@@ -173,10 +174,12 @@ impl Storage {
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
         let may_lead = |peer: &Peer| !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
-        let is_too_costly = |bytes| {
-            bytes > PAGE_BYTES as u64
-                && self.writer.room_bytes() + self.margin_bytes() < self.spares.reserve_bytes + bytes
-        };
+        // Only a leader learns that the voters no longer need such a log, so compaction waits for the election.
+        let frees_log =
+            group.has_machine() && !group.checkpoints.supported && group.replica.low() <= group.retention.reclaimed_to;
+        let needed = if frees_log { 3 * self.margin_bytes() } else { self.spares.reserve_bytes };
+        let is_too_costly =
+            |bytes| bytes > PAGE_BYTES as u64 && self.writer.room_bytes() + self.margin_bytes() < needed + bytes;
         self.writer.out_of_space().is_some()
             && (peers.replica_peers(group).into_iter().any(|peer| has_room(&peers[peer]))
                 || !group.replica.leads() && is_too_costly(self.unchosen_bytes(group)))

@@ -31,6 +31,9 @@ pub(super) struct SuperblockUpdates {
     held: VecDeque<(u64, DiskOp)>,
     /// Whether any group was ever trimmed. Otherwise an update visits no group.
     has_trims: bool,
+    /// The newest segment, and the essential and the durable frame, as the start has found them. They stay until
+    /// summaries follow any damage: only they may show that a damaged frame holds no vote.
+    found_end: Option<(u64, u64, u64)>,
 }
 
 impl SuperblockUpdates {
@@ -73,6 +76,8 @@ impl Storage {
         if found.log != log {
             return;
         }
+        self.superblock.found_end =
+            Some((found.newest, found.essential, found.durable)).filter(|_| !is(Bug::StartsForgetRedundantFrames));
         if self.wal_end.recovered_end <= found.durable && self.writer.newest_generation() <= found.newest {
             self.wal_end.essential = found.essential.min(self.wal_end.recovered_end);
         }
@@ -90,11 +95,14 @@ impl Storage {
         let mut trimmed = Vec::from_iter(trimmed.filter(|group| group.retention.trim_index > 0));
         // A finished trim matters less, but a crash can bring its segments back.
         trimmed.sort_by_key(|group| group.retention.trim_index <= group.first_index());
+        let end = (self.writer.newest_generation(), self.wal_end.essential, self.writer.durable_through());
+        let (newest, essential, durable) =
+            self.superblock.found_end.filter(|_| self.is_damage_unsummarized()).unwrap_or(end);
         Superblock {
             oldest: self.oldest_generation(),
-            newest: self.writer.newest_generation(),
-            essential: self.wal_end.essential,
-            durable: self.writer.durable_through(),
+            newest,
+            essential,
+            durable,
             watermarks: peers.watermarks().into_iter().take(LIST_MAX).collect(),
             releases: peers.releases().take(LIST_MAX).collect(),
             trims: trimmed.iter().map(|group| (group.ids.uid, group.retention.trim_index)).take(LIST_MAX).collect(),
@@ -107,6 +115,9 @@ impl Storage {
     pub(crate) fn take_superblock(&mut self, cx: &Context, groups: &Groups, peers: &Peers) -> Option<Box<Superblock>> {
         if cx.now_ns < self.superblock.due_ns || self.superblock.is_in_flight {
             return None;
+        }
+        if !self.is_damage_unsummarized() {
+            self.superblock.found_end = None;
         }
         let (superblock, updates) = (self.superblock(groups, peers), &mut self.superblock);
         (updates.due_ns, updates.is_in_flight) = (cx.now_ns + INTERVAL_NS, superblock != updates.latest);

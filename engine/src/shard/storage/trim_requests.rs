@@ -126,7 +126,12 @@ impl Storage {
         has_timed_out.then(|| {
             let window = self.retention_window(groups);
             let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
-            let reason = match groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?))) {
+            let end = self.cut_anchor(group, |anchor| anchor.next_index <= request.before);
+            let own = self
+                .blocking_consumer(group, end, 0, cx)
+                .filter(|_| end != group.log_start())
+                .map(|why| (group.ids.id, why));
+            let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
                 Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
                 None => "trimming the rest timed out".into(),
             };
