@@ -120,7 +120,7 @@ pub mod log {
 /// The primitives of backups: [fetching a checkpoint](log::Log::fetch_checkpoint), [beginning a group](log::Log::begin) from
 /// one, and [following a group](backup::Source). The crate `synod-archive` builds continuous backups on them.
 pub mod backup {
-    pub use crate::api::backup::{Beginning, CheckpointFile, Claim, GroupState, LastRequest, Opening};
+    pub use crate::api::backup::{BackupStatus, Beginning, CheckpointFile, Claim, GroupState, LastRequest, Opening};
     pub use crate::client::async_client::source::Source;
     pub use crate::client::log::download::Download;
     pub use crate::client::log::restore::{Restore, Upload};

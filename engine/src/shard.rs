@@ -458,6 +458,7 @@ impl Shard {
                 writes.expiry().on_leadership(idx, group.apply.slot, cx.now_ns);
                 leadership.track_unpreferred(idx, cx, groups);
                 leadership.mark_active(idx, groups);
+                self.inherit_claim(idx);
             }
             Action::SteppedDown { ballot } => {
                 tracing::debug!(group = groups[idx].ids.id, %ballot, "stepped down as leader");

@@ -30,7 +30,7 @@ pub use features::{EXCLUSIONS, Feature};
 pub use script::{Report, run};
 
 /// The planted bugs that this simulator's seeds must catch.
-pub const BUGS: [&str; 13] = [
+pub const BUGS: [&str; 14] = [
     "MachinesOutliveTheirGroups",
     "DroppedMachinesKeepTheirData",
     "SubscriptionsFollowTheId",
@@ -44,4 +44,5 @@ pub const BUGS: [&str; 13] = [
     "RestoresForgetRequests",
     "ClaimsAreIgnored",
     "DropsIgnoreClaims",
+    "NewGroupsAreUnclaimed",
 ];

@@ -1,16 +1,19 @@
 //! `synod archive`: continuous backup to object storage, and restore to a point.
 
+mod prune;
+
 use std::time::{Duration, Instant, SystemTime};
 
+use chrono::{DateTime, FixedOffset};
 use humantime::format_rfc3339_millis as time_of;
 use synod::GroupId;
 use synod::client::Connector;
-use synod_archive::{Archive, Contents, RestoreOptions, RestoreProgress, Round, RunOptions};
+use synod_archive::{Archive, ArchivedGroup, Contents, RestoreOptions, RestoreProgress, Round, RunOptions};
 
 use crate::error::ToolError;
-use crate::serve::set_up_process;
+use crate::serve::{set_up_process, start_logging};
 use crate::target::ClusterFile;
-use crate::terminal::{Progress, say};
+use crate::terminal::{Progress, complain, say};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -18,8 +21,10 @@ Examples:
   synod archive list s3://backups/demo
   synod archive restore --cluster new/cluster.toml --from s3://backups/demo \\
     --time 2026-12-31T09:30:00Z
+  synod archive restore --cluster demo/cluster.toml --from s3://backups/demo \\
+    --group 1 --index 500 --as 9
   synod archive verify s3://backups/demo
-  synod archive prune s3://backups/demo --older-than 30days
+  synod archive prune s3://backups/demo --older-than 30days --dry-run
 
 An archive is a directory, or s3://BUCKET/PREFIX. S3 uses the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
 AWS_REGION and, for other providers, AWS_ENDPOINT_URL.
@@ -61,13 +66,7 @@ enum Action {
         url: String,
     },
     /// Delete what only old points need
-    Prune {
-        /// The archive
-        url: String,
-        /// The age of the oldest point to keep, such as 12h or 30days
-        #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
-        older_than: Duration,
-    },
+    Prune(prune::Args),
     /// End a cluster's archive, so that the cluster no longer retains entries for it
     Release(ClusterFile),
 }
@@ -102,6 +101,7 @@ enum WhenStalled {
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("cluster", |cluster| cluster.required(false)))]
 struct RestoreArgs {
     /// The archive
     #[arg(long, value_name = "URL")]
@@ -118,6 +118,12 @@ struct RestoreArgs {
     /// Create missing groups with this many replicas [default: on all nodes]
     #[arg(long, value_name = "COUNT")]
     copies: Option<std::num::NonZeroUsize>,
+    /// Restore one group under this id, beside the original
+    #[arg(long = "as", value_name = "ID")]
+    into: Option<GroupId>,
+    /// Only print the plan; needs no cluster
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     cluster: ClusterFile,
 }
@@ -131,8 +137,10 @@ fn interval(text: &str) -> Result<Duration, &'static str> {
 
 /// A time without a zone is refused: a guess could restore the very mistake that is to be undone.
 fn time(text: &str) -> Result<SystemTime, &'static str> {
-    humantime::parse_rfc3339(text)
-        .map_err(|_| "give the time in UTC, such as 2026-12-31T09:30:00Z or 2026-12-31T09:30:00.250Z")
+    // As RFC 3339, `date` and PostgreSQL print it.
+    let time = text.parse::<DateTime<FixedOffset>>().or_else(|_| DateTime::parse_from_str(text, "%F %T%.f%#z"));
+    time.map(SystemTime::from)
+        .map_err(|_| "give the time with its zone, such as 2026-12-31T09:30:00Z or 2026-12-31T10:30:00.250+01:00")
 }
 
 impl From<synod_archive::Error> for ToolError {
@@ -147,23 +155,17 @@ pub(crate) fn block_on(work: impl Future<Output = Result<(), ToolError>>) -> Res
 }
 
 pub(crate) fn run(Args { action }: &Args) -> Result<(), ToolError> {
+    match action {
+        Action::Run(_) | Action::Restore(RestoreArgs { dry_run: false, .. }) => set_up_process()?,
+        _ => start_logging()?,
+    }
     block_on(async {
         match action {
             Action::Run(args) => follow(args, &args.cluster.read()?).await?,
-            Action::Restore(args) => restore(args, &args.cluster.read()?).await?,
+            Action::Restore(args) => restore(args).await?,
             Action::List { url } => list(&Archive::open(url)?.list().await?),
             Action::Verify { url } => verify(&Archive::open(url)?).await?,
-            Action::Prune { url, older_than } => {
-                let archive = Archive::open(url)?;
-                let deleted =
-                    archive.prune(SystemTime::now().checked_sub(*older_than).unwrap_or(SystemTime::UNIX_EPOCH)).await?;
-                let oldest = time_of(archive.list().await?.oldest);
-                say(format_args!(
-                    "deleted {} objects, {}; the oldest point is {oldest}\n",
-                    deleted.objects,
-                    mib(deleted.bytes)
-                ));
-            }
+            Action::Prune(args) => prune::run(args).await?,
             Action::Release(cluster) => {
                 say(format_args!("released {}\n", groups(synod_archive::release(&cluster.read()?).await?)))
             }
@@ -181,12 +183,13 @@ fn mib(bytes: u64) -> String {
 }
 
 async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
-    set_up_process()?;
     let mut options = RunOptions::default();
     (options.interval, options.checkpoint_interval) = (args.interval, args.checkpoint_interval);
     (options.allows_gaps, options.once) = (args.when_stalled == WhenStalled::Gap, args.once);
     let (mut entries, mut bytes, mut reported, mut is_behind) = (0, 0, Instant::now(), true);
+    let mut gaps = 0;
     let on_round = |round: &Round| {
+        gaps += round.gaps;
         tracing::debug!(round.entries, round.bytes, lag_ms = round.lag.as_millis() as u64, "a round has ended");
         (entries, bytes) = (entries + round.entries, bytes + round.bytes);
         if is_behind && round.is_caught_up || reported.elapsed() > REPORT_INTERVAL {
@@ -201,14 +204,24 @@ async fn follow(args: &RunArgs, cluster: &Connector) -> Result<(), ToolError> {
         }
         is_behind = !round.is_caught_up && (is_behind || round.failure.is_some());
     };
-    Ok(Archive::open(&args.to)?.run(cluster, &options, on_round).await?)
+    Archive::open(&args.to)?.run(cluster, &options, on_round).await?;
+    if gaps > 0 && !options.allows_gaps {
+        return Err(ToolError::Failed("the archive has a new gap: see `synod archive list`".into()));
+    }
+    Ok(())
 }
 
-async fn restore(args: &RestoreArgs, cluster: &Connector) -> Result<(), ToolError> {
-    set_up_process()?;
+async fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
     let mut options = RestoreOptions::default();
     (options.groups, options.time, options.index) = (args.group.clone(), args.time, args.index);
-    options.copies = args.copies.map(usize::from);
+    (options.copies, options.into) = (args.copies.map(usize::from), args.into);
+    if args.dry_run {
+        let plan = Archive::open(&args.from)?.plan_restore(&options).await?;
+        plan.warnings.iter().for_each(complain);
+        say(format_args!("would restore {} from the point {}\n", groups(plan.groups.len()), time_of(plan.time)));
+        plan.groups.iter().for_each(describe);
+        return Ok(());
+    }
     let (mut line, mut reported) = (Progress::new(), Instant::now());
     let on_progress = move |&RestoreProgress {
                                 checkpoint_bytes: (loaded, bytes), entries: (done, entries), ..
@@ -220,7 +233,7 @@ async fn restore(args: &RestoreArgs, cluster: &Connector) -> Result<(), ToolErro
             reported = Instant::now();
         }
     };
-    let done = Archive::open(&args.from)?.restore(cluster, &options, on_progress).await?;
+    let done = Archive::open(&args.from)?.restore(&args.cluster.read()?, &options, on_progress).await?;
     let point = args.index.map_or_else(|| time_of(done.time).to_string(), |index| format!("index {index}"));
     say(format_args!(
         "restored {} to {point}: {} of checkpoints, {} entries\n",
@@ -231,6 +244,18 @@ async fn restore(args: &RestoreArgs, cluster: &Connector) -> Result<(), ToolErro
     Ok(())
 }
 
+fn describe(group: &ArchivedGroup) {
+    let (first, last) = (group.indexes.start, group.indexes.end - 1);
+    let entries =
+        if first > last { format!("no entries, next index {first}") } else { format!("entries {first} to {last}") };
+    let checkpoint = match group.checkpoint_index {
+        Some(index) => format!(", newest checkpoint at {index}"),
+        None if group.is_restorable => String::new(),
+        None => ", NOT RESTORABLE without a checkpoint".into(),
+    };
+    say(format_args!("group {}: {entries}{checkpoint}\n", group.group));
+}
+
 fn list(contents: &Contents) {
     say(format_args!(
         "cluster {}: points from {} to {}\n",
@@ -238,17 +263,7 @@ fn list(contents: &Contents) {
         time_of(contents.oldest),
         time_of(contents.newest)
     ));
-    for group in &contents.groups {
-        let (first, last) = (group.indexes.start, group.indexes.end - 1);
-        let entries =
-            if first > last { format!("no entries, next index {first}") } else { format!("entries {first} to {last}") };
-        let checkpoint = match group.checkpoint_index {
-            Some(index) => format!(", newest checkpoint at {index}"),
-            None if group.is_restorable => String::new(),
-            None => ", NOT RESTORABLE without a checkpoint".into(),
-        };
-        say(format_args!("group {}: {entries}{checkpoint}\n", group.group));
-    }
+    contents.groups.iter().for_each(describe);
     for (group, time) in &contents.dropped {
         say(format_args!("group {group} was dropped: its last point is {}\n", time_of(*time)));
     }
@@ -273,4 +288,22 @@ async fn verify(archive: &Archive) -> Result<(), ToolError> {
     let unrestorable = contents.groups.iter().filter(|group| !group.is_restorable);
     let mut faults = gaps(&contents).chain(unrestorable.map(|of| format!("group {} lacks a checkpoint", of.group)));
     faults.next().map_or(Ok(()), |fault| Err(ToolError::Failed(format!("{fault}: see `synod archive list`"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_needs_a_zone_in_any_usual_form() {
+        for text in [
+            "2026-12-31T10:30:00+01:00",
+            "2026-12-31 10:30:00.000+01",
+            "2026-12-31 04:00:00 -0530",
+            "2026-12-31 09:30:00 UTC",
+        ] {
+            assert_eq!(time_of(time(text).unwrap()).to_string(), "2026-12-31T09:30:00.000Z");
+        }
+        assert!(time("2026-12-31 09:30:00").is_err());
+    }
 }

@@ -108,12 +108,16 @@ pub(crate) fn set_up_process() -> Result<(), ToolError> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // On failure, the node admits fewer clients.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    start_logging()?;
+    output::detach().map_err(|error| ToolError::Io { what: "cannot start a thread".into(), error })
+}
+
+pub(crate) fn start_logging() -> Result<(), ToolError> {
     let wanted = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty());
     // `object_store` would log every retry of an outage.
     let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or("info,object_store=warn"))
         .map_err(|error| ToolError::Usage(format!("the environment variable RUST_LOG is malformed: {error}")))?;
     let colours = std::io::stderr().is_terminal();
-    output::detach().map_err(|error| ToolError::Io { what: "cannot start a thread".into(), error })?;
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter::default()).with_ansi(colours);
     // Internal errors would bypass the queue.
     log.log_internal_errors(false).init();

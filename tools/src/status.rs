@@ -12,6 +12,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use synod::admin::catalog_group;
+use synod::backup::BackupStatus;
 use synod::client::log_requests::PeerInfo;
 use synod::config::Retention;
 use synod::monitoring::ReplicaHealth;
@@ -107,6 +108,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         } else {
             report.problems.iter().for_each(complain);
             report.socket_limits().for_each(complain);
+            report.archive_lag().into_iter().for_each(complain);
             report.note().filter(|_| args.wait.is_some()).into_iter().for_each(complain);
             if args.placement {
                 placement::table(&cluster, &report.survey)
@@ -168,6 +170,7 @@ type Logs = BTreeMap<(NodeId, GroupId), LogStatus>;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LogStatus {
+    backup: BackupStatus,
     first_index: u64,
     keep: Option<Retention>,
     bytes: u64,

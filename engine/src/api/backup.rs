@@ -85,3 +85,17 @@ pub struct CheckpointFile {
     /// The file's size; `None` for a directory.
     pub bytes: Option<u64>,
 }
+
+/// A replica's part in an archive or a restore.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct BackupStatus {
+    /// A lower bound on the age of the oldest entry that is not archived; `None` without a [`Claim`].
+    pub lag_seconds: Option<u64>,
+    /// The replica's first index, if an archive that allows no gaps still needs earlier entries.
+    pub lacks_before: Option<u64>,
+    /// Whether the group has begun from a backup, and is still hidden.
+    pub is_restoring: bool,
+    /// Whether such a restore is complete.
+    pub is_restored: bool,
+}

@@ -15,6 +15,8 @@ use super::nodes::membership;
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 use super::retry::{Failure, PAUSE};
 use super::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
+use crate::api::backup::Claim;
+use crate::api::groups::catalog_group;
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
 
@@ -125,6 +127,32 @@ impl Client {
         let members = self.cluster.members.clone();
         let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
         counts.next().is_some_and(|first| counts.any(|count| count != first))
+    }
+
+    /// Sets the [claim](crate::backup::Source::claim) that new groups begin with, or releases it. Returns false if another
+    /// archive has that claim.
+    ///
+    /// # Errors
+    /// If a catalog has no leader in time, or its leader runs an older release.
+    pub fn claim_cluster(&mut self, claim: Option<Claim>) -> Result<bool, ClientError> {
+        for catalog in (0..self.catalog_count()?).map(catalog_group) {
+            let is_done = self.begin_call(self.timeout).retry(|_| {
+                let request = AdminRequest::Claim(claim);
+                match self
+                    .leader(catalog)
+                    .and_then(|(leader, _)| self.admin(leader, catalog, request, RESPONSE_TIMEOUT))
+                {
+                    Ok(AdminReply::Retry { reason }) => Err(Failure::no_leader(catalog, reason, PAUSE)),
+                    Ok(reply) => Ok(reply == AdminReply::Done),
+                    Err(error @ ClientError::Connection { .. }) => Err(Failure::transient(error)),
+                    Err(error) => Err(error.into()),
+                }
+            })?;
+            if !is_done {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Sends one step of an admin command to a node; `target` is a group, a catalog or a shard.

@@ -15,6 +15,7 @@ mod statistics;
 use std::time::Duration;
 
 use super::protocol::SHARDS;
+use crate::api::backup::BackupStatus;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, PlacementCommand};
@@ -301,10 +302,12 @@ pub struct LogInfo {
     pub writer_epoch: u64,
     /// Whether the log is [sealed](crate::log::Log::seal).
     pub is_sealed: bool,
+    /// The state of the group's archive and restore.
+    pub backup: BackupStatus,
 }
 
 impl LogInfo {
-    fn numbers(&self) -> [u64; 16] {
+    fn numbers(&self) -> [u64; 19] {
         let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Retention::number);
         // The position of the `Overload` variant plus 1; 0 means none.
@@ -331,12 +334,15 @@ impl LogInfo {
             available,
             self.writer_epoch,
             self.is_sealed.into(),
+            optional(self.backup.lag_seconds),
+            optional(self.backup.lacks_before),
+            u64::from(self.backup.is_restoring) | u64::from(self.backup.is_restored) << 1,
         ]
     }
 
-    fn of_numbers(numbers: [u64; 16]) -> Self {
+    fn of_numbers(numbers: [u64; 19]) -> Self {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
-        let [machine, reservation, flags, voters, available, writer_epoch, sealed] = later;
+        let [machine, reservation, flags, voters, available, writer_epoch, sealed, lag, lacks_before, restore] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
         let (keep, refuses) = (Retention::of_number(keep), why.map(|why| (why, seconds)));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
@@ -359,6 +365,12 @@ impl LogInfo {
             health,
             writer_epoch,
             is_sealed: sealed != 0,
+            backup: BackupStatus {
+                lag_seconds: lag.checked_sub(1),
+                lacks_before: lacks_before.checked_sub(1),
+                is_restoring: restore & 1 != 0,
+                is_restored: restore & 2 != 0,
+            },
         }
     }
 }
@@ -426,6 +438,8 @@ pub struct NodeHealth {
     pub problems: Vec<String>,
     /// The links to the connected peers. Release 0.1.0 reports none.
     pub links: Vec<LinkHealth>,
+    /// The time on the node's clock, in milliseconds since 1970. Releases up to 0.1.1 report none.
+    pub clock_ms: Option<u64>,
 }
 
 /// A node's link to a peer.
@@ -523,10 +537,11 @@ impl LogReply {
                 let not_after = health.certificate_not_after.unwrap_or(0);
                 let portable = u64::from(health.io == IoDriver::Portable);
                 let mut numbers = vec![not_after, ready, reads, optional(health.disk_free_bytes), portable];
-                numbers.extend((!health.links.is_empty()).then_some(health.links.len() as u64));
+                numbers.push(health.links.len() as u64);
                 for link in &health.links {
                     numbers.extend([link.node, link.round_trip.as_micros() as u64, link.is_socket_limited.into()]);
                 }
+                numbers.extend(health.clock_ms);
                 put_list(&mut out, &numbers);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
@@ -574,6 +589,7 @@ impl LogReply {
                 };
                 let health = NodeHealth {
                     links: links.iter().map(link).collect(),
+                    clock_ms: numbers.get(fixed.len() + 3 * links.len()).copied(),
                     certificate_not_after: (not_after > 0).then_some(not_after),
                     ready: optional_flag(ready),
                     ready_for_reads: optional_flag(ready_for_reads),
@@ -696,6 +712,12 @@ mod tests {
         LogInfo {
             writer_epoch: 3,
             is_sealed: true,
+            backup: BackupStatus {
+                lag_seconds: Some(0),
+                lacks_before: Some(3),
+                is_restoring: false,
+                is_restored: true,
+            },
             group: 7,
             uid: u128::MAX - 5,
             keep,
@@ -733,6 +755,7 @@ mod tests {
                     ready_for_reads: Some(true),
                     disk_free_bytes: Some(0),
                     problems: vec!["one".into()],
+                    clock_ms: Some(5),
                     links: vec![LinkHealth {
                         node: 2,
                         round_trip: Duration::from_micros(80_100),
@@ -773,8 +796,15 @@ mod tests {
         };
         let later = [&log().numbers()[..], &[1, 2, 3]].concat();
         assert_eq!(reply(&later), Some(LogReply::Logs { logs: vec![log(); 2] }));
-        let released =
-            LogInfo { has_machine: None, room_bytes: None, health: None, writer_epoch: 0, is_sealed: false, ..log() };
+        let released = LogInfo {
+            has_machine: None,
+            room_bytes: None,
+            health: None,
+            writer_epoch: 0,
+            is_sealed: false,
+            backup: BackupStatus::default(),
+            ..log()
+        };
         assert_eq!(reply(&log().numbers()[..9]), Some(LogReply::Logs { logs: vec![released, log()] }));
         let earlier = LogInfo { uid: 0, keep: None, next_index: 0, bytes: 0, refuses: None, ..released };
         assert_eq!(reply(&[7, 3]), Some(LogReply::Logs { logs: vec![earlier, log()] }));

@@ -148,6 +148,7 @@ impl Shared {
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),
+            clock_ms: std::time::UNIX_EPOCH.elapsed().ok().map(|since| since.as_millis() as u64),
             io: self.config.io,
             certificate_not_after: self.tls.as_ref().map(|tls| tls.expiry().not_after()),
             metrics: self.metrics_address.get().map(ToString::to_string),

@@ -142,6 +142,11 @@ impl BackupState {
         if self.is_restoring() { next_index } else { self.opened_at }
     }
 
+    /// The first index that must not be lost before it is archived. Restored entries come from an archive.
+    pub(crate) fn irreplaceable_from(&self, next_index: u64) -> Option<u64> {
+        self.claim.map(|claim| claim.next_index.max(self.restored_end(next_index)))
+    }
+
     pub(crate) fn claim(&self) -> Option<Claim> {
         self.claim
     }

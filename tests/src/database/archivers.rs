@@ -1,21 +1,26 @@
 //! Slow archivers. The promises:
 //!
 //! - Some replica has each entry until it is archived, in spite of truncations, checkpoints, moves and drops.
+//! - That holds from the first entry on for a group that is created after the cluster was claimed.
 //! - A downloaded checkpoint has the rows up to its index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, channel};
 
+use synod::admin::catalog_group;
+use synod::backup::Claim;
+use synod::client::log_requests::{AdminReply, AdminRequest};
 use synod::log::LogError;
 use synod::simulation::{SimBackup, SimBinding, SimOutcome};
 use synod::{GroupId, ReadError};
 
-use super::cluster::Cluster;
+use super::cluster::{At, Cluster};
 use super::features::Feature;
 use super::link::{Link, receive};
 use super::machine::row_of;
+use super::script::STATIC;
 
 struct Archiver {
     id: GroupId,
@@ -29,14 +34,40 @@ struct Archiver {
 pub(super) struct Archivers {
     link: Link,
     by_uid: BTreeMap<u128, Archiver>,
+    claims_cluster: bool,
+    /// The ids whose catalogs have the claim, and the groups from before that.
+    claimed: BTreeSet<GroupId>,
+    older: BTreeSet<u128>,
 }
 
 impl Archivers {
     pub(super) fn follow(&mut self, cluster: &mut Cluster, id: GroupId, uid: u128) {
+        // So only some runs with archivers claim the cluster.
+        self.claims_cluster |= self.by_uid.is_empty() && id == STATIC;
+        let is_new = self.claimed.contains(&id) && !self.older.contains(&uid);
+        let inherits = is_new && !cluster.allows(Feature::Restores);
         self.by_uid.entry(uid).or_insert_with(|| {
-            let outcome = self.link.send_anywhere(cluster, id, SimBackup(uid).claim(0));
-            Archiver { id, has_claim: false, next_index: Arc::default(), outcome }
+            // Only index 0 makes a first claim.
+            let outcome = self.link.send_anywhere(cluster, id, SimBackup(uid).claim(inherits.into()));
+            Archiver { id, has_claim: false, next_index: Arc::new(u64::from(inherits).into()), outcome }
         });
+    }
+
+    /// Claims the catalog of an id at its leader, and follows the id's group, whose drop would wait otherwise.
+    pub(super) fn follow_catalog(&mut self, cluster: &mut Cluster, leader: At, id: GroupId, uid: Option<u128>) {
+        self.older.extend(uid.filter(|_| !self.claimed.contains(&id)));
+        if !self.claims_cluster {
+            return;
+        }
+        if !self.claimed.contains(&id) {
+            let (sender, reply) = channel();
+            let request = AdminRequest::Claim(Some(Claim { archive: 7, next_index: 0, blocks_writes: true }));
+            cluster.with_shard(leader, |shard| {
+                shard.admin(catalog_group(leader.1 as u64), request, move |reply| drop(sender.send(reply)))
+            });
+            self.claimed.extend((reply.try_recv() == Ok(Ok(AdminReply::Done))).then_some(id));
+        }
+        uid.into_iter().for_each(|uid| self.follow(cluster, id, uid));
     }
 
     /// A group whose archive lacks rows.

@@ -21,7 +21,7 @@ use super::features::Feature;
 use super::restores::Restores;
 use super::writers::{Goal, Writers};
 
-const STATIC: GroupId = 1;
+pub(super) const STATIC: GroupId = 1;
 const DYNAMIC: RangeInclusive<GroupId> = 2..=3;
 const GROUPS: RangeInclusive<GroupId> = STATIC..=*DYNAMIC.end();
 /// Only this group is fenced and sealed, so that the others still take submissions.
@@ -94,6 +94,12 @@ impl Run {
         self.writers.step(&mut self.cluster);
         self.restores.step(&mut self.cluster);
         self.archivers.step(&mut self.cluster);
+        for id in GROUPS.filter(|id| *id != STATIC) {
+            if let Some(at) = self.catalog_leader(id) {
+                let uid = self.listed(at, id).map(|group| group.uid);
+                self.archivers.follow_catalog(&mut self.cluster, at, id, uid);
+            }
+        }
     }
 
     /// True once in `times`, if the run has the feature.

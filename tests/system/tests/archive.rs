@@ -1,5 +1,9 @@
 //! Archives and restores of real nodes, through the library.
 
+mod failing;
+mod model;
+mod refusals;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -181,7 +185,7 @@ fn indexes_requests_and_epochs_continue_in_a_cluster_of_another_shape() {
     let bounds = archive.runtime.block_on(log(&new, 2).exclusive_writer()).unwrap().opened_at();
     assert_eq!((bounds.first_index, bounds.next_index, bounds.writer_epoch), (2, 4, 4));
     assert_eq!(admin(&new).log(1, 2, PATIENCE).unwrap().unwrap().keep, Some(Retention::UntilTrimmed));
-    archive.restore(&new.configs[0], |_| ()).expect("a repeated restore changes nothing");
+    check_error(archive.restore(&new.configs[0], |_| ()), ErrorKind::Refused, "differs from that point");
     assert_eq!(state(&new, 2, 1).len(), 5);
     check_error(archive.restore(&Cluster::start(1, |_| ()).configs[0], |_| ()), ErrorKind::Refused, "no state machine");
 }
@@ -302,7 +306,9 @@ fn busy_groups_reach_a_slow_store_whole_beside_a_rival_and_a_pruning() {
     archive.runtime.block_on(archive.archive.verify(|_| ())).unwrap();
     assert!([1, 2].into_iter().all(|group| archived(&archive, group, 1).unwrap() == entries));
     let new = Cluster::start(1, |_| ());
-    archive.restore(&new.configs[0], |options| options.time = Some(midway)).unwrap();
+    if let Err(uncovered) = archive.restore(&new.configs[0], |options| options.time = Some(midway)) {
+        archive.restore(&new.configs[0], |options| options.time = Some(uncovered.earlier_point().unwrap())).unwrap();
+    }
     assert!(submit(&new, 1, b"next") <= 91, "no later commit is restored");
 }
 
@@ -316,6 +322,7 @@ fn a_recreated_group_is_restored_as_of_the_time() {
         admin(&old).drop_group(5).unwrap();
         (entry, time)
     });
+    let archiver = archive.start(&old.configs[0], |_| ());
     for (entry, time) in times {
         archive
             .restore(&old.configs[0], |options| {
@@ -325,9 +332,14 @@ fn a_recreated_group_is_restored_as_of_the_time() {
         assert_eq!(old.log(1, 5, 1), [entry]);
         admin(&old).drop_group(5).unwrap();
     }
-    archive.start(&old.configs[0], |_| ()).catch_up();
-    assert_eq!(archive.runtime.block_on(archive.archive.list()).unwrap().dropped.len(), 2);
-    check_error(archive.restore(&old.configs[0], |options| options.groups = vec![5]), ErrorKind::Refused, "no group 5");
+    archiver.catch_up();
+    assert_eq!(archive.runtime.block_on(archive.archive.list()).unwrap().dropped.len(), 4);
+    check_error(archive.restore(&old.configs[0], |options| options.groups = vec![1, 5]), ErrorKind::Refused, "--time");
+    // As an interrupted restore leaves it.
+    admin(&old).create_group(5, 0).unwrap();
+    archiver.catch_up();
+    archive.restore(&old.configs[0], |options| options.groups = vec![5]).unwrap();
+    assert_eq!(old.log(1, 5, 1), [b"second"]);
 }
 
 #[test]
@@ -557,12 +569,10 @@ fn an_archive_of_version_1_is_restored_once_its_damage_is_undone() {
             check_error(archive.restore(&new.configs[0], |_| ()), ErrorKind::Damaged, &name);
             new.stop_node(1);
             start_node(&mut new, 1);
-            assert!(
-                new.node(1)
-                    .query(1, Consistency::Linearizable, Duration::from_millis(200), |_: &Files| ())
-                    .wait()
-                    .is_err()
-            );
+            let read = new
+                .node(1)
+                .query(1, Consistency::Linearizable, Duration::from_millis(200), |files: &Files| files.entries.len());
+            assert!(!matches!(read.wait(), Ok(1..)), "a half-restored group is hidden");
         }
         fs::write(path, intact).unwrap();
     }

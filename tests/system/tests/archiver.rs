@@ -22,7 +22,8 @@ pub(crate) struct TestArchive {
 /// A running archiver, which ends at once when it is dropped.
 pub(crate) struct Archiver {
     rounds: Receiver<Result<Round, Error>>,
-    _runtime: Runtime,
+    runtime: Runtime,
+    archive: Archive,
 }
 
 impl Default for TestArchive {
@@ -49,7 +50,7 @@ impl TestArchive {
                 let _ = sender.send(Err(error));
             }
         });
-        Archiver { rounds, _runtime: runtime }
+        Archiver { rounds, runtime, archive: self.archive.clone() }
     }
 
     /// Restores into the cluster of a node, in a task.
@@ -84,11 +85,11 @@ impl Archiver {
         }
     }
 
-    /// Waits until all commits so far are archived. Returns a time whose point has them.
+    /// Waits until all commits so far are archived. Returns the time of a point that has them.
     pub(crate) fn catch_up(&self) -> SystemTime {
         self.wait(|round| round.is_caught_up).unwrap();
-        // Points are rounded up to milliseconds.
-        std::thread::sleep(Duration::from_millis(3));
-        SystemTime::now()
+        // A pruning may overtake the first attempt.
+        let list = || self.runtime.block_on(self.archive.list());
+        list().or_else(|_| list()).unwrap().newest
     }
 }

@@ -2,29 +2,29 @@
 
 mod backlog;
 mod checkpoints;
+mod cluster;
 mod copy;
 mod groups;
 mod lag;
 mod rounds;
 mod tailer;
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use synod::GroupId;
-use synod::backup::Source;
 use synod::client::Connector;
 
+pub use self::cluster::release;
 pub(crate) use self::groups::check_claim;
 use self::rounds::Archiver;
 use crate::Archive;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Detail, Error, ErrorKind, Result};
 use crate::format::{Change, Record};
-use crate::survey::{Survey, connect};
 
 const COMMANDS_IN_FLIGHT: usize = 256;
 /// How long failures may last with [`RunOptions::once`], and the interval between warnings.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// A group's id and uid.
 type Key = (GroupId, u128);
@@ -41,6 +41,9 @@ pub struct RunOptions {
     pub allows_gaps: bool,
     /// Whether to return as soon as the archive has caught up. The cluster still retains later entries for the next run.
     pub once: bool,
+    /// The archiver's own clock, for tests.
+    #[doc(hidden)]
+    pub clock: fn() -> SystemTime,
 }
 
 impl Default for RunOptions {
@@ -50,6 +53,7 @@ impl Default for RunOptions {
             checkpoint_interval: Duration::from_secs(3600),
             allows_gaps: false,
             once: false,
+            clock: SystemTime::now,
         }
     }
 }
@@ -64,6 +68,8 @@ pub struct Round {
     pub entries: u64,
     /// Their size in the archive.
     pub bytes: u64,
+    /// The gaps that the round has found.
+    pub gaps: usize,
     /// An upper bound on the age of the oldest entry that is not archived, up to the age of the run.
     pub lag: Duration,
     /// Whether everything that was committed before the round is archived, with the checkpoints that were due.
@@ -78,13 +84,28 @@ impl Archive {
     /// first run until [`release`], the cluster retains entries that are not archived. With TLS, the client needs the role `admin`.
     ///
     /// # Errors
-    /// If the store is unusable at the start, the archive is damaged or another cluster's, or the cluster has another archive.
+    /// If the store denies access at the start, the archive is damaged or another cluster's, or the cluster has another
+    /// archive. Nothing has changed then.
     pub async fn run(&self, cluster: &Connector, options: &RunOptions, mut on_round: impl FnMut(&Round)) -> Result<()> {
-        let (mut archiver, begun) = (Archiver::start(&self.bucket, cluster, options).await?, Instant::now());
+        let (mut archiver, begun, mut may_block) = (None, Instant::now(), options.allows_gaps);
         let (mut succeeded_at, mut warned_at) = (begun, None::<Instant>);
         loop {
             let started = Instant::now();
-            let round = archiver.round(begun, if options.once { begun } else { started }).await;
+            let round = match &mut archiver {
+                None => match Archiver::start(&self.bucket, cluster, options).await {
+                    Ok(new) => {
+                        archiver = Some(new);
+                        continue;
+                    }
+                    Err(error) if error.detail() == Detail::Denied => return Err(error),
+                    Err(error) => Round { lag: begun.elapsed(), failure: Some(error), ..Round::default() },
+                },
+                Some(archiver) => archiver.round(begun, if options.once { begun } else { started }).await,
+            };
+            let store_fails = round.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Store);
+            if store_fails && may_block {
+                may_block = cluster::allow_gaps(cluster).await.is_err();
+            }
             match &round.failure {
                 None => succeeded_at = Instant::now(),
                 Some(error) if is_fatal(error) || options.once && succeeded_at.elapsed() > FAILURE_TIMEOUT => {
@@ -100,35 +121,14 @@ impl Archive {
             if options.once && round.is_caught_up {
                 return Ok(());
             }
-            if round.failure.is_some_and(|error| error.kind() == ErrorKind::Store) {
-                tokio::time::sleep(options.interval).await;
+            if store_fails || archiver.is_none() {
+                tokio::time::sleep(options.interval.min(RETRY_PAUSE_MAX)).await;
             }
-            archiver.pause(started, options.interval).await?;
+            if let Some(archiver) = &mut archiver {
+                archiver.pause(started, options.interval).await?;
+            }
         }
     }
-}
-
-/// Ends a cluster's archive: the cluster no longer retains entries for it, and it cannot be continued. Stop its archivers
-/// first. Returns the number of groups that were claimed.
-///
-/// # Errors
-/// If a group is unavailable.
-pub async fn release(cluster: &Connector) -> Result<usize> {
-    let client = &connect(cluster)?;
-    let release = |(id, uid)| async move {
-        let source = Source::new(client, id, uid);
-        let Some(claim) = source.state(u64::MAX).await?.claim else { return Ok(0) };
-        source.release(claim.archive).await.map(|()| 1).map_err(Error::from)
-    };
-    let (logs, doubts) = Survey::new(cluster).checked_logs().await?;
-    let all = stream::iter(logs.into_keys()).map(|key| async move {
-        release(key)
-            .await
-            .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(0) } else { Err(error.in_group(key.0)) })
-    });
-    let released =
-        all.buffer_unordered(COMMANDS_IN_FLIGHT).try_fold(0, |sum, one| async move { Ok(sum + one) }).await?;
-    doubts.failure.map_or(Ok(released), Err)
 }
 
 /// The next index of each group whose state is among the records.

@@ -2,25 +2,26 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig};
+use object_store::{OBJECT_STORE_COALESCE_DEFAULT, ObjectStore, ObjectStoreExt, PutMode, PutPayload, coalesce_ranges};
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Detail, Error, ErrorKind, Result};
 use crate::format::{self, DataId, Name, Piece};
 
-/// The store's own retries end after this time, so that a failure is reported soon.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// A request without a response is sent again after this time, and after twice as long. Each MiB adds two seconds.
+const RESEND_AFTER: Duration = Duration::from_secs(5);
+const RESENDS_MAX: u32 = 2;
 
 /// Of all packers together, which bounds their memory when the store is slow.
 const UPLOADS_MAX: usize = 5;
@@ -41,37 +42,77 @@ impl Bucket {
         Arc::clone(&self.uploads).acquire_owned().await.expect("it is never closed")
     }
 
-    pub(crate) fn open(url: &str) -> Result<Self> {
-        let store = match url.split_once("://").unwrap_or(("file", url)) {
-            ("file", directory) => in_directory(directory),
-            ("s3", location) if !location.contains(['@', '?']) => in_s3(location),
-            // The URL may hold a secret, so it is not repeated.
-            _ => {
-                return Err(Error::refused(
-                    "an archive is a directory or s3://BUCKET/PREFIX; credentials belong into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-                ));
-            }
-        };
-        let store = store.map_err(|error| Error::refused(format_args!("{url} cannot be opened: {error}")))?;
-        Ok(Self::new(url.trim_end_matches('/').into(), store))
-    }
-
     pub(crate) fn damaged(&self, name: Name, how: impl Display) -> Error {
         let remedy = "put a copy of the object back, or restore a point that does not need it";
         Error::new(ErrorKind::Damaged, format_args!("{self}/{name} {how}: {remedy}"))
     }
 
     fn failed(&self, action: &str, name: impl Display, error: &object_store::Error) -> Error {
+        let causes = || std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+        let mut text = String::new();
+        for cause in causes().map(ToString::to_string) {
+            if !text.contains(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
         // The body of S3's error can repeat the request's headers, including a session token.
-        let text = error.to_string();
         let (cause, body) = text.split_once('<').unwrap_or((&text, ""));
         let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next()).unwrap_or_default();
-        let remedy =
-            "check that the store is reachable and has space, and that the credentials are valid and allow this";
-        Error::new(
-            ErrorKind::Store,
-            format_args!("cannot {action} {self}/{name}: {}{code}; {remedy}", cause.replace('\n', " ")),
-        )
+        let (detail, remedy) = match (error, causes().find_map(|cause| cause.downcast_ref().map(io::Error::kind))) {
+            (object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. }, _) => {
+                (Detail::Denied, "check that the credentials are valid and allow this")
+            }
+            (
+                _,
+                Some(
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory | io::ErrorKind::ReadOnlyFilesystem,
+                ),
+            ) => (Detail::Denied, "check the path and its permissions"),
+            (_, Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)) => {
+                (Detail::Full, "free some space, as `synod archive prune` does")
+            }
+            _ => (
+                Detail::None,
+                "check that the store is reachable and has space, and that the credentials are valid and allow this",
+            ),
+        };
+        let text = format!("cannot {action} {self}/{name}{}{code}; {remedy}", cause.replace('\n', " "));
+        Error::new(ErrorKind::Store, text).with(detail)
+    }
+
+    /// Returns the first response to a request that may be repeated. A slow attempt is not abandoned.
+    async fn send<F: Future>(&self, name: impl Display, bytes: u64, request: impl Fn() -> F) -> F::Output {
+        let (mut attempts, patience) = (FuturesUnordered::new(), RESEND_AFTER + Duration::from_secs(bytes >> 19));
+        for resend in 1..=RESENDS_MAX {
+            attempts.push(request());
+            if let Ok(Some(response)) = tokio::time::timeout(resend * patience, attempts.next()).await {
+                return response;
+            }
+            tracing::warn!("the store is slow or failing: asking again for {self}/{name}");
+        }
+        attempts.push(request());
+        attempts.next().await.expect("there are attempts")
+    }
+
+    async fn write(&self, name: Name, payload: PutPayload, mode: PutMode) -> object_store::Result<()> {
+        let path = path(name);
+        let request = || self.store.put_opts(&path, payload.clone(), mode.clone().into());
+        self.send(name, payload.content_length() as u64, request).await.map(drop)
+    }
+
+    async fn size(&self, name: Name) -> object_store::Result<u64> {
+        self.send(name, 0, || async { Ok(self.store.head(&path(name)).await?.size) }).await
+    }
+
+    async fn range(&self, name: Name, range: Range<u64>) -> Result<Bytes> {
+        let (path, bytes) = (path(name), range.end - range.start);
+        match self.send(name, bytes, || self.store.get_range(&path, range.clone())).await {
+            Ok(stored) if stored.len() as u64 == bytes => Ok(stored),
+            Err(error) if !self.size(name).await.is_ok_and(|size| size < range.end) => {
+                Err(self.unreadable(name, &error))
+            }
+            _ => Err(self.damaged(name, "is cut")),
+        }
     }
 
     fn unreadable(&self, name: Name, error: &object_store::Error) -> Error {
@@ -83,8 +124,8 @@ impl Bucket {
 
     /// Returns false if the object exists, or another writer is creating it.
     pub(crate) async fn create(&self, name: Name, bytes: Vec<u8>) -> Result<bool> {
-        match self.store.put_opts(&path(name), bytes.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
+        match self.write(name, bytes.into(), PutMode::Create).await {
+            Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(self.failed("write", name, &error)),
         }
@@ -92,11 +133,11 @@ impl Bucket {
 
     /// Writes an object that has the same contents whoever writes it.
     pub(crate) async fn put(&self, name: Name, payload: PutPayload) -> Result<()> {
-        self.store.put(&path(name), payload).await.map(drop).map_err(|error| self.failed("write", name, &error))
+        self.write(name, payload, PutMode::Overwrite).await.map_err(|error| self.failed("write", name, &error))
     }
 
     pub(crate) async fn has(&self, name: Name) -> Result<bool> {
-        match self.store.head(&path(name)).await {
+        match self.size(name).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(error) => Err(self.failed("read", name, &error)),
@@ -104,7 +145,7 @@ impl Bucket {
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, name: Name) -> Result<T> {
-        let bytes = async { self.store.get(&path(name)).await?.bytes().await }.await;
+        let bytes = self.send(name, 0, || async { self.store.get(&path(name)).await?.bytes().await }).await;
         format::decode(&bytes.map_err(|error| self.unreadable(name, &error))?).map_err(|how| self.damaged(name, how))
     }
 
@@ -115,14 +156,8 @@ impl Bucket {
         let fetch = |(object, numbers): (DataId, Vec<usize>)| async move {
             let (name, ranges) =
                 (Name::Data(object), Vec::from_iter(numbers.iter().map(|number| pieces[*number].range())));
-            let stored = match self.store.get_ranges(&path(name), &ranges).await {
-                Ok(stored) => stored,
-                Err(error) => {
-                    let size = self.store.head(&path(name)).await.map_or(u64::MAX, |object| object.size);
-                    let is_cut = ranges.iter().any(|range| range.end > size);
-                    return Err(if is_cut { self.damaged(name, "is cut") } else { self.unreadable(name, &error) });
-                }
-            };
+            let stored =
+                coalesce_ranges(&ranges, |range| self.range(name, range), OBJECT_STORE_COALESCE_DEFAULT).await?;
             let plain =
                 numbers.into_iter().zip(stored).map(|(number, stored)| Some((number, pieces[number].unpack(stored)?)));
             plain.collect::<Option<Vec<_>>>().ok_or_else(|| self.damaged(name, "is cut or altered"))
@@ -134,21 +169,27 @@ impl Bucket {
 
     /// The sizes of a folder's objects, optionally only of those after a name. Foreign objects are ignored.
     pub(crate) async fn list(&self, folder: &str, after: Option<Name>) -> Result<BTreeMap<Name, u64>> {
-        let objects = match after {
+        let objects = || match after {
             Some(after) => self.store.list_with_offset(Some(&folder.into()), &path(after)),
             None => self.store.list(Some(&folder.into())),
         };
-        let known = objects
-            .try_filter_map(|object| async move { Ok(Name::parse(object.location.as_ref()).zip(Some(object.size))) });
-        known.try_collect().await.map_err(|error| self.failed("list", folder, &error))
+        let known = || {
+            objects().try_filter_map(|object| async move {
+                Ok(Name::parse(object.location.as_ref()).zip(Some(object.size)))
+            })
+        };
+        self.send(folder, 0, || known().try_collect()).await.map_err(|error| self.failed("list", folder, &error))
     }
 
     pub(crate) async fn delete(&self, folder: &str, names: Vec<Name>) -> Result<()> {
-        let mut deleted = self.store.delete_stream(stream::iter(names).map(|name| Ok(path(name))).boxed());
-        while let Some(result) = deleted.next().await {
-            match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.failed("delete from", folder, &error)),
+        // As many as one request to S3 takes.
+        for some in names.chunks(1000) {
+            let paths = || stream::iter(some.to_vec()).map(|name| Ok(path(name))).boxed();
+            for result in self.send(folder, 0, || self.store.delete_stream(paths()).collect::<Vec<_>>()).await {
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(self.failed("delete from", folder, &error)),
+                }
             }
         }
         Ok(())
@@ -163,39 +204,4 @@ impl Display for Bucket {
 
 fn path(name: Name) -> Path {
     name.to_string().into()
-}
-
-type Opened = std::result::Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>>;
-
-/// The directory is created only by the first write.
-fn in_directory(directory: &str) -> Opened {
-    let directory = std::path::absolute(directory)?;
-    let existing = directory.ancestors().find(|path| path.exists()).ok_or("the path has no root")?;
-    let rest = Path::parse(directory.strip_prefix(existing)?.to_string_lossy())?;
-    Ok(Arc::new(PrefixStore::new(LocalFileSystem::new_with_prefix(existing)?.with_fsync(true), rest)))
-}
-
-fn in_s3(location: &str) -> Opened {
-    #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
-    let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    let endpoint = keys.iter().find_map(|key| builder.get_config_value(key));
-    if let Some(endpoint) = endpoint {
-        let is_plain =
-            |url: &reqwest::Url| matches!(url.scheme(), "http" | "https") && !endpoint.contains(['@', '?', ' ']);
-        let url = reqwest::Url::parse(&endpoint).ok().filter(is_plain);
-        let url = url.ok_or("AWS_ENDPOINT_URL must look like https://HOST:PORT, without credentials")?;
-        builder = builder.with_allow_http(url.scheme() == "http");
-    }
-    if bucket.is_empty() || !bucket.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter)) {
-        return Err("the bucket's name is invalid".into());
-    }
-    // An object can have 72 MiB, for which the default of 30 s is too short on a slow link.
-    if std::env::var_os("AWS_TIMEOUT").is_none() {
-        builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "120s");
-    }
-    Ok(Arc::new(PrefixStore::new(builder.build()?, Path::parse(prefix)?)))
 }

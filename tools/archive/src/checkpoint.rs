@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use synod::GroupId;
 use synod::backup::{CheckpointFile, Download};
 
 use crate::bucket::Bucket;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::format::{self, Checkpoint, Name, Piece};
 use crate::packer::Packer;
 
@@ -49,6 +50,23 @@ impl Layout {
         let reads = stream::iter(Vec::from_iter(self.pieces())).chunks(BLOCKS_PER_READ);
         reads.map(move |pieces| async move { bucket.pieces(&pieces).await }).buffered(2).boxed()
     }
+}
+
+/// Reads whole checkpoints. Returns the damage of each group that has some.
+pub(crate) async fn find_damage(
+    bucket: &Bucket,
+    checkpoints: Vec<(GroupId, Checkpoint)>,
+) -> Result<Vec<(GroupId, Error)>> {
+    const READS_IN_FLIGHT: usize = 8;
+    let check = |(id, checkpoint)| async move {
+        let read =
+            async { Layout::read(bucket, checkpoint).await?.data(bucket).map_ok(drop).try_collect::<()>().await };
+        match read.await {
+            Err(error) if error.kind() == ErrorKind::Damaged => Ok(vec![(id, error)]),
+            read => read.map(|()| Vec::new()),
+        }
+    };
+    stream::iter(checkpoints).map(check).buffered(READS_IN_FLIGHT).try_concat().await
 }
 
 pub(crate) async fn store(

@@ -1,6 +1,7 @@
 //! The error of all calls.
 
 use std::fmt::Display;
+use std::time::SystemTime;
 
 use synod::client::{self, CallError, ClientError};
 use synod::log::LogError;
@@ -13,6 +14,18 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub struct Error {
     kind: ErrorKind,
     text: String,
+    detail: Detail,
+}
+
+/// The facts that a caller may act on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Detail {
+    None,
+    /// The store refuses the credentials or the path.
+    Denied,
+    /// The store's file system is full.
+    Full,
+    EarlierPoint(SystemTime),
 }
 
 /// The category of an [`Error`].
@@ -37,8 +50,21 @@ impl Error {
         self.kind
     }
 
+    /// If a restore's time is not covered: the last point before that time, which can be restored instead.
+    pub fn earlier_point(&self) -> Option<SystemTime> {
+        if let Detail::EarlierPoint(time) = self.detail { Some(time) } else { None }
+    }
+
     pub(crate) fn new(kind: ErrorKind, text: impl Display) -> Self {
-        Self { kind, text: text.to_string() }
+        Self { kind, text: text.to_string(), detail: Detail::None }
+    }
+
+    pub(crate) fn with(self, detail: Detail) -> Self {
+        Self { detail, ..self }
+    }
+
+    pub(crate) fn detail(&self) -> Detail {
+        self.detail
     }
 
     pub(crate) fn refused(text: impl Display) -> Self {
@@ -46,11 +72,11 @@ impl Error {
     }
 
     pub(crate) fn in_group(self, group: u64) -> Self {
-        Self::new(self.kind, format_args!("group {group}: {self}"))
+        Self { text: format!("group {group}: {self}"), ..self }
     }
 
     pub(crate) fn with_remedy(self, remedy: impl Display) -> Self {
-        Self::new(self.kind, format_args!("{self}; {remedy}"))
+        Self { text: format!("{self}; {remedy}"), ..self }
     }
 
     fn of_client(kind: client::ErrorKind, text: impl Display) -> Self {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use synod::GroupId;
 use synod::backup::GroupState;
 
@@ -72,14 +72,22 @@ impl fmt::Display for Name {
     }
 }
 
-/// Milliseconds since 1970, on an archiver's clock.
+/// Milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Time(pub(crate) u64);
 
 impl Time {
     /// Rounds up, so that everything seen so far is earlier.
-    pub(crate) fn now() -> Self {
-        Self(Self::from(SystemTime::now()).0 + 1)
+    pub(crate) fn after(time: SystemTime) -> Self {
+        Self(Self::from(time).0 + 1)
+    }
+
+    pub(crate) fn plus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(duration.as_millis() as u64))
+    }
+
+    pub(crate) fn minus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(duration.as_millis() as u64))
     }
 }
 
@@ -110,7 +118,7 @@ impl fmt::Display for Time {
 pub(crate) struct Position {
     pub(crate) archive: u32,
     pub(crate) sequence: u64,
-    /// All entries so far were committed before this time. It increases with the sequence.
+    /// All entries so far were committed before this time. It increases with the sequence, unless a wrong clock is corrected.
     pub(crate) time: Time,
     /// Points before this manifest are no longer offered.
     pub(crate) floor: u64,
@@ -120,6 +128,22 @@ pub(crate) struct Position {
 pub(crate) struct Manifest {
     pub(crate) position: Position,
     pub(crate) records: Vec<Record>,
+    #[serde(deserialize_with = "appended")]
+    pub(crate) coverage: Option<Coverage>,
+}
+
+/// The times before which a manifest's writer had seen all commits of the cluster.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Coverage {
+    /// The earlier manifests have those commits.
+    pub(crate) archived: Option<Time>,
+    /// The groups' states have those commits. Their entries may follow later.
+    pub(crate) surveyed: Option<Time>,
+}
+
+/// Reads an object's last field, which release 0.1.1 neither writes nor reads.
+pub(crate) fn appended<'a, T: Deserialize<'a> + Default, D: Deserializer<'a>>(input: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(input).unwrap_or_default())
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

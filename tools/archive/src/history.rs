@@ -1,6 +1,7 @@
 //! The sequence of manifests: finds the state at a point, and appends.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
@@ -8,9 +9,10 @@ use futures_util::{StreamExt, TryStreamExt};
 use synod::GroupId;
 
 use crate::bucket::Bucket;
+use crate::clock::Now;
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{self, Change, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
-use crate::state::{Group, State};
+use crate::format::{self, Coverage, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
+use crate::state::State;
 
 const READS_IN_FLIGHT: usize = 16;
 /// Every so many manifests are followed by a summary.
@@ -23,6 +25,32 @@ pub(crate) struct History {
     pub(crate) bucket: Bucket,
     /// The summaries' sequence numbers, ascending. The first is the floor.
     pub(crate) summaries: Vec<u64>,
+    /// If it is damaged, later points may still be intact.
+    floor: Result<Arc<State>>,
+}
+
+/// The last point that meets a condition, and the next one.
+pub(crate) struct Boundary {
+    pub(crate) last: State,
+    /// After an error, a later point might meet the condition too.
+    pub(crate) next: Result<Option<State>>,
+}
+
+impl Boundary {
+    pub(crate) fn certain(self) -> Result<State> {
+        self.next.map(|_| self.last)
+    }
+}
+
+/// The contents of a new manifest.
+#[derive(Default)]
+pub(crate) struct Draft<'a> {
+    pub(crate) records: &'a [Record],
+    pub(crate) now: Option<Now>,
+    pub(crate) coverage: Coverage,
+    pub(crate) floor: u64,
+    /// Whether the manifest is written even if it changes nothing.
+    pub(crate) is_forced: bool,
 }
 
 impl History {
@@ -30,32 +58,45 @@ impl History {
         Self::find(bucket).await?.ok_or_else(|| Error::refused(format_args!("there is no archive at {bucket}")))
     }
 
-    async fn find(bucket: &Bucket) -> Result<Option<Self>> {
+    pub(crate) async fn find(bucket: &Bucket) -> Result<Option<Self>> {
         let listed = bucket.list(SUMMARIES, None).await?;
         if listed.is_empty() && bucket.list(MANIFESTS, None).await?.is_empty() {
             return Ok(None);
         }
         let floor = bucket.list(FLOORS, None).await?.into_keys().next_back().map_or(0, Name::sequence);
         let later = listed.into_keys().map(Name::sequence).filter(|sequence| *sequence > floor);
-        Ok(Some(Self { bucket: bucket.clone(), summaries: [floor].into_iter().chain(later).collect() }))
+        let summaries = [floor].into_iter().chain(later).collect();
+        let floor = match read_summary(bucket, floor).await {
+            Err(error) if error.kind() != ErrorKind::Damaged => return Err(error),
+            floor => floor.map(Arc::new),
+        };
+        Ok(Some(Self { bucket: bucket.clone(), summaries, floor }))
     }
 
-    /// Creates the archive if there is none. Returns its newest state.
-    pub(crate) async fn open_for(bucket: &Bucket, cluster: &str) -> Result<(State, Self)> {
-        if Self::find(bucket).await?.is_none() {
-            let position = Position { archive: format::random() as u32, sequence: 0, time: Time::now(), floor: 0 };
-            let empty = State { position, cluster: cluster.into(), groups: Default::default(), losses: Vec::new() };
-            bucket.create(Name::Summary(0), format::encode(&empty)).await?;
-        }
-        let history = Self::open(bucket).await?;
-        let summary = history.last_summary().await?;
-        history.check_cluster(&summary, cluster)?;
+    /// Creates an archive, unless a rival just has.
+    pub(crate) async fn create(bucket: &Bucket, cluster: &str, time: Time) -> Result<Self> {
+        let position = Position { archive: format::random() as u32, sequence: 0, time, floor: 0 };
+        let (groups, losses, timeline) = Default::default();
+        let empty = State { position, cluster: cluster.into(), groups, losses, timeline };
+        bucket.create(Name::Summary(0), format::encode(&empty)).await?;
+        Self::open(bucket).await
+    }
+
+    /// Checks that a cluster's archiver can append. Returns the newest state.
+    pub(crate) async fn continue_for(&self, cluster: &str) -> Result<State> {
+        let (bucket, summary) = (&self.bucket, self.last_summary().await?);
+        self.check_cluster(&summary, cluster)?;
         if bucket.create(Name::Summary(summary.position.sequence), format::encode(&summary)).await? {
             return Err(Error::refused(format_args!(
                 "{bucket} ignores conditional writes (If-None-Match): use a store that has them"
             )));
         }
-        Ok((history.replay(summary, Time(u64::MAX)).await?, history))
+        self.replay(summary, |_| true).await?.certain()
+    }
+
+    /// Whether a pruning has overtaken this history, and may have deleted its objects.
+    pub(crate) async fn is_outdated(&self) -> Result<bool> {
+        Ok(self.bucket.list(FLOORS, None).await?.keys().any(|name| name.sequence() > self.summaries[0]))
     }
 
     pub(crate) fn check_cluster(&self, state: &State, cluster: &str) -> Result<()> {
@@ -72,14 +113,16 @@ impl History {
     }
 
     pub(crate) async fn summary(&self, sequence: u64) -> Result<State> {
-        let (name, state) = (Name::Summary(sequence), self.bucket.get::<State>(Name::Summary(sequence)).await);
-        match state {
-            Ok(state) if state.position.sequence != sequence => Err(self.bucket.damaged(name, "belongs elsewhere")),
-            Err(error) if error.kind() == ErrorKind::Damaged && sequence > self.summaries[0] => {
-                Err(error.with_remedy("or delete this summary, which only saves time"))
-            }
-            state => state,
-        }
+        let mut state = if sequence == self.summaries[0] {
+            State::clone(&*self.floor.clone()?)
+        } else {
+            read_summary(&self.bucket, sequence).await.map_err(|error| match error.kind() {
+                ErrorKind::Damaged => error.with_remedy("or delete this summary, which only saves time"),
+                _ => error,
+            })?
+        };
+        self.floor.iter().for_each(|floor| state.prune_to(floor));
+        Ok(state)
     }
 
     pub(crate) async fn floor(&self) -> Result<State> {
@@ -90,22 +133,25 @@ impl History {
         *self.summaries.last().expect("there is a floor")
     }
 
-    async fn last_summary(&self) -> Result<State> {
-        self.summary(self.last_sequence()).await
+    pub(crate) async fn last_summary(&self) -> Result<State> {
+        Ok(self.search(|_| true).await?.expect("there is a floor"))
     }
 
-    /// The last summary that `is_early`. All summaries before an early one must be early.
+    /// The last intact summary that `is_early`. All summaries before an early one must be early.
     pub(crate) async fn search(&self, is_early: impl Fn(&State) -> bool) -> Result<Option<State>> {
-        let (mut rest, mut found) = (&self.summaries[..], None);
-        while let Some(sequence) = rest.get(rest.len() / 2) {
-            let state = self.summary(*sequence).await?;
-            if is_early(&state) {
-                (rest, found) = (&rest[rest.len() / 2 + 1..], Some(state));
-            } else {
-                rest = &rest[..rest.len() / 2];
+        let (mut rest, mut found) = (self.summaries[1..].to_vec(), None);
+        // Most searches end at the newest.
+        let mut middle = rest.len().saturating_sub(1);
+        while let Some(sequence) = rest.get(middle) {
+            match self.summary(*sequence).await {
+                Ok(state) if is_early(&state) => (rest, found) = (rest.split_off(middle + 1), Some(state)),
+                Ok(_) => rest.truncate(middle),
+                Err(error) if error.kind() == ErrorKind::Damaged => _ = rest.remove(middle),
+                Err(error) => return Err(error),
             }
+            middle = rest.len() / 2;
         }
-        Ok(found)
+        if found.is_some() { Ok(found) } else { Ok(Some(self.floor().await?).filter(is_early)) }
     }
 
     /// The manifests in a range. Before the floor, only those that pruning has left.
@@ -134,101 +180,102 @@ impl History {
         Ok(stream::iter(sequences).map(read).buffered(READS_IN_FLIGHT).boxed())
     }
 
-    /// `state` is the last summary before `until`, or later.
-    async fn replay(&self, mut state: State, until: Time) -> Result<State> {
-        let Position { archive, sequence, .. } = state.position;
-        let last = if sequence < self.last_sequence() {
-            self.last_sequence()
-        } else {
-            self.bucket
-                .list(MANIFESTS, Some(Name::Manifest(sequence)))
-                .await?
-                .into_keys()
-                .next_back()
-                .map_or(sequence, Name::sequence)
-        };
-        let mut manifests = self.manifests(archive, sequence + 1..=last).await?;
-        while state.position.time < until {
+    /// `last` is early.
+    async fn replay(&self, mut last: State, is_early: impl Fn(&State) -> bool) -> Result<Boundary> {
+        let Position { archive, sequence, .. } = last.position;
+        let known = sequence.max(self.last_sequence());
+        let listed = self.bucket.list(MANIFESTS, Some(Name::Manifest(known))).await?;
+        let end = listed.into_keys().next_back().map_or(known, Name::sequence);
+        let (mut manifests, mut ahead) = (self.manifests(archive, sequence + 1..=end).await?, last.clone());
+        let next = loop {
             match manifests.try_next().await {
-                Ok(Some(mut manifest)) if manifest.position.time <= until => state.advance(&mut manifest),
-                Ok(_) => break,
+                Ok(Some(mut manifest)) => {
+                    ahead.advance(&mut manifest);
+                    if !is_early(&ahead) {
+                        break Ok(Some(ahead));
+                    }
+                    last.advance(&mut manifest);
+                }
+                Ok(None) => break Ok(None),
+                Err(error) if error.kind() != ErrorKind::Damaged => return Err(error),
                 Err(error) => {
-                    return Err(error.with_remedy(format_args!("the point before it is {}", state.position.time)));
+                    break Err(error.with_remedy(format_args!("the point before it is {}", last.position.time)));
                 }
             }
-        }
-        Ok(state)
+        };
+        Ok(Boundary { last, next })
+    }
+
+    /// The last point that `is_early`; `None` if the floor is not. All points before an early one must be early.
+    pub(crate) async fn boundary(&self, is_early: impl Fn(&State) -> bool) -> Result<Option<Boundary>> {
+        let Some(summary) = self.search(&is_early).await? else { return Ok(None) };
+        self.replay(summary, is_early).await.map(Some)
     }
 
     pub(crate) async fn newest(&self) -> Result<State> {
-        self.replay(self.last_summary().await?, Time(u64::MAX)).await
+        self.replay(self.last_summary().await?, |_| true).await?.certain()
     }
 
-    /// The last state that is not later than a time; `None` if the archive begins later.
-    pub(crate) async fn at(&self, time: Time) -> Result<Option<State>> {
-        match self.search(|state| state.position.time <= time).await? {
-            Some(summary) => self.replay(summary, time).await.map(Some),
-            None => Ok(None),
-        }
-    }
-
-    /// A group of `point` as it was when its log ended before `end`; `None` if that falls into a gap or is pruned.
-    pub(crate) async fn group_ending_at(&self, point: &State, id: GroupId, end: u64) -> Result<Option<Group>> {
-        let (uid, Position { archive, sequence, .. }) = (point.groups[&id].uid, point.position);
-        let cut = |group: Option<&Group>| {
-            let mut group = group.filter(|group| group.kept_index() <= end)?.clone();
-            group.entries.end = end;
-            Some(group)
-        };
-        let is_early = |state: &State| {
-            state.position.sequence <= sequence && state.group(id, uid).is_none_or(|group| group.entries.end <= end)
-        };
-        let Some(mut state) = self.search(is_early).await? else { return Ok(cut(self.floor().await?.group(id, uid))) };
-        let mut manifests = self.manifests(archive, state.position.sequence + 1..=sequence).await?;
-        while let Some(Manifest { position, records }) = manifests.try_next().await? {
-            for record in records.iter().filter(|record| record.group == id) {
-                match &record.change {
-                    _ if record.uid != uid => {}
-                    Change::Entries { indexes, .. } if indexes.end > end => return Ok(cut(state.group(id, uid))),
-                    Change::Gap(gap) if gap.end > end => {
-                        return Ok(cut(state.group(id, uid).filter(|_| gap.start == end)));
-                    }
-                    _ => {}
-                }
-                state.apply(record, position);
-            }
-        }
-        Ok(cut(state.group(id, uid)))
+    /// The last point that is not later than a time; `None` if the archive begins later.
+    pub(crate) async fn at(&self, time: Time) -> Result<Option<Boundary>> {
+        let timeline = self.last_summary().await?.timeline;
+        self.boundary(|state| timeline.time_of(state.position) <= time).await
     }
 
     /// Appends the records that still continue the archive, and raises the floor. Afterwards `state` is durable.
-    pub(crate) async fn append(&mut self, state: &mut State, records: &[Record], time: Time, floor: u64) -> Result<()> {
+    pub(crate) async fn append(&mut self, state: &mut State, draft: Draft<'_>) -> Result<()> {
         loop {
             let last = state.position;
-            let (sequence, time, floor) = (last.sequence + 1, time.max(Time(last.time.0 + 1)), floor.max(last.floor));
-            let mut manifest =
-                Manifest { position: Position { sequence, time, floor, ..last }, records: records.to_vec() };
+            let time = draft.now.map_or(Time(last.time.0.saturating_add(1)), |now| now.following(last.time));
+            let position = Position { sequence: last.sequence + 1, time, floor: draft.floor.max(last.floor), ..last };
+            let mut manifest = Manifest { position, records: draft.records.to_vec(), coverage: Some(draft.coverage) };
             let mut next = state.clone();
             next.advance(&mut manifest);
-            if manifest.records.is_empty() && floor == last.floor {
-                return Ok(());
+            if manifest.records.is_empty() && position.floor == last.floor && !draft.is_forced {
+                return self.summarize(state).await;
             }
-            let is_created = self.bucket.create(Name::Manifest(sequence), format::encode(&manifest)).await?;
+            let is_created = self.bucket.create(Name::Manifest(position.sequence), format::encode(&manifest)).await?;
             // A writer that has slept may have taken the name of a pruned manifest. Then all earlier summaries are gone.
-            if !self.bucket.has(Name::Summary(self.last_sequence())).await? {
-                let history = Self::open(&self.bucket).await?;
-                (*state, *self) = (history.newest().await?, history);
-            } else if is_created {
+            if is_created && self.bucket.has(Name::Summary(self.last_sequence())).await? {
                 *state = next;
-                if self.last_sequence() + SUMMARY_SPACING <= sequence {
-                    self.bucket.put(Name::Summary(sequence), format::encode(state).into()).await?;
-                    self.summaries.push(sequence);
-                }
-                return Ok(());
-            } else {
-                tokio::time::sleep(Duration::from_millis(format::random() % PAUSE_MS_MAX)).await;
-                *state = self.replay(state.clone(), Time(u64::MAX)).await?;
+                return self.summarize(state).await;
             }
+            self.refresh(state).await?;
         }
     }
+
+    /// Reads the manifests of other writers.
+    async fn refresh(&mut self, state: &mut State) -> Result<()> {
+        tokio::time::sleep(Duration::from_millis(format::random() % PAUSE_MS_MAX)).await;
+        let mut newest = self.replay(state.clone(), |_| true).await.and_then(Boundary::certain);
+        let mut history = self.clone();
+        while !self.bucket.has(Name::Summary(history.last_sequence())).await? {
+            let reopened = Self::open(&self.bucket).await?;
+            newest = reopened.newest().await;
+            if std::mem::replace(&mut history, reopened).summaries == history.summaries {
+                break;
+            }
+        }
+        (*state, *self) = (newest?, history);
+        Ok(())
+    }
+
+    /// Writes a summary if one is due. A search by time learns of corrections from the last summary.
+    async fn summarize(&mut self, state: &State) -> Result<()> {
+        let (last, sequence) = (self.last_sequence(), state.position.sequence);
+        if last + SUMMARY_SPACING <= sequence || last < state.timeline.last_correction() {
+            self.bucket.create(Name::Summary(sequence), format::encode(state)).await?;
+            // A pruning that has already passed this summary would not delete it before the next manifests.
+            if self.bucket.has(Name::Summary(last)).await? {
+                self.summaries.push(sequence);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn read_summary(bucket: &Bucket, sequence: u64) -> Result<State> {
+    let name = Name::Summary(sequence);
+    let state: State = bucket.get(name).await?;
+    if state.position.sequence == sequence { Ok(state) } else { Err(bucket.damaged(name, "belongs elsewhere")) }
 }

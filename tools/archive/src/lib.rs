@@ -23,26 +23,36 @@ mod archiver;
 mod bucket;
 mod checkpoint;
 mod chunks;
+mod clock;
+mod contents;
 mod error;
 mod format;
 mod history;
+mod location;
+mod needs;
 mod packer;
+mod plan;
+mod prune;
 mod reader;
 mod restore;
 mod state;
 mod survey;
 #[cfg(test)]
 mod tests;
-mod upkeep;
+mod timeline;
+mod verify;
 
 use std::sync::Arc;
 
 pub use archiver::{Round, RunOptions, release};
+pub use contents::{ArchivedGroup, Contents, Gap};
 pub use error::{Error, ErrorKind};
 pub use object_store;
+pub use plan::RestorePlan;
+pub use prune::PrunePlan;
 pub use reader::Reader;
 pub use restore::{RestoreOptions, RestoreProgress};
-pub use upkeep::{ArchivedGroup, Contents, Gap, Totals};
+pub use verify::Totals;
 
 /// The backups of one cluster. Clones share their connections.
 #[derive(Clone)]
@@ -57,7 +67,7 @@ impl Archive {
     /// # Errors
     /// If the URL or a variable is invalid.
     pub fn open(url: &str) -> Result<Self, Error> {
-        bucket::Bucket::open(url).map(|bucket| Self { bucket })
+        location::open(url).map(|store| Self { bucket: bucket::Bucket::new(url.trim_end_matches('/').into(), store) })
     }
 
     /// Uses any store whose writes are durable, and which supports [`object_store::PutMode::Create`].

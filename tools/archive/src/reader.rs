@@ -14,6 +14,7 @@ use crate::bucket::Bucket;
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Error, Result};
 use crate::history::History;
+use crate::plan::last_with;
 use crate::survey::connect;
 
 /// A group's entries, in order and once each: see [`Archive::read`].
@@ -42,10 +43,14 @@ impl Archive {
     /// If the archive lacks the group or that index, or is not this cluster's.
     pub async fn read(&self, group: GroupId, from_index: u64, cluster: Option<&Connector>) -> Result<Reader> {
         let history = History::open(&self.bucket).await?;
-        let (state, next_index) = (history.newest().await?, from_index.max(1));
+        let state = match cluster {
+            Some(_) => history.newest().await?,
+            None => last_with(&history, group, &mut Vec::new()).await?,
+        };
+        let next_index = from_index.max(1);
         let archived =
             state.groups.get(&group).ok_or_else(|| Error::refused(format_args!("the archive has no group {group}")))?;
-        let (uid, first_index) = (archived.uid, history.floor().await?.first_index(group, archived));
+        let (uid, first_index) = (archived.uid, archived.origin());
         if next_index < first_index {
             return Err(Error::refused(format_args!("the archive of group {group} begins at index {first_index}")));
         }

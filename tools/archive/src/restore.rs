@@ -1,23 +1,24 @@
 //! Restores groups. All of them begin, then get their checkpoints and entries, and only then open.
 
+mod target;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use synod::GroupId;
-use synod::backup::{Beginning, Restore};
-use synod::client::{self, Connector};
-use synod::placement::Replicas;
+use synod::backup::Restore;
+use synod::client::Connector;
 
+use self::target::Target;
 use crate::Archive;
-use crate::checkpoint::Layout;
+use crate::checkpoint::{Layout, find_damage};
 use crate::chunks::Chunks;
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{Position, Time};
 use crate::history::History;
+use crate::plan::{Plan, RestorePlan};
 use crate::state::Group;
-use crate::survey::{Survey, connect};
 
 const COMMANDS_IN_FLIGHT: usize = 256;
 const UPLOADS_IN_FLIGHT: usize = 8;
@@ -27,21 +28,22 @@ const UNCOMMITTED_BYTES_MAX: usize = 32 << 20;
 const ATTEMPTS: usize = 4;
 /// The nodes may still be starting.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Each MiB of the checkpoints adds a second, since the replicas must fetch and restore them.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of [`Archive::restore`]. The default is all groups, at the newest point.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
-    /// The groups to restore; empty for all.
+    /// The groups to restore; empty for all. A single dropped group is restored to its last point.
     pub groups: Vec<GroupId>,
-    /// Restores the last point that is not later than this time.
+    /// Restores the last point that is not later than this time. Unless it is exactly the time of a point, that point
+    /// must have all commits up to three seconds before.
     pub time: Option<SystemTime>,
     /// Restores one group up to and including this index.
     pub index: Option<u64>,
     /// The number of replicas of each group that the cluster lacks. By default, every node gets one.
     pub copies: Option<usize>,
+    /// Restores one group under this id.
+    pub into: Option<GroupId>,
 }
 
 /// The progress of [`Archive::restore`].
@@ -59,6 +61,32 @@ pub struct RestoreProgress {
 }
 
 impl Archive {
+    /// Describes a restore without a cluster. Reads its checkpoints, but no entries.
+    ///
+    /// # Errors
+    /// If the archive lacks the point, or is damaged or unavailable.
+    pub async fn plan_restore(&self, options: &RestoreOptions) -> Result<RestorePlan> {
+        self.plan(options).await.map(Plan::describe)
+    }
+
+    /// A group begins only once, so a damaged checkpoint must be found before that.
+    async fn plan(&self, options: &RestoreOptions) -> Result<Plan> {
+        let mut plan = Plan::new(History::open(&self.bucket).await?, options).await?;
+        let mut unchecked = Vec::from_iter(plan.groups.keys().copied());
+        if plan.checkpoint_bytes() > 0 {
+            tracing::info!(bytes = plan.checkpoint_bytes(), "verifying the checkpoints");
+        }
+        while !unchecked.is_empty() {
+            let checkpoints =
+                Vec::from_iter(unchecked.drain(..).filter_map(|id| Some((id, plan.groups[&id].checkpoint?))));
+            for (id, damage) in find_damage(&self.bucket, checkpoints).await? {
+                plan.fall_back(id, damage).await?;
+                unchecked.push(id);
+            }
+        }
+        Ok(plan)
+    }
+
     /// Restores groups into a running cluster in which they are empty or missing. Nobody can read or write a group until
     /// all groups are complete. After an interruption, the same call continues.
     ///
@@ -72,79 +100,38 @@ impl Archive {
         options: &RestoreOptions,
         mut on_progress: impl FnMut(&RestoreProgress),
     ) -> Result<RestoreProgress> {
-        let plan = Plan::new(History::open(&self.bucket).await?, options).await?;
-        for _ in 1..ATTEMPTS {
-            match plan.run(cluster, options.copies, &mut on_progress).await {
-                Err(error) if error.kind() == ErrorKind::Cluster => {
+        let plan = self.plan(options).await?;
+        plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let (mut target, mut attempts) = (Target::new(&plan, cluster, options)?, 1);
+        loop {
+            match async { plan.run(&target.begin().await?, &mut on_progress).await }.await {
+                Err(error) if error.kind() == ErrorKind::Cluster && attempts < ATTEMPTS => {
                     tracing::warn!(%error, "the restore has failed: retrying");
                     tokio::time::sleep(RETRY_PAUSE).await;
+                    attempts += 1;
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Cluster | ErrorKind::Store) => {
+                    return Err(error.with_remedy(format_args!(
+                        "the same restore continues from here, with --time {} if the archive still grows",
+                        plan.point.time
+                    )));
                 }
                 result => return result,
             }
         }
-        plan.run(cluster, options.copies, on_progress)
-            .await
-            .map_err(|error| error.with_remedy("the same restore continues from here"))
     }
-}
-
-struct Plan {
-    history: History,
-    point: Position,
-    groups: BTreeMap<GroupId, Group>,
 }
 
 impl Plan {
-    async fn new(history: History, options: &RestoreOptions) -> Result<Self> {
-        let mut state = match options.time.map(Time::from) {
-            None => history.newest().await?,
-            Some(time) => match history.at(time).await? {
-                Some(state) => state,
-                None => {
-                    return Err(Error::refused(format!(
-                        "the archive begins at {}, after {time}",
-                        history.floor().await?.position.time
-                    )));
-                }
-            },
-        };
-        let point = state.position;
-        let lacks = |what: String| {
-            Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
-        };
-        if let Some(id) = options.groups.iter().find(|id| !state.groups.contains_key(id)) {
-            return Err(lacks(format!("group {id}")));
-        }
-        state.groups.retain(|id, _| options.groups.is_empty() || options.groups.contains(id));
-        let (&first, group) = state.groups.first_key_value().ok_or_else(|| lacks("groups".into()))?;
-        match options.index {
-            None => {}
-            Some(_) if state.groups.len() > 1 => {
-                return Err(Error::refused("an index belongs to one group: name that group"));
-            }
-            Some(index) => {
-                let is_within = index < group.entries.end;
-                let found = if is_within { history.group_ending_at(&state, first, index + 1).await? } else { None };
-                state.groups.insert(first, found.ok_or_else(|| lacks(format!("index {index} of group {first}")))?);
-            }
-        }
-        if let Some((id, _)) = state.groups.iter().find(|(_, group)| group.restore_index().is_none()) {
-            return Err(lacks(format!("checkpoint from which group {id} could reach that point")));
-        }
-        Ok(Self { history, point, groups: state.groups })
-    }
-
     fn checkpoint_bytes(&self) -> u64 {
         self.groups.values().filter_map(|group| group.checkpoint).map(|checkpoint| checkpoint.bytes).sum()
     }
 
     async fn run(
         &self,
-        cluster: &Connector,
-        copies: Option<usize>,
+        restores: &BTreeMap<GroupId, Restore>,
         on_progress: impl FnMut(&RestoreProgress),
     ) -> Result<RestoreProgress> {
-        let restores = &self.begin(cluster, copies).await?;
         let entries = self.groups.iter().fold((0, 0), |(done, all), (id, group)| {
             (done + restores[id].next_index() - group.kept_index(), all + group.entries.end - group.kept_index())
         });
@@ -169,51 +156,6 @@ impl Plan {
         };
         each(ids, COMMANDS_IN_FLIGHT, open).await?;
         Ok(progress.into_inner().unwrap_or_else(PoisonError::into_inner).0)
-    }
-
-    async fn begin(&self, cluster: &Connector, copies: Option<usize>) -> Result<BTreeMap<GroupId, Restore>> {
-        let client = &connect(cluster)?.with_timeout(TIMEOUT + Duration::from_secs(self.checkpoint_bytes() >> 20));
-        let logs = BTreeMap::from_iter(Survey::new(cluster).logs().await?.into_values().map(|log| (log.group, log)));
-        let begin = |id| async move {
-            let group: &Group = &self.groups[&id];
-            let token = crc32c::crc32c_append(self.point.archive, &group.uid.to_le_bytes());
-            let beginning =
-                Beginning { token, first_index: group.kept_index(), has_checkpoint: group.checkpoint.is_some() };
-            let remedy = "restore into a new cluster of the same application, or drop the group first";
-            let restore = client.open_log(id).begin(beginning).await.map_err(|error| match error {
-                synod::log::LogError::Conflict(_) => Error::from(error).with_remedy(remedy),
-                error => error.into(),
-            })?;
-            if restore.next_index() > group.entries.end || restore.is_open() && restore.next_index() < group.entries.end
-            {
-                let text = format!("the group is already restored up to index {}", restore.next_index() - 1);
-                return Err(Error::refused(text).with_remedy(remedy));
-            }
-            Ok(restore)
-        };
-        // Used groups come first: unless they are from an interrupted restore, they fail before anything has changed.
-        let is_used =
-            |id: &GroupId| logs.get(id).is_some_and(|log| log.next_index > 1 || log.writer_epoch > 0 || log.is_sealed);
-        let (used, empty): (Vec<_>, Vec<_>) = self.groups.keys().copied().partition(is_used);
-        let mut restores = each(used, COMMANDS_IN_FLIGHT, begin).await?;
-        let settings =
-            Vec::from_iter(empty.iter().map(|id| (*id, logs.get(id).map(|log| log.keep), self.groups[id].state.keep)));
-        let mut admin = cluster.client();
-        let prepare = move |(id, found, keep): (GroupId, Option<_>, _)| {
-            let created = match (found, copies) {
-                (Some(_), _) => Ok(()),
-                (None, None) => admin.create_group(id, 0).map(drop),
-                (None, Some(copies)) => admin.create_group_on(id, 0, &Replicas::Copies(copies)).map(drop),
-            };
-            let exists =
-                created.or_else(|error| if error.kind() == client::ErrorKind::Exists { Ok(()) } else { Err(error) });
-            let kept =
-                exists.and_then(|()| if found == Some(Some(keep)) { Ok(()) } else { admin.set_retention(id, keep) });
-            kept.map_err(|error| Error::from(error).in_group(id))
-        };
-        tokio::task::spawn_blocking(|| settings.into_iter().try_for_each(prepare)).await??;
-        restores.extend(each(empty, COMMANDS_IN_FLIGHT, begin).await?);
-        Ok(restores)
     }
 
     async fn load(&self, group: &Group, restore: &Restore, report: impl Fn(u64)) -> Result<()> {

@@ -10,6 +10,7 @@ use synod::GroupId;
 use synod::backup::{GroupState, LastRequest, Opening};
 
 use crate::format::{Change, Checkpoint, Manifest, Position, Record, Time};
+use crate::timeline::Timeline;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct State {
@@ -18,6 +19,8 @@ pub(crate) struct State {
     pub(crate) groups: BTreeMap<GroupId, Group>,
     /// The losses since the floor.
     pub(crate) losses: Vec<Loss>,
+    #[serde(deserialize_with = "crate::format::appended")]
+    pub(crate) timeline: Timeline,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -32,13 +35,14 @@ pub(crate) struct Loss {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Group {
     pub(crate) uid: u128,
-    /// The index at which the archive took the group up.
+    /// The first index that the archive has: where it took the group up, or where the floor begins.
     origin: u64,
     /// The entries that were archived since the last gap. Some may be pruned.
     pub(crate) entries: Range<u64>,
-    /// The log's first index when the archive last caught up.
+    /// The highest first index of a leader's log with which the archive has caught up. Replicas trim on their own.
     first_index: u64,
     /// The newest state, with all requests. It may be ahead of the entries.
+    /// Here `is_restoring` means that the group has begun from a backup.
     pub(crate) state: GroupState,
     /// The newest checkpoint. The entries continue from it.
     pub(crate) checkpoint: Option<Checkpoint>,
@@ -51,20 +55,37 @@ impl State {
         self.groups.get(&id).filter(|group| group.uid == uid)
     }
 
-    /// The first entry of a group in an archive that has this state as its floor.
-    pub(crate) fn first_index(&self, id: GroupId, group: &Group) -> u64 {
-        self.group(id, group.uid).map_or(group.origin, Group::kept_index)
+    /// Takes the entries that a floor does not need out of every point.
+    pub(crate) fn prune_to(&mut self, floor: &Self) {
+        for (id, group) in &mut self.groups {
+            group.origin = group.origin.max(floor.group(*id, group.uid).map_or(0, Group::kept_index));
+        }
+    }
+
+    /// Compares the parts that depend neither on the floor nor on the writer's release.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        fn facts(of: &State) -> impl Iterator<Item = impl PartialEq> {
+            of.groups.iter().map(|(id, group)| (id, group.uid, &group.entries, &group.state, group.checkpoint))
+        }
+        self.position == other.position && facts(self).eq(facts(other))
+    }
+
+    /// The last points of the dropped groups with an id, newest first.
+    pub(crate) fn drops(&self, id: GroupId) -> impl Iterator<Item = Position> {
+        self.losses.iter().rev().filter(move |loss| loss.group == id && loss.gap.is_none()).map(|loss| loss.before)
     }
 
     /// Applies a manifest, and removes its records that have no effect.
-    pub(crate) fn advance(&mut self, Manifest { position, records }: &mut Manifest) {
-        records.retain(|record| self.apply(record, *position));
+    pub(crate) fn advance(&mut self, manifest: &mut Manifest) {
+        let position = manifest.position;
+        manifest.records.retain(|record| self.apply(record, position));
         self.losses.retain(|loss| loss.before.sequence >= position.floor);
-        self.position = *position;
+        self.timeline.advance(self.position, manifest, self.groups.values().all(Group::is_caught_up));
+        self.position = position;
     }
 
     /// Applies a record of the next manifest. Returns whether the record has had an effect.
-    pub(crate) fn apply(&mut self, &Record { group: id, uid, ref change }: &Record, next: Position) -> bool {
+    fn apply(&mut self, &Record { group: id, uid, ref change }: &Record, next: Position) -> bool {
         let group = match (self.groups.get_mut(&id), change) {
             (Some(group), _) if group.uid == uid => group,
             (None, Change::State { since: 0, state }) => {
@@ -95,11 +116,17 @@ impl State {
             }
             Change::Gap(gap) if gap.start == end => {
                 (group.entries, group.checkpoint) = (gap.end..gap.end, None);
-                self.losses.push(loss(Some(gap.clone())));
+                if gap.start == 1 && group.state.is_restoring {
+                    // A restore has made the empty group begin there.
+                    group.origin = gap.end;
+                } else {
+                    self.losses.push(loss(Some(gap.clone())));
+                }
             }
             Change::Checkpoint { checkpoint, follows }
                 if *follows == group.checkpoint
-                    && (group.restore_index().unwrap_or(start)..=end).contains(&checkpoint.index.saturating_add(1))
+                    && (follows.map_or(start, |last| last.index + 1)..=end)
+                        .contains(&checkpoint.index.saturating_add(1))
                     && checkpoint.layout.object.sequence >= next.floor =>
             {
                 (group.checkpoint, group.base_time) = (Some(*checkpoint), next.time);
@@ -111,7 +138,7 @@ impl State {
             _ => return false,
         }
         if group.is_caught_up() {
-            group.first_index = group.state.bounds.first_index;
+            group.first_index = group.first_index.max(group.state.bounds.first_index);
         }
         true
     }
@@ -122,18 +149,38 @@ impl Group {
         self.entries.end >= self.state.bounds.next_index
     }
 
+    pub(crate) fn origin(&self) -> u64 {
+        self.origin
+    }
+
+    /// Whether the group has never had an entry.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.state.bounds.next_index == 1
+    }
+
     /// The first entry that a restore needs; `None` if the group's state machine could not be restored.
     pub(crate) fn restore_index(&self) -> Option<u64> {
-        match self.checkpoint {
-            Some(checkpoint) => Some(checkpoint.index + 1),
-            None if self.state.has_machine => (self.entries.start == 1).then_some(1),
-            None => Some(self.first_index.max(self.entries.start)),
-        }
+        let stored = self.entries.start.max(self.origin);
+        let needed = match self.checkpoint {
+            Some(checkpoint) => checkpoint.index.saturating_add(1),
+            None if self.state.has_machine => 1,
+            None => self.first_index.max(stored),
+        };
+        (stored..=self.entries.end).contains(&needed).then_some(needed)
+    }
+
+    /// The group when an entry was its last, without a checkpoint. `before` is its last state without that entry, if any.
+    pub(crate) fn ending_with(&self, index: u64, before: Option<&Self>, gaps: &[Range<u64>]) -> Option<Self> {
+        let (first_index, start) = before.map_or((0, 0), |before| (before.first_index, before.entries.start));
+        let start = gaps.iter().filter(|gap| gap.start <= index).map(|gap| gap.end).fold(start, u64::max);
+        let mut group = Self { first_index, entries: start..index + 1, checkpoint: None, ..self.clone() };
+        (group.state.bounds.is_sealed, group.state.bounds.next_index) = (false, index + 1);
+        (start <= index + 1).then_some(group)
     }
 
     /// The first entry that is kept if this state is the floor.
     pub(crate) fn kept_index(&self) -> u64 {
-        self.restore_index().unwrap_or(self.entries.start)
+        self.restore_index().unwrap_or(self.entries.start.max(self.origin))
     }
 
     pub(crate) fn opening(&self) -> (Opening, &[LastRequest]) {

@@ -8,7 +8,9 @@ use synod::client::{AsyncClient, Client, ClientError, Connector};
 use synod::{GroupId, NodeId};
 use tokio::task::JoinSet;
 
+use crate::clock::{Clocks, Reading};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::Time;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has timed out is left out for this long, while others respond.
@@ -36,11 +38,22 @@ pub(crate) struct Survey {
     timed_out: BTreeMap<NodeId, Instant>,
     /// The nodes that the last survey has not heard from.
     silent: BTreeSet<NodeId>,
+    clocks: Clocks,
 }
 
 impl Survey {
     pub(crate) fn new(cluster: &Connector) -> Self {
-        Self { cluster: cluster.clone(), clients: BTreeMap::new(), timed_out: BTreeMap::new(), silent: BTreeSet::new() }
+        Self {
+            cluster: cluster.clone(),
+            clients: BTreeMap::new(),
+            timed_out: BTreeMap::new(),
+            silent: BTreeSet::new(),
+            clocks: Clocks::default(),
+        }
+    }
+
+    pub(crate) fn clocks(&self) -> &Clocks {
+        &self.clocks
     }
 
     /// Like [`Self::logs`], for a caller that must know whether it has seen all commits before this call.
@@ -88,11 +101,18 @@ impl Survey {
                 self.silent.insert(node);
                 if self.timed_out.get(&node).is_none_or(|at| at.elapsed() > SILENCE) {
                     let mut client = self.clients.remove(&node).unwrap_or_else(|| self.cluster.client());
-                    tasks.spawn_blocking(move || (node, ask(&mut client, node), client));
+                    let reads_clock = self.clocks.is_due(node);
+                    tasks.spawn_blocking(move || {
+                        let response = ask(&mut client, node);
+                        let reading =
+                            (reads_clock && response.is_ok()).then(|| read_clock(&mut client, node)).flatten();
+                        (node, response, reading, client)
+                    });
                 }
             }
-            let Some((node, response, client)) = tasks.join_next().await.transpose()? else { break };
+            let Some((node, response, reading, client)) = tasks.join_next().await.transpose()? else { break };
             self.clients.insert(node, client);
+            reading.into_iter().for_each(|reading| self.clocks.record(node, reading));
             if response.is_err() && started.elapsed() > TIMEOUT / 2 {
                 self.timed_out.insert(node, Instant::now());
             }
@@ -103,7 +123,16 @@ impl Survey {
                     let best = logs.entry((replica.group, replica.uid)).or_insert(replica);
                     // The size must not depend on which replica is ahead: its growth starts a round.
                     let bytes = best.bytes.max(replica.bytes);
-                    *best = std::cmp::max_by_key(*best, replica, |of| (of.next_index, of.writer_epoch, of.is_sealed));
+                    *best = std::cmp::max_by_key(*best, replica, |of| {
+                        (
+                            of.next_index,
+                            of.writer_epoch,
+                            of.is_sealed,
+                            of.backup.is_restored,
+                            of.backup.is_restoring,
+                            of.first_index,
+                        )
+                    });
                     best.bytes = bytes;
                 }
             });
@@ -116,4 +145,9 @@ impl Survey {
 
 fn ask(client: &mut Client, node: NodeId) -> std::result::Result<(Vec<NodeId>, Vec<LogInfo>), ClientError> {
     Ok((client.peers(node, TIMEOUT)?.iter().map(|peer| peer.node).collect(), client.logs(node, TIMEOUT)?))
+}
+
+fn read_clock(client: &mut Client, node: NodeId) -> Option<Reading> {
+    let asked = Instant::now();
+    Some(Reading { time: client.health(node, TIMEOUT).ok()?.clock_ms.map(Time), asked, received: Instant::now() })
 }

@@ -6,10 +6,10 @@ use object_store::memory::InMemory;
 use synod::backup::{CheckpointFile, GroupState};
 
 use crate::format::{self, Change, Checkpoint, MANIFESTS, Name, Record, Time};
-use crate::history::History;
+use crate::history::{Draft, History};
 use crate::packer::Packer;
 use crate::state::State;
-use crate::{Archive, ErrorKind, chunks};
+use crate::{Archive, ErrorKind, RestoreOptions, chunks};
 
 /// An archiver of one bare log, which keeps its last ten entries. Each entry is its index.
 pub(crate) struct Writer(pub(crate) State, History);
@@ -20,8 +20,12 @@ fn record(change: Change) -> Record {
 
 impl Writer {
     pub(crate) async fn new(archive: &Archive) -> Self {
-        let (state, history) = History::open_for(&archive.bucket, "a").await.unwrap();
-        Self(state, history)
+        let found = History::find(&archive.bucket).await.unwrap();
+        let history = match found {
+            Some(history) => history,
+            None => History::create(&archive.bucket, "a", Time(1)).await.unwrap(),
+        };
+        Self(history.continue_for("a").await.unwrap(), history)
     }
 
     async fn upload(&self, plain: Vec<u8>) -> format::Piece {
@@ -38,7 +42,7 @@ impl Writer {
     }
 
     async fn append(&mut self, records: &[Record]) -> Time {
-        self.1.append(&mut self.0, records, Time::default(), 0).await.unwrap();
+        self.1.append(&mut self.0, Draft { records, ..Draft::default() }).await.unwrap();
         self.0.position.time
     }
 
@@ -65,11 +69,13 @@ async fn points_are_found_across_summaries_and_a_pruning() {
     assert_eq!(archive.verify(|_| ()).await.unwrap().objects, 710);
     let history = History::open(&archive.bucket).await.unwrap();
     assert_eq!(history.summaries, [100, 256, 512, 768]);
-    let newest = history.newest().await.unwrap();
+
     for index in [100, 101, 255, 256, 257, 600, 768, 800] {
-        let group = history.at(times[index as usize - 1]).await.unwrap().unwrap().groups.remove(&1).unwrap();
-        for group in [group, history.group_ending_at(&newest, 1, index + 1).await.unwrap().unwrap()] {
-            assert_eq!((group.restore_index(), group.entries.end), (Some(index - 9), index + 1));
+        let by_time = RestoreOptions { time: Some(times[index as usize - 1].into()), ..Default::default() };
+        let by_index = RestoreOptions { index: Some(index), ..Default::default() };
+        // A truncation in the entry's own round may have come after the entry.
+        for (request, first) in [(by_time, index - 9), (by_index, 91.max(index - 10))] {
+            assert_eq!(archive.plan_restore(&request).await.unwrap().groups[0].indexes, first..index + 1);
         }
         let first = archive.read(1, index - 9, None).await.unwrap().next().await.unwrap().unwrap();
         assert_eq!(first.entries.concatenated(), (index - 9).to_le_bytes());

@@ -80,5 +80,7 @@ fn replica(report: &Report, node: NodeId, group: GroupId) -> Option<Value> {
         "keep": log.and_then(|log| log.keep).map(|keep| keep.to_string()),
         "writer_epoch": log.and_then(|log| index(log.writer_epoch)),
         "sealed": log.is_some_and(|log| log.is_sealed),
+        "archive_lag_seconds": log.and_then(|log| log.backup.lag_seconds),
+        "restoring": log.is_some_and(|log| log.backup.is_restoring),
     }))
 }

@@ -124,6 +124,17 @@ impl Report {
         Some(format!("{who} {verb} given only one or two copies, and cannot make progress while one copy is down"))
     }
 
+    /// Describes the cluster's archive, if it has one.
+    pub(super) fn archive_lag(&self) -> Option<String> {
+        let lags = self.logs.iter().filter_map(|((_, group), log)| Some((log.backup.lag_seconds?, *group)));
+        Some(match lags.max()? {
+            (0, _) => "the archive is up to date".into(),
+            (seconds, group) => {
+                format!("the archive is {seconds} s behind in group {group}: check `synod archive run` if that grows")
+            }
+        })
+    }
+
     /// Names the links whose throughput a socket buffer limits. The cluster is healthy nevertheless.
     pub(super) fn socket_limits(&self) -> impl Iterator<Item = String> {
         let links = self.health.iter().flat_map(|(node, health)| health.links.iter().map(move |link| (node, link)));

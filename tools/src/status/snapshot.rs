@@ -82,8 +82,11 @@ impl Snapshot {
             logs.extend(client.log(node, name, TIMEOUT)?);
         }
         self.logs.extend(logs.into_iter().map(
-            |LogInfo { group, first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, .. }| {
-                ((node, group), LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed })
+            |LogInfo { group, first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup, .. }| {
+                (
+                    (node, group),
+                    LogStatus { first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup },
+                )
             },
         ));
         self.peers.insert(node, client.peers(node, TIMEOUT)?);

@@ -34,6 +34,13 @@ pub(super) enum Obstacle {
     Moving(GroupId),
     #[error("node {0} has no vote in {group} yet", group = name(*.1))]
     NoVote(NodeId, GroupId),
+    #[error("group {0} is half restored, and nobody can use it: unless `synod archive restore` still runs, repeat it")]
+    Restoring(GroupId),
+    #[error(
+        "node {0} lacks entries of group {1} that are not archived: replace no other node before `synod archive run` \
+         has caught up"
+    )]
+    LacksUnarchived(NodeId, GroupId),
     #[error("node {0} is stopping")]
     Stopping(NodeId),
     #[error("node {0} has no room for proposals of {group}", group = name(*.1))]
@@ -95,6 +102,7 @@ pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -
         let voters = voters(snapshot, survey, leader)?;
         // Clients never read from a catalog's learners, so their lag does not matter.
         let replicas: Vec<_> = survey.replicas(group).filter(|(_, info)| info.votes || !is_directory).collect();
+        check_backup(snapshot, group, &replicas)?;
         for (node, info) in &replicas {
             check_replica(snapshot, *node, info, &voters)?;
         }
@@ -105,6 +113,18 @@ pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -
         lag = lag.or_else(|| first_lag(&replicas, before, leader));
     }
     find_divergence(&snapshot.survey).or(lag).map_or(Ok(exempt), Err)
+}
+
+/// A replica that has caught up from a checkpoint is no copy of the entries before it.
+fn check_backup(snapshot: &Snapshot, group: GroupId, replicas: &[(NodeId, &GroupInfoV1)]) -> Result<(), Obstacle> {
+    let with_data = replicas.iter().filter(|(_, info)| !info.witness);
+    let backups = with_data.filter_map(|(node, _)| Some((*node, snapshot.logs.get(&(*node, group))?.backup)));
+    let longest = backups.clone().map(|(_, backup)| backup.lacks_before).min().flatten();
+    backups.clone().try_for_each(|(node, backup)| match backup {
+        _ if backup.is_restoring => Err(Obstacle::Restoring(group)),
+        _ if backup.lacks_before > longest => Err(Obstacle::LacksUnarchived(node, group)),
+        _ => Ok(()),
+    })
 }
 
 fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {

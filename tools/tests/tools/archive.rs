@@ -69,6 +69,12 @@ fn survives_kills_and_the_loss_of_the_cluster(store: &Store) {
 
     assert_eq!(store.text("tail --archive URL --group 2 --from 2", None), "b\nc\n");
     assert!(store.text("archive prune URL --older-than 1day", None).starts_with("deleted 0 objects"));
+    let listed = store.text("archive list URL", None);
+    assert!(store.text("archive prune URL --older-than 0s --dry-run", None).starts_with("would delete"));
+    let refused = store.start("archive prune URL --older-than 0m", None).finish();
+    assert!(!refused.status.success() && refused.stderr.contains("`m` means minutes"), "{refused:?}");
+    assert_eq!(store.text("archive list URL", None), listed);
+    assert!(store.text("archive restore --from URL --dry-run", None).contains("group 2: entries 1 to 3\n"));
     assert!(!store.text("archive prune URL --older-than 0s", None).starts_with("deleted 0 objects"));
     assert!(store.text("archive verify URL", None).contains("intact"));
     assert!(store.text("archive list URL", None).contains("group 2: entries 1 to 3\n"));
@@ -82,7 +88,9 @@ fn survives_kills_and_the_loss_of_the_cluster(store: &Store) {
     drop(interrupted);
     restore("--group 1").finish().success();
     restore("--group 2 --index 2").finish().success();
-    restore("--group 2").finish().check_failure(&["already restored up to index 2", "drop the group"]);
+    restore("--group 2").finish().check_failure(&["has entries up to index 2", "drop the group"]);
+    restore("--group 2 --as 7").finish().success();
+    new.check_tails(7, b"a\nb\nc\n");
     new.check_tails(1, &expected);
     new.check_tails(2, b"a\nb\n");
 }
@@ -150,7 +158,11 @@ fn no_secret_reaches_a_message() {
         refused.check_failure(&[word]);
         assert!(!refused.stderr.contains(SECRET), "{refused:?}");
     }
-    check(&["archive", "list", "gs://backups"], &["s3://BUCKET/PREFIX"]);
+    for url in ["gs://backups", "s3:/backups/x", "s3:backups", "s3//backups", "host:/backups", "~/backups"] {
+        check(&["archive", "list", url], &["s3://BUCKET/PREFIX"]);
+    }
+    let from_windows = Store { secret: format!("{SECRET}\r"), ..store };
+    from_windows.start("archive list URL", None).finish().check_failure(&["AWS_SECRET_ACCESS_KEY", "line ending"]);
 }
 
 /// An S3 server for the first summary alone, which every write replaces.
@@ -200,9 +212,16 @@ fn a_full_store_shows_as_lag_until_it_has_space() {
     cluster.append_all(1, &input(1, 4000)).success();
     archiver.wait_stderr("No space left");
     wait_for("lag", || lags().then_some(()));
-    std::fs::remove_file(ballast).unwrap();
+    std::fs::remove_file(&ballast).unwrap();
     wait_for("no lag", || (!lags()).then_some(()));
     assert!(store.start("tail --archive URL --group 1", None).finish().success() == input(1, 4000));
+
+    cluster.run(&format!("log truncate --group 1 --before {}", cluster.leader(1).1)).success();
+    drop(archiver);
+    store.text("archive run --to URL --once", Some(&cluster));
+    std::fs::write(&ballast, vec![1; 32 << 20]).unwrap_err();
+    assert!(!store.text("archive prune URL --older-than 0s", None).starts_with("deleted 0"));
+    store.text("archive verify URL", None);
 }
 
 #[test]

@@ -58,12 +58,14 @@ fn prometheus_scrapes_a_cluster_with_tls_and_has_data_for_every_panel_and_alert(
 
 #[test]
 #[ignore = "needs systemd"]
-fn systemd_has_nothing_to_say_about_the_unit() {
+fn systemd_has_nothing_to_say_about_the_units() {
     let dir = temporary();
-    let unit = dir.path().join("synod.service");
-    std::fs::write(&unit, include_str!("../../deploy/synod.service").replace("/usr/local/bin/synod", SYNOD)).unwrap();
-    let verified = tool("systemd-analyze", &["verify", arg(&unit)]).finish();
-    assert!(verified.status.success() && !verified.stderr.contains("synod.service"), "{}", verified.stderr);
+    for text in [include_str!("../../deploy/synod.service"), include_str!("../../deploy/synod-archive.service")] {
+        let unit = dir.path().join("synod.service");
+        std::fs::write(&unit, text.replace("/usr/local/bin/synod", SYNOD)).unwrap();
+        let verified = tool("systemd-analyze", &["verify", arg(&unit)]).finish();
+        assert!(verified.status.success() && !verified.stderr.contains("synod.service"), "{}", verified.stderr);
+    }
 }
 
 #[test]

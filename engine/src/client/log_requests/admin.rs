@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::backup::Claim;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Replicas;
@@ -50,6 +51,9 @@ pub enum AdminRequest {
     },
     /// List the forgotten (permanently removed) nodes.
     Forgotten,
+    /// Set the claim that new groups begin with, or release it. Send it to each catalog's leader. The response is
+    /// [`AdminReply::Exists`] if another archive has the claim.
+    Claim(Option<Claim>),
 }
 
 /// A node's response to an [`AdminRequest`].

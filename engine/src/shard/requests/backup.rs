@@ -2,20 +2,25 @@
 
 use synod_core::Slot;
 
-use crate::api::backup::{Beginning, CheckpointFile, GroupState, LastRequest};
+use super::log_calls::outdated_replica;
+use crate::api::backup::{Beginning, CheckpointFile, Claim, GroupState, LastRequest};
 use crate::api::batch::Entries;
+use crate::api::groups::catalog_number;
 use crate::api::log::LogError;
-use crate::api::outcome::Overload;
+use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::Consistency;
 use crate::checkpoint::format::Head;
 use crate::checkpoint::streams::{StreamOp, Streamed};
+use crate::client::log_requests::AdminReply;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, REMEMBERED_MAX};
+use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
 use crate::shard::group::{Group, ProposalReply, ProposalRun};
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
+use crate::shard::request::retry;
 use crate::shard::writes::forwarding::relay::{Caller, Served};
 use crate::state::backup::BackupCommand;
 use crate::state::compact;
@@ -82,6 +87,58 @@ impl Shard {
                 self.report_rejection(proposed);
             }
         }
+    }
+
+    /// One step towards a catalog's claim. The client asks again for the effect of a proposal.
+    pub(super) fn claim_catalog(&mut self, catalog: GroupId, claim: Option<Claim>) -> AdminReply {
+        let is_current = |group: &Group| group.epoch().is_some() && group.apply.slot == group.replica.log().last();
+        let idx = catalog_number(catalog).and_then(|number| self.groups.catalog(number));
+        let Some(idx) = idx.filter(|idx| is_current(&self.groups[*idx]) && !self.groups[*idx].pending_work().proposals)
+        else {
+            return retry("the catalog has no idle leader");
+        };
+        let apply = &self.groups[idx].apply;
+        let command = match (claim, apply.backup().claim()) {
+            (Some(claim), _) => BackupCommand::Claim(Claim { next_index: 0, ..claim }),
+            (None, Some(Claim { archive, .. })) => BackupCommand::Release { archive },
+            (None, None) => return AdminReply::Done,
+        };
+        match apply.backup().result(command, apply.next_index, apply.control()) {
+            Some(Ok(_)) => AdminReply::Done,
+            Some(Err(_)) => AdminReply::Exists { is_foreign: true },
+            None if outdated_replica(&self.groups[idx], &self.peers).is_some() => {
+                retry("some node must be started or upgraded")
+            }
+            None => {
+                self.queue_claim(idx, command);
+                retry("the claim is not committed yet")
+            }
+        }
+    }
+
+    /// Makes a new leader's first proposal the cluster's claim, if its group has never had one.
+    #[cold]
+    pub(crate) fn inherit_claim(&mut self, idx: GroupIdx) {
+        let group = &self.groups[idx];
+
+        if group.kind.is_user_group()
+            && !group.apply.has_backup()
+            && !group.dropping
+            && !is(Bug::NewGroupsAreUnclaimed)
+            && let Some(catalog) =
+                self.groups.catalog(self.cx.shard_map.catalog(group.ids.id)).or_else(|| self.groups.catalogs().next())
+            && let Some(claim) = self.groups[catalog].apply.backup().claim()
+        {
+            self.queue_claim(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));
+        }
+    }
+
+    /// Bypasses admission, so that an overload leaves no group unprotected.
+    fn queue_claim(&mut self, idx: GroupIdx, command: BackupCommand) {
+        let (reply, submitted_ns) = (ProposalReply::Callback(Box::new(drop)), self.cx.now_ns);
+        let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
+        let entries = Entries::one(b"").expect("an empty entry always fits");
+        self.queue_proposal(idx, entries, Some(BatchKind::Backup(command).header()), run);
     }
 
     fn work_for(&mut self, idx: GroupIdx, call: BackupCall, data: Vec<u8>) -> Result<Work, LogOutcome> {

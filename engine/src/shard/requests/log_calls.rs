@@ -216,7 +216,7 @@ fn obstacle(group: &Group, operation: Operation, peers: &Peers) -> Option<LogOut
 
 /// A replica of an earlier release would skip the batch. Only the group's first such batch is checked: later,
 /// such a replica gets no vote, and must not block a takeover.
-fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
+pub(super) fn outdated_replica(group: &Group, peers: &Peers) -> Option<LogOutcome> {
     if group.apply.has_control() {
         return None;
     }

@@ -25,7 +25,7 @@ use crate::shard::storage::pins::{PINS_MAX, pin_stats};
 use crate::state::group_idx::GroupIdx;
 
 /// An upper bound on the encoded size of one log or reader in a response, excluding its name.
-const ITEM_BYTES_MAX: usize = 128;
+const ITEM_BYTES_MAX: usize = 160;
 const _: () = assert!(
     (GROUPS_TOLD_MAX + PINS_MAX) * (ITEM_BYTES_MAX + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
     "a full response must fit in one wire frame"
@@ -117,6 +117,7 @@ impl Shard {
             health: Some(self.replica_health(idx)),
             writer_epoch: group.apply.control().epoch(),
             is_sealed: group.apply.control().is_sealed(),
+            backup: group.backup_status(&self.cx),
         }
     }
 

@@ -1,9 +1,11 @@
 //! Retains the entries that an [archive](crate::backup::Claim) has yet to store, and measures how long they wait.
 
 use super::Storage;
+use crate::api::backup::BackupStatus;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::state::backup::Phase;
 
 /// A sample of the log's end, and its time. The next sample is taken once the archive has reached this one.
 #[derive(Default)]
@@ -12,13 +14,26 @@ pub(crate) struct ArchiveLag(Option<(u64, u64)>);
 impl Group {
     /// The first index that this replica stores and the group's archive does not.
     pub(super) fn unarchived_index(&self) -> Option<u64> {
-        let claim = self.apply.backup().claim().filter(|_| !self.replica.is_witness())?;
+        // No archiver can read a group that is being restored, and the restore may be longer than the WAL.
+        let backup = self.apply.backup();
+        let claim = backup.claim().filter(|_| !self.replica.is_witness() && !backup.is_restoring())?;
         Some(claim.next_index.max(self.first_index()))
     }
 
     /// Whether the archive needs entries from before the start of this replica's log.
     pub(crate) fn lacks_unarchived(&self) -> bool {
-        self.apply.backup().claim().is_some_and(|claim| claim.next_index < self.first_index())
+        self.apply.backup().irreplaceable_from(self.apply.next_index).is_some_and(|index| index < self.first_index())
+    }
+
+    pub(crate) fn backup_status(&self, cx: &Context) -> BackupStatus {
+        let backup = self.apply.backup();
+        let is_promised = backup.claim().is_some_and(|claim| claim.blocks_writes);
+        BackupStatus {
+            lag_seconds: backup.claim().map(|_| self.archive_lag_ns(cx) / 1_000_000_000),
+            lacks_before: self.unarchived_index().filter(|_| is_promised && self.lacks_unarchived()),
+            is_restoring: backup.is_restoring(),
+            is_restored: backup.phase() == Phase::Open,
+        }
     }
 
     /// Whether the leader of a group that is being dropped may end its log: the archive, if any, has all entries. A slot
@@ -40,7 +55,7 @@ impl Group {
 impl Storage {
     /// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
     pub(crate) fn attend_archive(&mut self, group: &mut Group, cx: &Context) {
-        let claim = group.apply.backup().claim();
+        let claim = group.apply.backup().claim().filter(|_| !group.apply.backup().is_restoring());
         let samples = [group.retention.archive_lag.0, Some((group.apply.next_index, cx.now_ns))];
         group.retention.archive_lag.0 =
             samples.into_iter().flatten().find(|(end, _)| claim.is_some_and(|claim| claim.next_index < *end));

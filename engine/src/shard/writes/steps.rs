@@ -231,6 +231,19 @@ impl Shard {
         if let Err(rejection) = admitted {
             return Err((run, rejection));
         }
+        self.queue_proposal(idx, entries, session, run);
+        Ok(())
+    }
+
+    /// Queues entries that are admitted.
+    #[inline]
+    pub(crate) fn queue_proposal(
+        &mut self,
+        idx: GroupIdx,
+        entries: Entries,
+        session: Option<(u64, u64)>,
+        run: ProposalRun,
+    ) {
         let session = self.groups[idx].convert_session_id(session);
         let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
@@ -245,7 +258,6 @@ impl Shard {
         }
         batch.runs.push(run);
         self.writes.add_queued_bytes(idx, bytes, &mut self.groups[idx]);
-        Ok(())
     }
 
     /// Proposes one entry from a producer on this shard.

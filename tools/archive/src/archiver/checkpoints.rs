@@ -48,7 +48,7 @@ impl Checkpoints {
     }
 
     /// The records to offer to the next manifest.
-    pub(super) fn finished(&mut self, state: &State) -> Result<Vec<Record>> {
+    pub(super) fn finished(&mut self, state: &State, now: Time) -> Result<Vec<Record>> {
         for (key @ (group, uid), outcome) in self.task.try_join_next().transpose()?.into_iter().flatten() {
             self.failures.remove(&key);
             match outcome {
@@ -61,12 +61,13 @@ impl Checkpoints {
                 }
             }
         }
-        self.failures.retain(|(id, uid), _| state.group(*id, *uid).is_some_and(|group| is_due(group, self.interval)));
+        self.failures
+            .retain(|(id, uid), _| state.group(*id, *uid).is_some_and(|group| is_due(group, self.interval, now)));
         Ok(self.stored.clone())
     }
 
     /// Call after [`Self::finished`]'s records were offered.
-    pub(super) fn start_due(&mut self, state: &State, client: &AsyncClient, bucket: &Bucket) {
+    pub(super) fn start_due(&mut self, state: &State, now: Time, client: &AsyncClient, bucket: &Bucket) {
         self.stored.retain(|record| match (&record.change, state.group(record.group, record.uid)) {
             (Change::Checkpoint { checkpoint, .. }, Some(group)) => group.entries.end <= checkpoint.index,
             _ => false,
@@ -75,7 +76,7 @@ impl Checkpoints {
             return;
         }
         let mut due = Vec::from_iter(state.groups.iter().filter(|(id, group)| {
-            is_due(group, self.interval)
+            is_due(group, self.interval, now)
                 && self.failures.get(&(**id, group.uid)).is_none_or(|(at, _)| at.elapsed() > RETRY_PAUSE)
                 && !self.stored.iter().any(|record| record.group == **id)
         }));
@@ -89,8 +90,9 @@ impl Checkpoints {
     }
 }
 
-fn is_due(group: &Group, interval: Duration) -> bool {
-    let is_old = || Duration::from_millis(Time::now().0.saturating_sub(group.base_time.0)) >= interval;
+/// A checkpoint from the future was dated by a wrong clock.
+fn is_due(group: &Group, interval: Duration, now: Time) -> bool {
+    let is_old = || Duration::from_millis(now.0.abs_diff(group.base_time.0)) >= interval;
     group.state.takes_checkpoints && group.restore_index().is_none_or(|index| index < group.entries.end && is_old())
 }
 

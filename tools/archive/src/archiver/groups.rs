@@ -34,7 +34,7 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
 }
 
 /// The operator must learn this now, and not at the restore.
-fn check_restorable(group: GroupId, state: &GroupState) -> Result<()> {
+pub(super) fn check_restorable(group: GroupId, state: &GroupState) -> Result<()> {
     if state.has_machine && !state.takes_checkpoints && state.bounds.first_index > 1 {
         tracing::error!(group, "the group cannot be restored: its log is trimmed, and it takes no checkpoints");
     }

@@ -1,7 +1,7 @@
 //! A round surveys the cluster, copies what is new, appends one manifest, and advances the claims.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::select_ok;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -12,15 +12,17 @@ use synod::log::LogError;
 
 use super::backlog::Backlog;
 use super::checkpoints::Checkpoints;
+use super::cluster::{ClusterClaim, current_archive, has_another_archive};
 use super::copy::{COPIES_IN_FLIGHT, Copier};
 use super::groups::{check_claim, claimed_state};
 use super::lag::Lag;
 use super::tailer::Tailer;
 use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal, log_ends};
 use crate::bucket::Bucket;
+use crate::clock::{Now, Support};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{Change, Record, Time};
-use crate::history::History;
+use crate::format::{Change, Coverage, Name, Record, Time};
+use crate::history::{Draft, History};
 use crate::state::{Group, State};
 use crate::survey::{Logs, Survey, connect};
 
@@ -42,6 +44,9 @@ pub(super) struct Archiver {
     client: AsyncClient,
     survey: Survey,
     blocks_writes: bool,
+    cluster_claim: ClusterClaim,
+    clock: fn() -> SystemTime,
+    is_time_disputed: bool,
     state: State,
     /// The groups that need no visit until the survey shows a change, each with its first index in that survey.
     settled: BTreeMap<Key, u64>,
@@ -59,11 +64,32 @@ pub(super) struct Archiver {
 
 impl Archiver {
     pub(super) async fn start(bucket: &Bucket, cluster: &Connector, options: &RunOptions) -> Result<Self> {
-        let (state, history) = History::open_for(bucket, &cluster.cluster).await?;
+        // Unlike a listing, this request tells a denial from an outage.
+        bucket.has(Name::Summary(0)).await?;
+        let (client, mut survey) = (connect(cluster)?.with_timeout(CALL_TIMEOUT), Survey::new(cluster));
+        let current = current_archive(&client, &survey.logs().await?).await?;
+        let history = match History::find(bucket).await? {
+            Some(history) => history,
+            None if current.is_some() => return Err(has_another_archive()),
+            None => {
+                History::create(bucket, &cluster.cluster, survey.clocks().now(Time::after((options.clock)())).time)
+                    .await?
+            }
+        };
+        let state = match history.continue_for(&cluster.cluster).await {
+            Err(error) if history.is_outdated().await? => return Err(Error::new(ErrorKind::Store, error)),
+            state => state?,
+        };
+        if current.is_some_and(|archive| archive != state.position.archive) {
+            return Err(has_another_archive());
+        }
         Ok(Self {
             history,
-            client: connect(cluster)?.with_timeout(CALL_TIMEOUT),
-            survey: Survey::new(cluster),
+            client,
+            survey,
+            cluster_claim: ClusterClaim::new(cluster),
+            clock: options.clock,
+            is_time_disputed: false,
             blocks_writes: !options.allows_gaps,
             state,
             settled: BTreeMap::new(),
@@ -121,33 +147,58 @@ impl Archiver {
         self.settled.retain(|(id, _), _| !doubts.stale.contains(id));
         let mut due = self.due();
         // A restored cluster may have its ancestor's id. Its groups must not be taken for new or dropped ones.
-        let is_ours = due.is_empty() || self.confirm_cluster(round).await?;
+        let is_claim_due = self.cluster_claim.is_due();
+        let is_ours = due.is_empty() && !is_claim_due || self.confirm_cluster(round).await?;
+        if is_ours && is_claim_due {
+            self.cluster_claim.make(self.claim(0), self.state.groups.is_empty()).await?;
+        }
         due.retain(|(id, uid)| is_ours || self.state.group(*id, *uid).is_some());
         let copier = std::mem::take(&mut self.tailer).stop().await?.unwrap_or_else(|| self.new_copier());
-        let (mut records, time) = (self.visit_all(due, &copier, round).await?, Time::now());
+        let ((mut records, is_complete), now) = (self.visit_all(due, &copier, round).await?, self.now());
         if !self.backlog.is_full() {
             self.tailer = Tailer::start(self.new_copier().continuing(&copier, &records));
         }
         self.backlog.add(copier.finish().await?);
         records.retain(|record| is_ours || !matches!(record.change, Change::Dropped));
         let visited = BTreeMap::from_iter(log_ends(&records));
-        // A dropped group may have a successor, which the next round takes up.
-        let has_seen_all = round.failure.is_none() && visited.len() == records.len();
+        let has_seen_all = round.failure.is_none() && is_complete;
         records.extend(self.backlog.ready(&self.state, &visited));
-        records.extend(self.checkpoints.finished(&self.state)?);
-        if !records.is_empty() {
+        records.extend(self.checkpoints.finished(&self.state, now.time)?);
+        // A run's first point shows that an idle cluster has not changed since the last run.
+        let is_forced = has_seen_all && self.lag.reached().is_none();
+        if !records.is_empty() || is_forced {
+            let [archived, surveyed] =
+                [self.lag.reached(), has_seen_all.then_some(started)].map(|at| at.map(|at| now.before(at)));
+            let draft = Draft {
+                records: &records,
+                now: Some(now),
+                coverage: Coverage { archived, surveyed },
+                floor: 0,
+                is_forced,
+            };
             let sequence = self.state.position.sequence;
-            self.history.append(&mut self.state, &records, time, 0).await?;
+            self.history.append(&mut self.state, draft).await?;
             self.report(sequence, &records, round);
         }
         self.backlog.start_due(&self.state, &self.history.bucket);
-        self.checkpoints.start_due(&self.state, &self.client, &self.history.bucket);
+        self.checkpoints.start_due(&self.state, now.time, &self.client, &self.history.bucket);
         self.settled.extend(visited.into_keys().filter_map(|key| Some((key, self.logs.get(&key)?.first_index))));
         self.advance_claims(round).await;
         if has_seen_all {
             self.lag.on_round(started, &self.state);
         }
         Ok(())
+    }
+
+    fn now(&mut self) -> Now {
+        let now = self.survey.clocks().now(Time::after((self.clock)()));
+        let was_disputed = std::mem::replace(&mut self.is_time_disputed, now.support == Support::Disputed);
+        if self.is_time_disputed && !was_disputed {
+            tracing::warn!(
+                "the clocks of this host and the nodes disagree: until they are set, the archive covers no --time"
+            );
+        }
+        now
     }
 
     fn new_copier(&self) -> Copier {
@@ -195,8 +246,9 @@ impl Archiver {
         }
     }
 
-    /// Returns the records of the groups' states and drops.
-    async fn visit_all(&mut self, due: Vec<Key>, copier: &Copier, round: &mut Round) -> Result<Vec<Record>> {
+    /// Returns the records of the groups' states and drops, and whether nothing is left to the next round.
+    async fn visit_all(&mut self, due: Vec<Key>, copier: &Copier, round: &mut Round) -> Result<(Vec<Record>, bool)> {
+        let mut is_complete = true;
         let (this, until, mut records, mut failed) = (&*self, Instant::now() + ROUND_MAX, Vec::new(), Vec::new());
         let mut visits = stream::iter(due)
             .map(|key| this.visit(key, copier, until).map(move |change| (key, change)))
@@ -205,7 +257,11 @@ impl Archiver {
             && let Some((key @ (group, uid), result)) = visits.next().await
         {
             match result {
-                Ok(change) => records.extend(change.map(|change| Record { group, uid, change })),
+                Ok(changes) => {
+                    // A dropped group may have a successor.
+                    is_complete &= !matches!(changes.as_deref(), None | Some([Change::Dropped]));
+                    records.extend(changes.into_iter().flatten().map(|change| Record { group, uid, change }));
+                }
                 Err(error) if error.kind() == ErrorKind::Cluster => {
                     failed.push((key, Instant::now()));
                     round.failure = Some(error.in_group(group));
@@ -216,27 +272,49 @@ impl Archiver {
         drop(visits);
         records.iter().for_each(|record| _ = self.failed.remove(&(record.group, record.uid)));
         self.failed.extend(failed);
-        Ok(records)
+        Ok((records, is_complete))
     }
 
-    /// Reads a group's state, and copies the entries since its last state.
-    async fn visit(&self, key @ (id, uid): Key, copier: &Copier, until: Instant) -> Result<Option<Change>> {
+    /// Reads a group's state, and copies the entries since its last state. `None` if the survey is too old for that.
+    async fn visit(&self, key @ (id, uid): Key, copier: &Copier, until: Instant) -> Result<Option<Vec<Change>>> {
         let (known, asked) = (self.state.group(id, uid), Instant::now());
         let since = known.map_or(0, |known| known.state.bounds.next_index);
-        let state = match claimed_state(id, &copier.source(key), self.claim(0), since).await {
-            Ok(state) if state.is_restoring => return Ok(None),
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known.map(|_| Change::Dropped)),
+        let mut state = match claimed_state(id, &copier.source(key), self.claim(0), since).await {
+            Ok(state) if state.is_restoring => return Ok(Some(Vec::new())),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(Some(Vec::from_iter(known.map(|_| Change::Dropped))));
+            }
             state => state?,
         };
+        // Only the survey tells whether a log begins late because it was restored.
+        let log = self.logs.get(&key).filter(|log| log.next_index > 1 && !log.backup.is_restoring);
+        if log.is_none() && since <= 1 && state.bounds.first_index > 1 {
+            return Ok(None);
+        }
+        state.is_restoring = log.is_some_and(|log| log.backup.is_restored);
+        let mut changes = Vec::new();
+        // A group that has inherited the claim is archived from its first entry, even if that is truncated by now.
+        let has_inherited =
+            self.state.timeline.complete().is_some() && log.is_some_and(|log| log.backup.lag_seconds.is_some());
+        let start = match known {
+            Some(_) => since,
+            None if has_inherited && !state.is_restoring => {
+                let mut whole = Box::new(state.clone());
+                whole.bounds.first_index = 1;
+                changes.push(Change::State { since, state: whole });
+                1
+            }
+            None => state.bounds.first_index,
+        };
         if Instant::now() < until && !state.has_large_entries && !self.backlog.is_full() {
-            let start = if known.is_some() { since } else { state.bounds.first_index };
             match copier.copy_cached(key, start..state.bounds.next_index, asked).await {
                 Err(error) if error.kind() != ErrorKind::Cluster => return Err(error),
                 // The backlog copies the rest, and reports a failure that lasts.
                 _ => {}
             }
         }
-        Ok(Some(Change::State { since, state: state.into() }))
+        changes.push(Change::State { since, state: state.into() });
+        Ok(Some(changes))
     }
 
     fn report(&self, since: u64, records: &[Record], round: &mut Round) {
@@ -248,6 +326,7 @@ impl Archiver {
         }
         for loss in self.state.losses.iter().filter(|loss| loss.before.sequence >= since) {
             if let Some(gap) = &loss.gap {
+                round.gaps += 1;
                 let (group, first, last) = (loss.group, gap.start, gap.end - 1);
                 tracing::error!(
                     group,

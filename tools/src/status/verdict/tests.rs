@@ -131,3 +131,10 @@ fn nodes_of_the_first_release_are_judged_by_what_they_report() {
     };
     assert_eq!(after(full), Err(NoRoom(2, 1)));
 }
+
+#[test]
+fn a_restore_and_a_missing_copy_of_unarchived_entries_are_obstacles() {
+    assert_eq!(after(|look| held(look, 2, 1).backup.is_restoring = true), Err(Obstacle::Restoring(1)));
+    assert_eq!(after(|look| held(look, 2, 1).backup.lacks_before = Some(9)), Err(Obstacle::LacksUnarchived(2, 1)));
+    assert!(after(|look| (1..=3).for_each(|node| held(look, node, 1).backup.lacks_before = Some(9))).is_ok());
+}

@@ -1,0 +1,98 @@
+//! Requests that an archive cannot meet as they stand, and stores that misbehave.
+
+use super::failing::Failing;
+use super::*;
+
+#[test]
+fn a_time_in_an_outage_is_refused_but_an_idle_time_is_not() {
+    let (old, archive) = (Cluster::start(1, |_| ()), TestArchive::default());
+    let after_outage = || {
+        std::thread::sleep(Duration::from_millis(3100));
+        let time = SystemTime::now();
+        archive.start(&old.configs[0], |_| ()).catch_up();
+        archive.restore(&Cluster::start(1, |_| ()).configs[0], |options| options.time = Some(time))
+    };
+    let point = archive.start(&old.configs[0], |_| ()).catch_up();
+    submit(&old, 1, b"in the outage");
+    assert_eq!(after_outage().unwrap_err().earlier_point(), Some(point));
+    after_outage().unwrap();
+}
+
+#[test]
+fn a_point_from_the_future_hides_no_later_one() {
+    let (old, new, archive) = (Cluster::start(1, |_| ()), Cluster::start(1, |_| ()), TestArchive::default());
+    let ahead = || SystemTime::now() + Duration::from_secs(86_400);
+    archive.start(&old.configs[0], |options| options.clock = ahead).catch_up();
+    let archiver = archive.start(&old.configs[0], |_| ());
+    submit(&old, 1, b"wanted");
+    let point = archiver.catch_up();
+    wait_until("the point's time", || point < SystemTime::now());
+    submit(&old, 1, b"a mistake");
+    archiver.catch_up();
+    archive.restore(&new.configs[0], |options| options.time = Some(point)).unwrap();
+    assert_eq!(submit(&new, 1, b"next"), 2);
+}
+
+#[test]
+fn a_damaged_checkpoint_gives_way_to_earlier_ones_which_no_pruning_takes() {
+    let (old, archive) = (start(1, |_| ()), TestArchive::default());
+    let data = || Vec::from_iter(fs::read_dir(archive.path().join("data")).unwrap().map(|file| file.unwrap().path()));
+    let checkpoints = [b"a", b"b"].map(|entry| {
+        submit(&old, 1, entry);
+        archive.start(&old.configs[0], |_| ()).catch_up();
+        let before = data();
+        archive.start(&old.configs[0], |options| options.checkpoint_interval = Duration::ZERO).catch_up();
+        data().into_iter().find(|path| !before.contains(path)).unwrap()
+    });
+    for (damaged, used) in checkpoints.iter().rev().zip([Some(1), None]) {
+        fs::write(damaged, "cut").unwrap();
+        check_error(
+            archive.runtime.block_on(archive.archive.prune(SystemTime::now() + PATIENCE)),
+            ErrorKind::Damaged,
+            "nothing was deleted",
+        );
+        let (plan, new) =
+            (archive.runtime.block_on(archive.archive.plan_restore(&Default::default())).unwrap(), start(1, |_| ()));
+        assert!(plan.groups[0].checkpoint_index == used && plan.warnings[0].contains("damaged"), "{plan:?}");
+        archive.restore(&new.configs[0], |_| ()).unwrap();
+        assert_eq!(state(&new, 1, 1), [b"a!", b"b!"]);
+    }
+}
+
+#[test]
+fn a_restore_beside_an_archiver_may_be_longer_than_the_wal_and_leaves_no_gap() {
+    let (old, first) = (Cluster::start(1, |config| config.keep = Retention::Window), TestArchive::default());
+    (0..70).for_each(|_| _ = submit(&old, 1, &vec![7; 800_000]));
+    first.start(&old.configs[0], |_| ()).catch_up();
+    let (new, second) = (Cluster::start(1, small_wal), TestArchive::default());
+    let archiver = second.start(&new.configs[0], |_| ());
+    archiver.catch_up();
+    first.restore(&new.configs[0], |_| ()).unwrap();
+    archiver.catch_up();
+    let contents = second.runtime.block_on(second.archive.list()).unwrap();
+    assert!(contents.gaps.is_empty() && contents.groups[0].indexes.end == 71, "{contents:?}");
+}
+
+#[test]
+fn a_refused_archive_changes_nothing() {
+    let (old, archive, mistyped) = (Cluster::start(1, |_| ()), TestArchive::default(), TestArchive::default());
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    admin(&old).create_group(5, 0).unwrap();
+    check_error(mistyped.start(&old.configs[0], |_| ()).wait(|_| false), ErrorKind::Refused, "check the URL");
+    assert_eq!(fs::read_dir(mistyped.path()).unwrap().count(), 0);
+    archive.start(&old.configs[0], |_| ()).catch_up();
+}
+
+#[test]
+fn an_archiver_waits_for_its_store_and_outlasts_a_hung_request() {
+    let (cluster, store, mut archive) = (Cluster::start(1, small_wal), Failing::new(0), TestArchive::default());
+    archive.archive = Archive::in_store(store.clone());
+    archive.start(&cluster.configs[0], |_| ()).catch_up();
+    store.fail(100);
+    let archiver = archive.start(&cluster.configs[0], |options| options.allows_gaps = true);
+    (0..70).for_each(|_| _ = submit(&cluster, 1, &vec![7; 800_000]));
+    store.hang_next_write();
+    store.fail(0);
+    archiver.catch_up();
+    assert_eq!(archived(&archive, 1, 70).unwrap().len(), 1);
+}

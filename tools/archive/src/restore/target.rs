@@ -1,0 +1,142 @@
+//! Checks that a cluster can take a plan, and only then creates and begins its groups.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use synod::GroupId;
+use synod::backup::{Beginning, GroupState, Restore, Source};
+use synod::client::{AsyncClient, Connector};
+use synod::log::LogError;
+use synod::placement::Replicas;
+
+use super::{COMMANDS_IN_FLIGHT, RestoreOptions, each};
+use crate::error::{Error, Result};
+use crate::plan::Plan;
+use crate::state::Group;
+use crate::survey::{Logs, Survey, connect};
+
+/// Each MiB of the checkpoints adds a second, since the replicas must fetch and restore them.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const REMEDY: &str = "restore it under a new id (--as) or into a new cluster of the same application, leave it out \
+                      (--group), or drop the group first";
+
+/// All ids are the archive's, until [`Self::id_in_cluster`] maps them.
+pub(super) struct Target<'a> {
+    plan: &'a Plan,
+    cluster: &'a Connector,
+    options: &'a RestoreOptions,
+    client: AsyncClient,
+    /// From then on, a group may have new entries because this restore has opened it.
+    has_begun: bool,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn new(plan: &'a Plan, cluster: &'a Connector, options: &'a RestoreOptions) -> Result<Self> {
+        if options.into.is_some_and(|id| !(1..1 << 62).contains(&id)) {
+            return Err(Error::refused("a group's id is at least 1, and below 2^62"));
+        }
+        let client = connect(cluster)?.with_timeout(TIMEOUT + Duration::from_secs(plan.checkpoint_bytes() >> 20));
+        Ok(Self { plan, cluster, options, client, has_begun: false })
+    }
+
+    fn id_in_cluster(&self, id: GroupId) -> GroupId {
+        self.options.into.unwrap_or(id)
+    }
+
+    pub(super) async fn begin(&mut self) -> Result<BTreeMap<GroupId, Restore>> {
+        let (logs, ids) = (Survey::new(self.cluster).logs().await?, Vec::from_iter(self.plan.groups.keys().copied()));
+        let states = each(ids.clone(), COMMANDS_IN_FLIGHT, |id| self.checked_state(id, &logs)).await?;
+        // Used groups come first: unless they are from the same restore, they fail before anything has changed.
+        let (used, empty): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| states[id].as_ref().is_some_and(is_used));
+        let mut restores = each(used, COMMANDS_IN_FLIGHT, |id| self.begin_group(id)).await?;
+        tracing::info!("restoring from the point {}", self.plan.point.time);
+        self.prepare(&empty, &states).await?;
+        restores.extend(each(empty, COMMANDS_IN_FLIGHT, |id| self.begin_group(id)).await?);
+        self.has_begun = true;
+        Ok(restores)
+    }
+
+    /// `None` if the group must be created.
+    async fn checked_state(&self, id: GroupId, logs: &Logs) -> Result<Option<GroupState>> {
+        let (group, id) = (&self.plan.groups[&id], self.id_in_cluster(id));
+        for (&(_, uid), _) in logs.range((id, 0)..=(id, u128::MAX)) {
+            let state = match Source::new(&self.client, id, uid).state(u64::MAX).await {
+                Err(LogError::NotFound) => continue,
+                state => state?,
+            };
+            let obstacle = obstacle(group, &state).filter(|_| !self.has_begun);
+            return obstacle.map_or(Ok(Some(state)), |text| Err(Error::refused(text)));
+        }
+        if id > self.cluster.groups {
+            return Ok(None);
+        }
+        match self.client.open_log(id).bounds().await {
+            Err(LogError::NotFound) => {
+                Err(Error::refused("a dropped static group cannot return: give it a new id with --as"))
+            }
+            bounds => bounds.and(Err(LogError::Unavailable("the group has only just started".into())))?,
+        }
+    }
+
+    /// Creates the missing groups, and sets the retention policies.
+    async fn prepare(&self, ids: &[GroupId], states: &BTreeMap<GroupId, Option<GroupState>>) -> Result<()> {
+        let mut settings = Vec::from_iter(ids.iter().map(|id| {
+            (self.id_in_cluster(*id), states[id].as_ref().map(|state| state.keep), self.plan.groups[id].state.keep)
+        }));
+        settings.sort_by_key(|(_, found, _)| found.is_some());
+        let (mut admin, copies) = (self.cluster.client(), self.options.copies);
+        let prepare = move |(id, found, keep): (GroupId, Option<_>, _)| {
+            let created = match (found, copies) {
+                (Some(_), _) => Ok(()),
+                (None, None) => admin.create_group(id, 0).map(drop),
+                (None, Some(copies)) => admin.create_group_on(id, 0, &Replicas::Copies(copies)).map(drop),
+            };
+            // If the group exists after all, the next attempt checks it.
+            let kept = created.and_then(|()| if found == Some(keep) { Ok(()) } else { admin.set_retention(id, keep) });
+            kept.map_err(|error| Error::from(error).in_group(id))
+        };
+        tokio::task::spawn_blocking(|| settings.into_iter().try_for_each(prepare)).await?
+    }
+
+    async fn begin_group(&self, id: GroupId) -> Result<Restore> {
+        let group = &self.plan.groups[&id];
+        let token = crc32c::crc32c_append(self.plan.point.archive, &group.uid.to_le_bytes());
+        let beginning =
+            Beginning { token, first_index: group.kept_index(), has_checkpoint: group.checkpoint.is_some() };
+        let restore =
+            self.client.open_log(self.id_in_cluster(id)).begin(beginning).await.map_err(|error| match error {
+                LogError::Conflict(_) => {
+                    Error::from(error).with_remedy(format_args!("give the --time of an interrupted restore, {REMEDY}"))
+                }
+                error => error.into(),
+            })?;
+        if restore.next_index() > group.entries.end || restore.is_open() && restore.next_index() < group.entries.end {
+            let text = format!("the group is already restored up to index {}", restore.next_index() - 1);
+            return Err(Error::refused(text).with_remedy(REMEDY));
+        }
+        Ok(restore)
+    }
+}
+
+fn is_used(GroupState { bounds, is_restoring, .. }: &GroupState) -> bool {
+    bounds.next_index > 1 || bounds.writer_epoch > 0 || bounds.is_sealed || *is_restoring
+}
+
+/// Why a group in this state would not end up as planned.
+fn obstacle(planned: &Group, state: &GroupState) -> Option<String> {
+    let ((opening, _), bounds) = (planned.opening(), state.bounds);
+    let is_as_planned = (bounds.next_index, bounds.writer_epoch, bounds.is_sealed)
+        == (opening.next_index, opening.writer_epoch, opening.is_sealed)
+        && (state.has_machine || bounds.first_index == planned.kept_index());
+    if is_used(state) && !state.is_restoring && !is_as_planned {
+        let last = bounds.next_index - 1;
+        Some(format!(
+            "the group has entries up to index {last}, a writer or a seal, and differs from that point; {REMEDY}"
+        ))
+    } else if planned.checkpoint.is_some() && !state.takes_checkpoints {
+        Some("the group has no state machine that takes the archive's checkpoint: restore into nodes of the same application".into())
+    } else {
+        (state.has_machine && planned.checkpoint.is_none() && planned.kept_index() > 1)
+            .then(|| "the group's state machine needs a checkpoint, or the log from index 1".into())
+    }
+}
