@@ -2,25 +2,35 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
+mod data_dir;
 mod demo;
 mod node;
 mod receive;
+mod records;
 mod recover;
 mod replication;
+mod rule;
+mod segments;
+mod truncate;
 mod wal;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use wal::{Store, Target};
+use wal::{Store, Target, lsn_text};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// PostgreSQL takes a status below 126 from its `restore_command` for the end of the WAL, and would lose commits.
 const FAILED: u8 = 255;
+const RETRY: Duration = Duration::from_millis(200);
+const MAKE_ROOM: &str =
+    "run `synod-postgres truncate` with a new base backup, or raise wal_mib_max and restart the nodes";
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -32,8 +42,23 @@ enum Error {
     Deposed { server: u64, log: u64 },
     #[error("the log holds the WAL of another PostgreSQL system: {log}, not {server}")]
     OtherSystem { server: u64, log: u64 },
-    #[error("the server is still recovering")]
+    #[error(
+        "this server may not continue the log: {0}. To get all acknowledged commits, run `recover` on a fresh copy of \
+         a base backup. To keep this server's data instead, run `receive` with an empty group"
+    )]
+    Refused(String),
+    #[error("the log lacks the WAL at {}, because it begins later: use a newer backup", lsn_text(*.0))]
+    Truncated(u64),
+    #[error(
+        "the log lacks the WAL of this backup, whose server was not the primary until the backup's end: use another"
+    )]
+    OtherHistory,
+    #[error("the WAL has no valid record at {}: use a backup that begins later", lsn_text(*.0))]
+    NoRecord(u64),
+    #[error("the server is still recovering, or is a standby")]
     Recovering,
+    #[error("the log has grown since the server was checked")]
+    Outdated,
     #[error("PostgreSQL: {message} ({code})")]
     Postgres { code: String, message: String },
     #[error("{0}")]
@@ -52,6 +77,10 @@ enum Error {
 
 fn invalid(text: impl ToString) -> Error {
     Error::Invalid(text.to_string())
+}
+
+fn in_file(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    move |error| invalid(format_args!("{}: {error}", path.display()))
 }
 
 /// Keep PostgreSQL's WAL in a Synod log, so that no acknowledged commit is lost with the server
@@ -90,10 +119,14 @@ enum Command {
         /// Where to write it (%p)
         path: PathBuf,
     },
-    /// Remove the WAL that a base backup does not need
+    /// Remove the WAL that a base backup does not need, if that backup can recover
+    ///
+    /// Connects to the primary only if the log is full.
     Truncate {
         #[command(flatten)]
         target: Target,
+        #[command(flatten)]
+        server: replication::Server,
         /// The oldest base backup that you keep
         backup: PathBuf,
     },
@@ -114,12 +147,12 @@ async fn run(command: Command) -> Result<ExitCode> {
         Command::Receive { target, server, node: Some(node) } => {
             node::run(Store::open(&target)?, &server, &node).await?
         }
-        Command::Recover { target, data } => recover::prepare(&target, &data).await?,
-        Command::Restore { target, name, path } => match recover::file(&Store::open(&target)?, &name).await? {
+        Command::Recover { target, data } => recover::run(&target, &data).await?,
+        Command::Restore { target, name, path } => match segments::file(&Store::open(&target)?, &name).await? {
             Some(bytes) => std::fs::write(path, bytes)?,
             None => return Ok(ExitCode::FAILURE),
         },
-        Command::Truncate { target, backup } => recover::truncate(&Store::open(&target)?, &backup).await?,
+        Command::Truncate { target, server, backup } => truncate::run(&Store::open(&target)?, &server, &backup).await?,
         Command::Demo => demo::run()?,
         Command::Disaster => demo::disaster::run().await?,
         Command::Compare => demo::compare()?,

@@ -8,86 +8,140 @@ use std::task::Poll;
 use std::time::Duration;
 
 use synod::config::Retention;
+use synod::error::Overload;
 use synod::log::{Bounds, Commit, Writer};
 use synod::{ErrorKind, Node};
 
-use crate::replication::{Connection, Server};
-use crate::wal::{Entry, Kind, Position, Store, lsn_text, parse_lsn};
-use crate::{Error, Result, invalid};
+use crate::replication::{Connection, Server, UNDEFINED_FILE};
+use crate::rule::{self, Continuation};
+use crate::wal::{Kind, Position, STATUS_TIMEOUT, Store, lsn_text};
+use crate::{Error, MAKE_ROOM, RETRY, Result, invalid};
 
-const UNDEFINED_SETTING: &str = "42704";
 const SLOT_EXISTS: &str = "42710";
-/// The server is starting or stopping, or an earlier connection still has the slot.
-const TRANSIENT: [&str; 2] = ["57", "55006"];
+const SLOT_INVALIDATED: &str = "55000";
+/// A rejected login, and a missing privilege.
+const DENIED: [&str; 2] = ["28", "42501"];
 
 pub(crate) async fn run(store: &Store, server: &Server, node: Option<&Node>) -> Result<()> {
-    let mut reported = String::new();
+    tokio::select! {
+        error = reconnect(store, server, node) => Err(error),
+        never = report_stalls(store) => match never {},
+    }
+}
+
+async fn reconnect(store: &Store, server: &Server, node: Option<&Node>) -> Error {
+    let (mut reported, mut has_logged_in) = (String::new(), false);
     loop {
-        let Err(error) = connect_and_stream(store, server, node).await;
-        match &error {
-            Error::Io(_) | Error::Recovering => {}
-            Error::Postgres { code, .. } if TRANSIENT.iter().any(|class| code.starts_with(class)) => {}
-            Error::Log(error) if is_transient(error.kind()) => {}
-            Error::Read(error) if is_transient(error.kind()) => {}
-            Error::Client(error) if is_transient(error.kind()) => {}
-            _ => return Err(error),
+        let Err(error) = async {
+            let connection = Connection::open(server, "synod").await?;
+            has_logged_in = true;
+            attach(store, connection, node).await
+        }
+        .await;
+        if is_final(&error, has_logged_in) {
+            return error;
         }
         if std::mem::replace(&mut reported, error.to_string()) != reported {
             eprintln!("waiting: {error}");
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(RETRY).await;
     }
 }
 
-fn is_transient(kind: ErrorKind) -> bool {
+/// No commit returns without a receiver, so it retries after every error of PostgreSQL or Synod that may pass.
+fn is_final(error: &Error, has_logged_in: bool) -> bool {
     use ErrorKind::*;
-    matches!(kind, Unreachable | Disconnected | Unavailable | Overloaded)
+    let kind = match error {
+        Error::Io(_) | Error::Recovering | Error::Outdated => return false,
+        Error::Postgres { code, .. } => {
+            return [UNDEFINED_FILE, SLOT_INVALIDATED].contains(&&**code)
+                || !has_logged_in && DENIED.iter().any(|class| code.starts_with(class));
+        }
+        Error::Log(error) => error.kind(),
+        Error::Read(error) => error.kind(),
+        Error::Client(error) => error.kind(),
+        _ => return true,
+    };
+    matches!(kind, Fenced | Sealed | NotFound | Denied | NeedsUpgrade | Refused | TooLarge | Invalid)
 }
 
-async fn connect_and_stream(store: &Store, server: &Server, node: Option<&Node>) -> Result<Infallible> {
-    let mut connection = Connection::open(server).await?;
-    // This check keeps a deposed primary from fencing its successor. The one in `take_over` sees the log's final end.
+/// Says why commits wait. The writer itself waits silently through any outage.
+async fn report_stalls(store: &Store) -> Infallible {
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let stall = match store.log.with_timeout(STATUS_TIMEOUT).bounds().await {
+            Err(error) => Some(format!("commits and a shutdown need a quorum of Synod ({error}): see `synod status`")),
+            Ok(_) => match store.overload().await {
+                Ok(Some(Overload::Log)) => Some(format!("the log is full: {MAKE_ROOM}")),
+                Ok(other) => other.map(|why| format!("{why}: run `synod-postgres truncate` with a new base backup")),
+                Err(_) => continue,
+            },
+        };
+        match &stall {
+            _ if stall == reported => {}
+            Some(why) => eprintln!("waiting: {why}"),
+            None => eprintln!("the log takes WAL again"),
+        }
+        reported = stall;
+    }
+}
+
+async fn attach(store: &Store, mut connection: Connection, node: Option<&Node>) -> Result<Infallible> {
+    // The check comes before the writer, so that a refused server does not fence the primary.
     let seen = store.log.bounds().await?;
-    let last = store.last(seen).await?;
-    check(last.as_ref(), identify(&mut connection).await?)?;
+    let next = rule::check(store, seen, &mut connection).await?;
     connection.query("CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL", Some(SLOT_EXISTS)).await?;
-    if last.is_none_or(|last| last.kind == Kind::Fence) {
+    if next.history.is_some() {
         store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
     }
-    let Some(node) = node.map(Node::handle) else { return take_over(store, connection, seen).await };
+    warn_unless_synchronous(&mut connection).await?;
+    let Some(node) = node.map(Node::handle) else { return take_over(store, connection, seen, next).await };
 
     // On the group's shard, a commit wakes no other thread of this process.
     let ((socket, resume), (end, ended), store) =
         (connection.detach()?, tokio::sync::oneshot::channel(), store.clone());
     node.serve_on_shard(node.shard_of(store.group), socket, async move |socket| {
-        let _ = end.send(take_over(&store, resume(socket), seen).await);
+        let _ = end.send(take_over(&store, resume(socket), seen, next).await);
     })
-    .map_err(invalid)?;
+    .map_err(std::io::Error::other)?;
     ended.await.map_err(|_| invalid("the node has stopped"))?
 }
 
-async fn take_over(store: &Store, mut connection: Connection, seen: Bounds) -> Result<Infallible> {
-    let mut writer = store.log.with_timeout(Duration::MAX).exclusive_writer_after(seen).await?;
-    let (last, primary) = (store.last(writer.opened_at()).await?, identify(&mut connection).await?);
-    check(last.as_ref(), primary)?;
-
-    let start = match last {
-        Some(last) if last.kind != Kind::Fence => last.end(),
-        last => {
-            let (start, history) = timeline_start(&mut connection, primary, last).await?;
-            writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
-            start
+async fn warn_unless_synchronous(connection: &mut Connection) -> Result<()> {
+    let safe_values: [(_, &[_]); 2] =
+        [("synchronous_standby_names", &["synod"]), ("synchronous_commit", &["on", "remote_write", "remote_apply"])];
+    for (name, safe) in safe_values {
+        let value = connection.show(name).await?;
+        if !safe.contains(&value.trim_matches('"')) {
+            eprintln!("warning: {name} is '{value}', so commits may not wait for Synod: set it to '{}'", safe[0]);
         }
-    };
+    }
+    Ok(())
+}
+
+async fn take_over(store: &Store, mut connection: Connection, seen: Bounds, next: Continuation) -> Result<Infallible> {
+    let mut writer = store.log.with_timeout(Duration::MAX).exclusive_writer_after(seen).await?;
+    // The previous writer is fenced now, so the next check sees the log's final end.
+    if writer.opened_at().next_index != seen.next_index {
+        return Err(Error::Outdated);
+    }
+    let Continuation { start, history } = next;
+    if let Some(history) = history {
+        writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
+    }
     let from = format!("{} TIMELINE {}", lsn_text(start.lsn), start.timeline);
     let report = format!("streaming from {from}, as the writer of epoch {}", writer.opened_at().writer_epoch);
     // This may be a shard's thread, which must not wait for stderr.
     std::thread::Builder::new().spawn(move || eprintln!("{report}"))?;
     connection.start(&format!("START_REPLICATION SLOT synod PHYSICAL {from}")).await?;
-    stream(connection, writer, start).await
+    let ended = stream(connection, &mut writer, start).await;
+    // Only this writer learns of a fence that a full log could not record.
+    writer.flush().await?;
+    ended
 }
 
-async fn stream(mut connection: Connection, mut writer: Writer, mut next: Position) -> Result<Infallible> {
+async fn stream(mut connection: Connection, writer: &mut Writer, mut next: Position) -> Result<Infallible> {
     let (mut commits, mut flushed) = (VecDeque::new(), next.lsn);
     loop {
         connection.confirm(flushed).await?;
@@ -97,7 +151,11 @@ async fn stream(mut connection: Connection, mut writer: Writer, mut next: Positi
                 biased;
                 lsn = committed(&mut commits) => break flushed = lsn?,
                 wal = connection.next_wal() => {
-                    let Some((lsn, data)) = wal? else { break };
+                    let Some((lsn, data)) = wal? else {
+                        // A server that shuts down repeats its keepalive until all WAL is confirmed. Without a
+                        // response, it gives up after `wal_sender_timeout`.
+                        if commits.is_empty() { break } else { continue }
+                    };
                     if lsn != next.lsn {
                         return Err(invalid(format_args!("the stream has a gap at {}", lsn_text(next.lsn))));
                     }
@@ -122,56 +180,4 @@ fn committed(commits: &mut VecDeque<(Commit, u64)>) -> impl Future<Output = Resu
         }
         flushed
     })
-}
-
-/// Fails unless this server may continue a log that ends with `last`.
-fn check(last: Option<&Entry>, primary: Position) -> Result<()> {
-    let Some((kind, end)) = last.map(|last| (last.kind, last.end())) else { return Ok(()) };
-    end.check_system(primary.system)?;
-    match kind {
-        _ if primary.generation != end.generation => {
-            Err(Error::Deposed { server: primary.generation, log: end.generation })
-        }
-        Kind::Fence if primary.timeline <= end.timeline => Err(Error::Recovering),
-        Kind::Fence => Ok(()),
-        _ if primary.timeline == end.timeline && primary.lsn >= end.lsn => Ok(()),
-        _ => Err(invalid("this server's WAL does not continue the log: a new primary must come from `recover`")),
-    }
-}
-
-async fn identify(connection: &mut Connection) -> Result<Position> {
-    let system = connection.query("IDENTIFY_SYSTEM", None).await?;
-    let segment = connection.query("SHOW wal_segment_size", None).await?.concat().replace("1GB", "1024MB");
-    let generation = connection.query("SHOW synod.generation", Some(UNDEFINED_SETTING)).await?;
-    let parse = || {
-        let [system, timeline, lsn] = system.first_chunk()?;
-        Some(Position {
-            system: system.parse().ok()?,
-            generation: generation.first().map_or(Ok(0), |number| number.parse()).ok()?,
-            segment_bytes: segment.strip_suffix("MB")?.parse::<u32>().ok()? << 20,
-            timeline: timeline.parse().ok()?,
-            lsn: parse_lsn(lsn)?,
-        })
-    };
-    parse().ok_or_else(|| {
-        invalid(format_args!("PostgreSQL's identity is unexpected: {system:?} {segment} {generation:?}"))
-    })
-}
-
-/// Where the log takes up the primary's timeline, and that timeline's history file.
-async fn timeline_start(
-    connection: &mut Connection,
-    primary: Position,
-    fence: Option<Entry>,
-) -> Result<(Position, String)> {
-    let history = match primary.timeline {
-        1 => String::new(),
-        timeline => connection.query(&format!("TIMELINE_HISTORY {timeline}"), None).await?.pop().unwrap_or_default(),
-    };
-    let Some(Entry { start: end, .. }) = fence else { return Ok((primary.segment_start(), history)) };
-    let branch = history.trim_end().lines().last().and_then(|line| line.strip_prefix(&format!("{}\t", end.timeline)));
-    let lsn = branch.and_then(|rest| parse_lsn(rest.split('\t').next()?));
-    let lsn =
-        lsn.ok_or_else(|| invalid(format_args!("this server has not recovered from timeline {}", end.timeline)))?;
-    Ok((Position { lsn, ..primary }, history))
 }

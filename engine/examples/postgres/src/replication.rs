@@ -12,19 +12,29 @@ use synod::shard_local::ShardStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::wal::{Position, lsn_text, parse_lsn};
 use crate::{Error, Result, invalid};
+
+const SYNTAX_ERROR: &str = "42601";
+const UNDEFINED_SETTING: &str = "42704";
+pub(crate) const UNDEFINED_FILE: &str = "58P01";
 
 #[derive(clap::Args)]
 pub(crate) struct Server {
-    /// The primary's host, or the directory of its socket
-    #[arg(long, default_value = "/var/run/postgresql")]
+    /// The primary's host, or the directory of its socket; PGHOST sets the default
+    #[arg(long, default_value = variable("PGHOST", "/var/run/postgresql"))]
     host: String,
-    /// The primary's port
-    #[arg(long, default_value_t = 5432)]
-    port: u16,
-    /// A role with the attribute REPLICATION; PGPASSWORD has its password
-    #[arg(long, default_value = "postgres")]
+    /// The primary's port; PGPORT sets the default
+    #[arg(long, default_value = variable("PGPORT", "5432"))]
+    port: String,
+    /// A role with the attribute REPLICATION; PGUSER sets the default, and PGPASSWORD has its password
+    #[arg(long, default_value = variable("PGUSER", "postgres"))]
     user: String,
+}
+
+/// As in libpq, an empty variable counts as unset.
+fn variable(name: &str, default: &'static str) -> &'static str {
+    std::env::var(name).ok().filter(|value| !value.is_empty()).map_or(default, |value| value.leak())
 }
 
 /// Either kind also takes a Unix socket.
@@ -40,17 +50,19 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(Server { host, port, user }: &Server) -> Result<Self> {
+    pub(crate) async fn open(Server { host, port, user }: &Server, application: &str) -> Result<Self> {
+        let port: u16 = port.parse().map_err(|_| invalid(format_args!("--port or PGPORT: {port:?} is not a port")))?;
+        let failed = |error| io::Error::other(format!("cannot connect to PostgreSQL at {host}, port {port}: {error}"));
         let socket = if host.starts_with('/') {
-            let socket = UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?;
+            let socket = UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await.map_err(failed)?;
             TcpStream::from_std(OwnedFd::from(socket.into_std()?).into())?
         } else {
-            let socket = TcpStream::connect((&**host, *port)).await?;
+            let socket = TcpStream::connect((&**host, port)).await.map_err(failed)?;
             socket.set_nodelay(true)?;
             socket
         };
         let mut this = Self { socket: Socket::Tokio(socket), buffer: vec![0; 128 << 10], input: BytesMut::new() };
-        let parameters = [("user", &**user), ("replication", "true"), ("application_name", "synod")];
+        let parameters = [("user", &**user), ("replication", "true"), ("application_name", application)];
         this.send(|out| frontend::startup_message(parameters, out)).await?;
         let password = std::env::var("PGPASSWORD").unwrap_or_default();
         let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
@@ -128,6 +140,10 @@ impl Connection {
     /// Runs a command, and returns the columns of its row; none after an error with the `tolerated` code.
     pub(crate) async fn query(&mut self, command: &str, tolerated: Option<&str>) -> Result<Vec<String>> {
         self.start(command).await?;
+        self.finish(tolerated).await
+    }
+
+    async fn finish(&mut self, tolerated: Option<&str>) -> Result<Vec<String>> {
         let mut columns = Vec::new();
         loop {
             match self.receive().await {
@@ -143,6 +159,73 @@ impl Connection {
         }
     }
 
+    /// A setting's value; empty if the server does not know the setting.
+    pub(crate) async fn show(&mut self, name: &str) -> Result<String> {
+        Ok(self.query(&format!("SHOW {name}"), Some(UNDEFINED_SETTING)).await?.concat())
+    }
+
+    /// The server, and the end of its durable WAL.
+    pub(crate) async fn identify(&mut self) -> Result<Position> {
+        let system = self.query("IDENTIFY_SYSTEM", None).await?;
+        let segment = self.show("wal_segment_size").await?.replace("1GB", "1024MB");
+        let generation = self.show("synod.generation").await?;
+        let parse = || {
+            let [system, timeline, lsn] = system.first_chunk()?;
+            Some(Position {
+                system: system.parse().ok()?,
+                generation: if generation.is_empty() { 0 } else { generation.parse().ok()? },
+                segment_bytes: segment.strip_suffix("MB")?.parse::<u32>().ok()? << 20,
+                timeline: timeline.parse().ok()?,
+                lsn: parse_lsn(lsn)?,
+            })
+        };
+        parse().ok_or_else(|| {
+            invalid(format_args!("PostgreSQL's identity is unexpected: {system:?} {segment} {generation:?}"))
+        })
+    }
+
+    pub(crate) async fn history(&mut self, timeline: u32) -> Result<String> {
+        match timeline {
+            1 => Ok(String::new()),
+            _ => Ok(self.query(&format!("TIMELINE_HISTORY {timeline}"), None).await?.pop().unwrap_or_default()),
+        }
+    }
+
+    /// The position from which the slot `synod` retains the WAL, if it does.
+    pub(crate) async fn slot_position(&mut self) -> Result<Option<u64>> {
+        // Versions before 15 lack this command.
+        let slot = self.query("READ_REPLICATION_SLOT synod", Some(SYNTAX_ERROR)).await?;
+        Ok(slot.get(1).and_then(|lsn| parse_lsn(lsn)))
+    }
+
+    /// Reads durable WAL without confirming it. Returns `None` if the server has removed that WAL.
+    pub(crate) async fn read_wal(&mut self, start: Position, end: u64) -> Result<Option<Vec<u8>>> {
+        let (length, mut bytes) = (end.saturating_sub(start.lsn) as usize, Vec::new());
+        if length == 0 {
+            return Ok(Some(bytes));
+        }
+        self.start(&format!("START_REPLICATION PHYSICAL {} TIMELINE {}", lsn_text(start.lsn), start.timeline)).await?;
+        while bytes.len() < length {
+            match self.next_wal().await {
+                Ok(Some((_, data))) => bytes.extend_from_slice(&data),
+                // This answers a keepalive: position 0 means none.
+                Ok(None) => self.confirm(0).await?,
+                Err(Error::Postgres { code, .. }) if code == UNDEFINED_FILE => {
+                    return self.finish(None).await.map(|_| None);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        self.send(|out| {
+            frontend::copy_done(out);
+            Ok(())
+        })
+        .await?;
+        self.finish(Some(UNDEFINED_FILE)).await?;
+        bytes.truncate(length);
+        Ok(Some(bytes))
+    }
+
     /// The stream's next WAL and its position, or `None` for a keepalive. Cancelling this loses no message.
     pub(crate) async fn next_wal(&mut self) -> Result<Option<(u64, Bytes)>> {
         let Message::CopyData(body) = self.receive().await? else {
@@ -153,13 +236,15 @@ impl Connection {
         Ok((data.len() >= 25 && data[0] == b'w').then(|| ((&data[1..]).get_u64(), data.slice(25..))))
     }
 
-    /// Reports a position as written and flushed, which lets the commits before it return.
+    /// Reports a position as durable, which lets the commits before it return.
     pub(crate) async fn confirm(&mut self, lsn: u64) -> Result<()> {
         // A tag, the written, flushed and applied positions, a clock, and whether a response is requested.
         let mut status = [0; 34];
         let mut fields = &mut status[..];
         fields.put_u8(b'r');
         fields.put_u64(lsn);
+        fields.put_u64(lsn);
+        // The log has nothing to apply, and `synchronous_commit = remote_apply` waits for this position.
         fields.put_u64(lsn);
         self.send(|out| frontend::CopyData::new(&status[..]).map(|message| message.write(out))).await
     }

@@ -1,11 +1,14 @@
 //! PostgreSQL's WAL as log entries.
 //!
-//! Invariants: entries are ordered by timeline and position, and the last entry alone says which server may continue.
+//! Invariants: entries are ordered by timeline and position, and the last entry has the newest generation.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use synod::client::{AsyncClient, Connector};
+use synod::error::Overload;
 use synod::log::{Bounds, Log};
 use synod::{Consistency, GroupId};
 
@@ -13,6 +16,7 @@ use crate::{Error, Result, invalid};
 
 const MAGIC: &[u8] = b"PG1";
 const HEADER_BYTES: usize = 33;
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 pub(crate) struct Target {
@@ -49,6 +53,14 @@ impl Position {
         Self { lsn: self.lsn - self.lsn % u64::from(self.segment_bytes), ..self }
     }
 
+    pub(crate) fn segment_end(self) -> u64 {
+        self.segment_start().lsn + u64::from(self.segment_bytes)
+    }
+
+    pub(crate) fn segment_name(self) -> String {
+        format!("{:08X}{:08X}{:08X}", self.timeline, self.lsn >> 32, self.lsn as u32 / self.segment_bytes)
+    }
+
     pub(crate) fn order(self) -> (u32, u64) {
         (self.timeline, self.lsn)
     }
@@ -65,6 +77,12 @@ impl Position {
         [self.segment_bytes, self.timeline].into_iter().for_each(|number| entry.put_u32(number));
         entry.put(data);
         entry
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} on timeline {}", lsn_text(self.lsn), self.timeline)
     }
 }
 
@@ -116,6 +134,30 @@ impl Store {
 
     pub(crate) async fn last(&self, bounds: Bounds) -> Result<Option<Entry>> {
         Ok(if bounds.next_index > 1 { Some(self.entry(bounds.next_index - 1).await?) } else { None })
+    }
+
+    /// The bounds and the last entry of a log that must not be empty.
+    pub(crate) async fn tail(&self) -> Result<(Bounds, Entry)> {
+        let bounds = self.log.bounds().await?;
+        Ok((bounds, self.last(bounds).await?.ok_or_else(|| invalid("the log is empty: run `receive` first"))?))
+    }
+
+    /// The entry that begins this timeline or the next higher one, unless that entry is truncated.
+    pub(crate) async fn timeline_from(&self, bounds: Bounds, timeline: u32) -> Result<Option<Entry>> {
+        let index = self.find(bounds, (timeline, 0)).await?;
+        let entry = if index < bounds.next_index { Some(self.entry(index).await?) } else { None };
+        Ok(entry.filter(|entry| entry.kind == Kind::Timeline))
+    }
+
+    /// The limit that the log has reached, if it is full.
+    pub(crate) async fn overload(&self) -> Result<Option<Overload>> {
+        let (mut client, group) = (self.cluster.client(), self.group);
+        let query = move || {
+            client.set_timeout(STATUS_TIMEOUT);
+            let (leader, _) = client.leader(group)?;
+            Ok(client.log(leader, group, STATUS_TIMEOUT)?.and_then(|log| Some(log.refuses?.0)))
+        };
+        tokio::task::spawn_blocking(query).await.map_err(invalid)?
     }
 
     /// The index of the first entry that ends after a timeline and position, or the log's end.
