@@ -13,7 +13,7 @@ use rustix::process::geteuid;
 
 use crate::backup::Replay;
 use crate::records::LIMITS;
-use crate::wal::Target;
+use crate::wal::{Position, Target};
 use crate::{Result, in_file, invalid};
 
 const SETTINGS: &str = "postgresql.auto.conf";
@@ -77,6 +77,7 @@ impl DataDir {
             }
         }
         self.create_slot(replay.end.lsn)?;
+        self.remove_segments_after(replay.end)?;
 
         let command = self.restore_command.replace('%', "%%").replace('\\', r"\\").replace('\'', "''");
         let mut settings = format!("\nrestore_command = '{} %f %p'\n", command.replace('\n', r"\n"));
@@ -106,6 +107,19 @@ impl DataDir {
         // With this file, which `pg_basebackup -R` writes, the recovery would never end.
         self.remove("standby.signal")?;
         self.append("recovery.signal", &[])
+    }
+
+    /// PostgreSQL would replay such unacknowledged WAL too, and so leave a gap in the log.
+    fn remove_segments_after(&self, end: Position) -> Result<()> {
+        let last = Position { lsn: end.lsn - 1, ..end }.segment_name();
+        for file in fs::read_dir(self.path.join("pg_wal"))? {
+            let name = file?.file_name().to_string_lossy().into_owned();
+            // A name begins with eight digits of its timeline.
+            if name.len() == last.len() && name.get(8..) > last.get(8..) {
+                self.remove(&format!("pg_wal/{name}"))?;
+            }
+        }
+        Ok(())
     }
 
     /// The slot must exist before the server's first checkpoint, which would remove WAL that a late receiver needs.

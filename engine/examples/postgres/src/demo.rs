@@ -97,7 +97,7 @@ fn start_primary(host: &Host) -> Result<(Process, Process)> {
 }
 
 pub(crate) fn run() -> Result<()> {
-    let mut host = Host::start(1, 8)?;
+    let mut host = Host::start(&std::env::current_exe()?, |_| {})?;
     let mut first = start_primary(&host)?;
     let mut first_load = start_load(&host, 1)?;
     let leader = host.kill_leader()?;
@@ -144,7 +144,7 @@ pub(crate) fn run() -> Result<()> {
 
 pub(crate) fn compare() -> Result<()> {
     const RUNS: usize = 45;
-    let mut host = Host::start(2, 64)?;
+    let mut host = Host::start(&std::env::current_exe()?, |config| (config.groups, config.segment_mib) = (2, 64))?;
     let mut processes = Vec::new();
     for port in [1, 2, 3] {
         processes.push(host.create(port, 16)?);

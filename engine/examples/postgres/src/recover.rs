@@ -19,7 +19,12 @@ pub(crate) async fn run(target: &Target, data: &Path) -> Result<()> {
         match backup.prove(&store).await? {
             Some(replay) => break replay,
             None if Instant::now() < deadline => tokio::time::sleep(RETRY).await,
-            None => return Err(invalid("the log lacks the WAL to this backup's end: use an older backup")),
+            None => {
+                return Err(invalid(
+                    "the log lacks the WAL to this backup's end: use an older backup. Only if `truncate` has made room \
+                     in a full log for this one, start it without `recover`, and run `receive` with an empty group",
+                ));
+            }
         }
     };
     let (bounds, end) = loop {

@@ -11,7 +11,7 @@ use super::{await_commits, recover, start_load, start_primary};
 use crate::{Result, invalid};
 
 pub(crate) async fn run() -> Result<()> {
-    let mut host = Host::start(1, 8)?;
+    let mut host = Host::start(&std::env::current_exe()?, |_| {})?;
     let primary = start_primary(&host)?;
     let archive = Archive::open(&host.path("archive").to_string_lossy()).map_err(invalid)?;
     let (load, cluster, mut options) =

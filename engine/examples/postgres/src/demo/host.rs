@@ -40,15 +40,14 @@ impl Drop for Process {
 
 pub(super) struct Host {
     nodes: Vec<Option<Process>>,
-    groups: u64,
-    segment_mib: u64,
+    configure: fn(&mut Config),
     programs: PathBuf,
     dir: TempDir,
 }
 
 impl Host {
-    /// Starts three nodes.
-    pub(super) fn start(groups: u64, segment_mib: u64) -> Result<Self> {
+    /// Starts three nodes. `program` is the path of `synod-postgres`.
+    pub(super) fn start(program: &Path, configure: fn(&mut Config)) -> Result<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let debian =
             fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|dir| dir.path().join("bin"));
@@ -56,10 +55,10 @@ impl Host {
         let programs = programs.ok_or_else(|| invalid("the demo needs PostgreSQL: `apt install postgresql`"))?;
         let dir = tempfile::Builder::new().prefix("synod-postgres-").tempdir()?;
         // PostgreSQL's user runs the `restore_command`, and may not be able to reach the original.
-        fs::copy(std::env::current_exe()?, dir.path().join("synod-postgres"))?;
+        fs::copy(program, dir.path().join("synod-postgres"))?;
         fs::write(dir.path().join("password"), PASSWORD)?;
         std::os::unix::fs::chown(dir.path(), geteuid().is_root().then_some(NOBODY), None)?;
-        let mut host = Self { nodes: Vec::new(), groups, segment_mib, programs, dir };
+        let mut host = Self { nodes: Vec::new(), configure, programs, dir };
         host.start_cluster().map(|()| host)
     }
 
@@ -80,7 +79,8 @@ impl Host {
         };
         let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?;
         let mut config = Config::new(id, 1, "", members);
-        (config.groups, config.segment_mib, config.preferred_leader) = (self.groups, self.segment_mib, Some(1));
+        (config.groups, config.segment_mib, config.preferred_leader) = (1, 8, Some(1));
+        (self.configure)(&mut config);
         let cluster = config.cluster();
         fs::write(self.path("cluster.toml"), toml::to_string(&cluster).map_err(invalid)?)?;
         for node in 1..=3 {

@@ -1,10 +1,20 @@
 //! The program against a real PostgreSQL.
 
+mod failover;
+#[path = "../../src/demo/host.rs"]
+#[expect(dead_code, reason = "the demos use the rest")]
+mod host;
 mod receiver;
 
 use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_synod-postgres");
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+fn invalid(text: impl ToString) -> Box<dyn std::error::Error> {
+    text.to_string().into()
+}
 
 fn check_demo(name: &str, lines: &[&str]) {
     let output = Command::new(PROGRAM).arg(name).output().unwrap();

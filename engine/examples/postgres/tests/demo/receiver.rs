@@ -15,6 +15,8 @@ use tempfile::TempDir;
 
 const READY_FOR_QUERY: &[u8] = b"Z\0\0\0\x05I";
 const ASKS_FOR_CLEARTEXT_PASSWORD: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
+const TOO_MANY_CONNECTIONS: &[u8] = b"E\0\0\0\x0cC53300\0\0";
+const WRONG_PASSWORD: &[u8] = b"E\0\0\0\x0cC28P01\0\0";
 
 struct Receiver {
     process: Child,
@@ -42,7 +44,10 @@ impl Receiver {
             }
         });
         let mut command = Command::new(super::PROGRAM);
-        command.args("receive --cluster cluster.toml --group 1 --host".split(' ')).arg(dir.path()).args(flags);
+        command
+            .args("receive --cluster cluster.toml --group 1 --port 5432 --host".split(' '))
+            .arg(dir.path())
+            .args(flags);
         let mut process = command.current_dir(&dir).stderr(Stdio::piped()).spawn().unwrap();
         let ((lines, log), stderr) = (mpsc::channel(), BufReader::new(process.stderr.take().unwrap()));
         std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
@@ -68,6 +73,14 @@ fn a_receiver_tries_again_while_synod_is_down() {
     let mut receiver = Receiver::start(&[], &[READY_FOR_QUERY, ASKS_FOR_CLEARTEXT_PASSWORD]);
     receiver.await_line("waiting: ");
     receiver.await_line("pg_hba.conf");
+    assert_eq!(receiver.process.wait().unwrap().code(), Some(255));
+}
+
+#[test]
+fn a_receiver_waits_for_a_free_connection_but_not_for_another_password() {
+    let mut receiver = Receiver::start(&[], &[TOO_MANY_CONNECTIONS, WRONG_PASSWORD]);
+    receiver.await_line("53300");
+    receiver.await_line("28P01");
     assert_eq!(receiver.process.wait().unwrap().code(), Some(255));
 }
 
