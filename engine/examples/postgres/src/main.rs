@@ -44,7 +44,8 @@ enum Error {
     OtherSystem { server: u64, log: u64 },
     #[error(
         "this server may not continue the log: {0}. To get all acknowledged commits, run `recover` on a fresh copy of \
-         a base backup. To keep this server's data instead, run `receive` with an empty group"
+         a base backup. To keep this server's data instead, drop its slot `synod` if it has one, and run `receive` \
+         with an empty group"
     )]
     Refused(String),
     #[error("the log lacks the WAL at {}, because it begins later: use a newer backup", lsn_text(*.0))]

@@ -39,8 +39,9 @@ pub(crate) async fn check(store: &Store, bounds: Bounds, connection: &mut Connec
     if last.kind == Kind::Fence || server.generation > end.generation {
         let history = connection.history(server.timeline).await?;
         let lsn = check_branch(store, bounds, end, &history).await?;
-        compare(store, bounds, connection, Position { lsn: lsn.min(end.lsn), ..end }, true).await?;
-        return Ok(Continuation { start: Position { lsn, ..server }, history: Some(history) });
+        let start = Position { lsn, ..server };
+        compare(store, bounds, connection, Position { lsn: lsn.min(end.lsn), ..end }, Some(start)).await?;
+        return Ok(Continuation { start, history: Some(history) });
     }
     if server.timeline != end.timeline || server.lsn < end.lsn {
         return Err(Error::Refused(format!("its WAL ends at {server}, and the log at {end}")));
@@ -49,7 +50,7 @@ pub(crate) async fn check(store: &Store, bounds: Bounds, connection: &mut Connec
     if is_branch && connection.history(server.timeline).await?.as_bytes() != last.data {
         return Err(Error::Refused(format!("its timeline {} has another history than the log's", end.timeline)));
     }
-    compare(store, bounds, connection, end, is_branch).await?;
+    compare(store, bounds, connection, end, is_branch.then_some(end)).await?;
     Ok(Continuation { start: end, history: None })
 }
 
@@ -71,13 +72,14 @@ async fn check_branch(store: &Store, bounds: Bounds, end: Position, history: &st
 }
 
 /// Compares the server's WAL with the log: from `end` back to the last position that was confirmed to this server,
-/// as far as both have it. Positions alone prove nothing, since a copy of the primary writes other WAL at the same.
+/// as far as both have it. Positions alone prove nothing, since a copy of the primary reaches them too.
+/// `branch` is the start of the server's timeline, if the log has no WAL of that timeline yet.
 async fn compare(
     store: &Store,
     bounds: Bounds,
     connection: &mut Connection,
     end: Position,
-    is_branch: bool,
+    branch: Option<Position>,
 ) -> Result<()> {
     let confirmed = connection.slot_position().await?.filter(|lsn| *lsn <= end.lsn);
     let mut equal_from = end.lsn;
@@ -97,9 +99,10 @@ async fn compare(
             break;
         }
     }
-    // If the log ends with a whole segment, even the primary may have removed it. Then the evidence is the slot, which
+    // If the last segment is finished, even the primary may have removed it. Then the evidence is the slot, which
     // no base backup has, or the timeline's history.
-    if equal_from < end.lsn || confirmed.is_some() || is_branch && end.lsn == end.segment_start().lsn {
+    if equal_from < end.lsn || confirmed.is_some() || branch.is_some_and(|start| start.lsn == start.segment_start().lsn)
+    {
         return Ok(());
     }
     Err(Error::Refused(format!("it no longer has the WAL at the log's end, {end}")))

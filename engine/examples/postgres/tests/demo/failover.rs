@@ -3,7 +3,8 @@
 use std::fs;
 use std::io::Write;
 
-use synod::Config;
+use synod::client::{AsyncClient, Connector};
+use synod::{Config, Consistency};
 
 use crate::host::{Host, Process};
 use crate::{PROGRAM, Result};
@@ -189,4 +190,26 @@ fn a_shutdown_ends_without_a_quorum() -> Result<()> {
     host.run(1, "pg_ctl stop -W -D 1")?;
     host.wait("the shutdown", || server.has_ended())?;
     host.await_log("need a quorum")
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_log_may_end_in_the_padding_after_a_segment_switch() -> Result<()> {
+    let (host, first, receiver) = start(|config| config.groups = 2)?;
+    host.sql(1, "SELECT pg_switch_wal()")?;
+    host.wait_until(1, "SELECT flush_lsn = pg_current_wal_flush_lsn() FROM pg_stat_replication")?;
+    drop((receiver, first));
+    // Group 2 gets all but the last two entries.
+    let client = AsyncClient::new(Connector::read(&host.path("cluster.toml"))?)?;
+    let mut writer = client.open_log(2).exclusive_writer().await?;
+    for index in 1..client.open_log(1).bounds().await?.next_index - 2 {
+        let read = client.read(1, index, Consistency::AtLeast(index)).await?;
+        writer.append(read.entries.iter().next().unwrap()).await?.await?;
+    }
+    host.run(2, "mv backup 2")?;
+    host.run(2, "synod-postgres recover --cluster cluster.toml --group 2 2")?;
+    let _second = host.serve(2)?;
+    let _receiver = host.spawn(2, "synod-postgres receive --cluster cluster.toml --group 2")?;
+    assert_eq!(host.commit(2)?, 2);
+    Ok(())
 }
