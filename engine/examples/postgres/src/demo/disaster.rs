@@ -1,7 +1,6 @@
 //! The demo of an archive: PostgreSQL and all Synod nodes are lost under load.
 
 use std::fs;
-use std::time::SystemTime;
 
 use synod::client::Connector;
 use synod_archive::{Archive, RestoreOptions, RunOptions};
@@ -24,7 +23,7 @@ pub(crate) async fn run() -> Result<()> {
         await_commits(&host, 1).map(|()| commits)
     };
     println!("Archiving the log under pgbench's load, deleting the tellers by mistake, and archiving again");
-    let before = (catch_up().await?, Some(SystemTime::now()), "before the mistake", 10);
+    let before = (catch_up().await?, Some(archive.list().await.map_err(invalid)?.newest), "before the mistake", 10);
     host.sql(1, "DELETE FROM pgbench_tellers")?;
     let newest = (catch_up().await?, None, "at the newest point", 0);
 
