@@ -282,6 +282,10 @@ synod_core::bugs! {
     SegmentsGoBeforeTheSuperblock,
     /// A start with damage records a new extent before its summaries are durable.
     StartsForgetRedundantFrames,
+    /// A full voter leaves the leadership to a replica without a vote.
+    FullVotersYieldToLearners,
+    /// The WAL takes the space that the next checkpoint needs.
+    WalsCrowdCheckpointsOut,
     /// A running shard does not react to a deleted segment.
     MissingSegmentsAreIgnored,
     /// A restart forgets how far the peers' WALs reached.

@@ -25,7 +25,6 @@ impl SuperblockThread {
         let (updates, queue) = mpsc::channel();
         let (file, wal) = (SuperblockFile::new(logs, shard), log_dir(logs, shard));
         let worker = Worker {
-            file_inode: inode(file.path()),
             file,
             wal_inode: inode(&wal),
             wal,
@@ -52,7 +51,6 @@ impl SuperblockThread {
 
 struct Worker {
     file: SuperblockFile,
-    file_inode: Option<u64>,
     wal: PathBuf,
     wal_inode: Option<u64>,
     /// The newest segment, and its inode when it was opened.
@@ -89,14 +87,13 @@ impl Worker {
     }
 
     fn write(&mut self, superblock: &Superblock) -> Result<(), String> {
-        // A node whose directory was emptied or replaced is about to stop, and must leave it alone. If only the WAL
-        // was replaced, the superblock must expose that copy.
-        if inode(&self.wal) != self.wal_inode && inode(self.file.path()).is_none_or(|now| Some(now) != self.file_inode)
-        {
+        // A node whose WAL was removed or replaced is about to stop. It must expose a copy of its own files, and
+        // leave any others alone.
+        let is_own = |found: Superblock| (found.log, found.boot) == (superblock.log, superblock.boot);
+        if inode(&self.wal) != self.wal_inode && !self.file.read().is_ok_and(is_own) {
             return Ok(());
         }
         let written = self.file.write(superblock, self.syncs);
-        self.file_inode = inode(self.file.path());
         let had_failed = std::mem::replace(&mut self.has_failed, written.is_err());
         let Err(error) = written else { return Ok(()) };
         if !had_failed {

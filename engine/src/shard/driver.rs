@@ -255,7 +255,7 @@ impl Shard {
     }
 
     pub(crate) fn on_free_space(&mut self, bytes: u64) {
-        self.storage.on_free_space(bytes, &self.cx);
+        self.storage.on_free_space(bytes, &self.cx, &self.groups);
     }
 
     /// Another thread has work for the producers.

@@ -6,8 +6,9 @@ use synod::simulation::{SimCall, SimOutcome, SimWriter};
 use synod::{Config, GroupId};
 
 use super::{Schedule, schedules};
-use crate::disk::Dice;
+use crate::disk::{Dice, SimDisk};
 use crate::shards::{MS, Setup, Shards, answer};
+use crate::sim::machine::Kind;
 use crate::sim::plan::pick;
 
 const SEGMENT_BYTES: u64 = 256 << 10;
@@ -151,6 +152,28 @@ fn restarts_on_a_full_disk_leave_the_reserve() {
     check_entry(&mut world, 0, 2, 1);
 }
 
+fn full_voters_lead_beside_a_replaced_node() {
+    let mut world = cluster(3, |_| ());
+    world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(16 * SEGMENT_BYTES));
+    assert!((0..1000).any(|_| !append(&mut world, 1, 10_000)));
+    (0..3).for_each(|at| world.kill(at));
+    world.nodes[2].disk = SimDisk::new(SEGMENT_BYTES);
+    world.nodes[2].replica += 1000;
+    (0..3).for_each(|at| world.start(at));
+    world.run(8000);
+    assert!(world.info(2).votes);
+}
+
+fn a_wal_leaves_room_for_the_next_checkpoint() {
+    let setup = Setup { nodes: 1, segment_bytes: SEGMENT_BYTES, machines: Some(Kind::InMemory), ..Setup::default() };
+    let mut world = Shards::new(setup).led();
+    world.nodes[0].disk.limit_bytes(32 * SEGMENT_BYTES);
+    for _ in 0..300 {
+        assert!(append(&mut world, 1, 20_000) && world.nodes[0].disk.free_bytes() >= 4 * SEGMENT_BYTES);
+        world.run(20);
+    }
+}
+
 fn a_followers_wal_keeps_to_its_own_limit() {
     let mut world = cluster(3, |config| config.wal_mib_max = if config.node == 3 { 2 } else { 100 });
     (0..80).for_each(|_| assert!(append(&mut world, 1, 40_000)));
@@ -199,4 +222,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_followers_wal_keeps_to_its_own_limit shows FollowersIgnoreTheLimit,
     an_exclusive_writers_log_has_a_window_only_if_it_was_given_one shows WritersLogsHaveAWindow,
     a_restarted_quorum_gives_a_log_its_first_writer,
+    full_voters_lead_beside_a_replaced_node shows FullVotersYieldToLearners,
+    a_wal_leaves_room_for_the_next_checkpoint shows WalsCrowdCheckpointsOut,
 ];

@@ -336,7 +336,7 @@ impl CatchUp {
                 }
                 storage.expire_pins(&mut groups[idx], cx);
                 storage.attend_archive(&mut groups[idx], cx);
-                self.drop_old_checkpoints(&mut groups[idx], cx);
+                self.drop_old_checkpoints(&mut groups[idx], KEPT_MAX, cx);
                 self.drop_unused_checkpoints(&mut groups[idx], cx);
             }
             self.repair_checkpoints(cx, groups);
@@ -364,6 +364,10 @@ impl CatchUp {
             let idx = self.checkpoints.due.remove(position).expect("the position is in the queue");
             debug_assert!(groups[idx].checkpoints.queued || groups[idx].is_vacant(), "a group is queued once");
             groups[idx].checkpoints.queued = false;
+            if groups[idx].checkpoints.newest().is_some_and(|newest| storage.disk_lacks(2 * newest.bytes)) {
+                // The older checkpoint's space may be the only way to a shorter log.
+                self.drop_old_checkpoints(&mut groups[idx], 1, cx);
+            }
             self.take_checkpoint(idx, cx, groups, peers, storage, applier);
         }
     }
@@ -535,14 +539,14 @@ impl CatchUp {
         self.delete_damaged_checkpoints(group.ids.uid, kept.slot());
         group.checkpoints.retained.push_back(kept);
         group.checkpoints.durable_ns = cx.now_ns;
-        self.drop_old_checkpoints(group, cx);
+        self.drop_old_checkpoints(group, KEPT_MAX, cx);
     }
 
     /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
-    fn drop_old_checkpoints(&mut self, group: &mut Group, cx: &Context) {
+    fn drop_old_checkpoints(&mut self, group: &mut Group, kept_max: usize, cx: &Context) {
         let (uid, checkpoints) = (group.ids.uid, &mut group.checkpoints);
         checkpoints.served.retain(|_, served| served.until_ns > cx.now_ns);
-        let mut older = checkpoints.retained.len().saturating_sub(KEPT_MAX);
+        let mut older = checkpoints.retained.len().saturating_sub(kept_max);
         checkpoints.retained.retain(|kept| {
             let is_needed = older == 0
                 || checkpoints.streams.retains(kept.slot(), cx)

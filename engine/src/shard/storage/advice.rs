@@ -76,7 +76,7 @@ impl Storage {
         // A repair can use up the reserve, and only a new WAL gets it back.
         let has_peers = groups.user_groups().all(|group| group.replica.configuration().voters.len() > 2);
         let rebuild = if has_peers {
-            "; or, while all other nodes have their data, empty this one (`synod init --replace`)"
+            "; or, if all other nodes vote and have their data, empty this one (`synod init --replace`)"
         } else {
             ""
         };

@@ -436,7 +436,11 @@ impl Storage {
         window: RetentionWindow,
         cx: &Context,
     ) -> Option<TrimBlocker> {
-        let hold_entries = if self.pressure() == Pressure::Low { self.retention.hold_entries } else { 0 };
+        let hold_entries = if self.pressure() == Pressure::Low && !self.crowds_checkpoints() {
+            self.retention.hold_entries
+        } else {
+            0
+        };
         self.blocking_consumer(group, up_to, hold_entries, cx)
             .or_else(|| self.is_retained(group, up_to, window, cx).then_some(TrimBlocker::Retention))
     }

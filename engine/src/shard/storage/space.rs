@@ -95,6 +95,7 @@ impl Storage {
     /// Whether the oldest segment's file is to be deleted rather than reused.
     pub(super) fn is_shrinking(&self) -> bool {
         self.shares_full_disk()
+            || self.crowds_checkpoints()
             || self.writer.oldest().is_some_and(|oldest| oldest.generation < self.space.shrink_before)
     }
 

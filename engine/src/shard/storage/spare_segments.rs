@@ -55,6 +55,10 @@ pub(super) struct SpareSegments {
     is_low_on_space: bool,
     /// Whether other shards may lack a segment on this disk.
     is_contended: bool,
+    /// Whether the WAL is about to take the space of the checkpoints that would shorten it.
+    crowds_checkpoints: bool,
+    /// The last measurement of the disk's free space.
+    free_bytes: Option<u64>,
     /// Whether any peer was out of space at the last tick.
     any_peer_full: bool,
 }
@@ -133,14 +137,35 @@ impl Storage {
 
     /// Handles a report of free disk space, measured after a preallocation and once a second. A follower can fill its
     /// spare segments before the next preallocation fails, so it must start enforcing the reserve earlier.
-    pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context) {
+    pub(crate) fn on_free_space(&mut self, bytes: u64, cx: &Context, groups: &Groups) {
+        self.spares.free_bytes = Some(bytes);
+        self.spares.crowds_checkpoints = bytes / 4 < self.writer.bytes_live()
+            && bytes < self.room_for_checkpoints(groups) * cx.shards as u64
+            && !is(Bug::WalsCrowdCheckpointsOut);
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let needed = segments * self.writer.segment_bytes() * cx.shards as u64;
         self.spares.is_low_on_space = bytes < needed && !is(Bug::FreeSpaceIsIgnored);
         self.spares.is_contended = bytes < self.writer.segment_bytes() * (cx.shards as u64 - 1);
-        if self.spares.is_low_on_space && cx.shards > 1 && cx.started {
+        if (self.spares.is_low_on_space && cx.shards > 1 || self.spares.crowds_checkpoints) && cx.started {
             self.writer.discard_surplus(&mut self.disk_ops);
         }
+    }
+
+    /// The space for the next checkpoints, if the states grow with their logs, and for the WAL's growth meanwhile.
+    fn room_for_checkpoints(&self, groups: &Groups) -> u64 {
+        let next_bytes =
+            |group: &Group| group.checkpoints.newest().map_or(0, |kept| kept.bytes) + group.retained_bytes();
+        let sizes = groups.user_groups().filter(|group| group.checkpoints.supported).map(next_bytes);
+        sizes.reduce(u64::saturating_add).map_or(0, |bytes| bytes + 2 * self.writer.segment_bytes())
+    }
+
+    pub(super) fn crowds_checkpoints(&self) -> bool {
+        self.spares.crowds_checkpoints
+    }
+
+    /// Whether the disk is known to have less free space.
+    pub(crate) fn disk_lacks(&self, bytes: u64) -> bool {
+        self.spares.free_bytes.is_some_and(|free| free < bytes)
     }
 
     /// Whether this shard should give its dead bytes back to a full disk, even if it has room itself.
@@ -172,7 +197,13 @@ impl Storage {
     /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not,
     /// or because an election would write the unchosen values again into the room for compaction.
     pub(crate) fn yields_leadership(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        let may_lead = |peer: &Peer| !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
+        let voters = &group.replica.configuration().voters;
+        let votes = |peer: &Peer| {
+            voters.iter().any(|voter| voter.replica == peers.replica_on(group, peer))
+                || is(Bug::FullVotersYieldToLearners)
+        };
+        let may_lead =
+            |peer: &Peer| votes(peer) && !cx.config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
         // Only a leader learns that the voters no longer need such a log, so compaction waits for the election.
         let frees_log =
