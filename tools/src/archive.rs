@@ -121,7 +121,7 @@ struct RestoreArgs {
     /// Restore one group under this id, beside the original
     #[arg(long = "as", value_name = "ID")]
     into: Option<GroupId>,
-    /// Only print the plan; needs no cluster
+    /// Only print the plan, without asking the cluster
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -256,6 +256,12 @@ fn describe(group: &ArchivedGroup) {
     say(format_args!("group {}: {entries}{checkpoint}\n", group.group));
 }
 
+fn warn_if_behind(contents: &Contents) {
+    if let Some(time) = contents.behind_since.map(time_of) {
+        complain(format_args!("the archive is known to be complete only up to {time}: see the archiver's log"));
+    }
+}
+
 fn list(contents: &Contents) {
     say(format_args!(
         "cluster {}: points from {} to {}\n",
@@ -263,6 +269,7 @@ fn list(contents: &Contents) {
         time_of(contents.oldest),
         time_of(contents.newest)
     ));
+    warn_if_behind(contents);
     contents.groups.iter().for_each(describe);
     for (group, time) in &contents.dropped {
         say(format_args!("group {group} was dropped: its last point is {}\n", time_of(*time)));
@@ -285,6 +292,7 @@ async fn verify(archive: &Archive) -> Result<(), ToolError> {
     let totals = archive.verify(move |totals| line.update(|| format!("verified {}", mib(totals.bytes)))).await?;
     say(format_args!("{} data objects are intact, {}\n", totals.objects, mib(totals.bytes)));
     let contents = archive.list().await?;
+    warn_if_behind(&contents);
     let unrestorable = contents.groups.iter().filter(|group| !group.is_restorable);
     let mut faults = gaps(&contents).chain(unrestorable.map(|of| format!("group {} lacks a checkpoint", of.group)));
     faults.next().map_or(Ok(()), |fault| Err(ToolError::Failed(format!("{fault}: see `synod archive list`"))))

@@ -96,6 +96,6 @@ pub struct BackupStatus {
     pub lacks_before: Option<u64>,
     /// Whether the group has begun from a backup, and is still hidden.
     pub is_restoring: bool,
-    /// Whether such a restore is complete.
-    pub is_restored: bool,
+    /// Once such a restore is complete: the index after its entries.
+    pub restored_end: Option<u64>,
 }

@@ -336,7 +336,7 @@ impl LogInfo {
             self.is_sealed.into(),
             optional(self.backup.lag_seconds),
             optional(self.backup.lacks_before),
-            u64::from(self.backup.is_restoring) | u64::from(self.backup.is_restored) << 1,
+            u64::from(self.backup.is_restoring) | optional(self.backup.restored_end) << 1,
         ]
     }
 
@@ -369,7 +369,7 @@ impl LogInfo {
                 lag_seconds: lag.checked_sub(1),
                 lacks_before: lacks_before.checked_sub(1),
                 is_restoring: restore & 1 != 0,
-                is_restored: restore & 2 != 0,
+                restored_end: (restore >> 1).checked_sub(1),
             },
         }
     }
@@ -716,7 +716,7 @@ mod tests {
                 lag_seconds: Some(0),
                 lacks_before: Some(3),
                 is_restoring: false,
-                is_restored: true,
+                restored_end: Some(2),
             },
             group: 7,
             uid: u128::MAX - 5,

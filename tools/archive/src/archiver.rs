@@ -103,7 +103,12 @@ impl Archive {
                 Some(archiver) => archiver.round(begun, if options.once { begun } else { started }).await,
             };
             let store_fails = round.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::Store);
-            if store_fails && may_block {
+            let detail = round.failure.as_ref().map(Error::detail);
+            archiver.take_if(|_| detail == Some(Detail::RolledBack));
+            if store_fails && may_block && detail != Some(Detail::UnknownArchive) {
+                tracing::warn!(
+                    "the store fails: allowing gaps in the cluster's archive, until an archiver runs that blocks"
+                );
                 may_block = cluster::allow_gaps(cluster).await.is_err();
             }
             match &round.failure {

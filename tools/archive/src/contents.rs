@@ -8,6 +8,7 @@ use synod::GroupId;
 use crate::Archive;
 use crate::error::Result;
 use crate::history::History;
+use crate::plan::covers;
 use crate::state::{Group, State};
 
 /// The points that an archive offers.
@@ -20,6 +21,9 @@ pub struct Contents {
     pub oldest: SystemTime,
     /// The time of the newest point. An idle cluster adds none.
     pub newest: SystemTime,
+    /// If the newest point may lack more than a few seconds of commits, or is dated by clocks that disagree: the time up
+    /// to which it is known to be complete.
+    pub behind_since: Option<SystemTime>,
     /// The groups at the newest point.
     pub groups: Vec<ArchivedGroup>,
     /// The dropped groups, each with the time of its last point.
@@ -85,6 +89,7 @@ impl Archive {
             }
         }
         let (oldest, newest) = (timeline.time_of(floor.position).into(), position.time.into());
-        Ok(Contents { cluster, oldest, newest, groups: groups.collect(), dropped, gaps })
+        let behind_since = timeline.complete().filter(|time| !covers(Some(*time), position.time)).map(Into::into);
+        Ok(Contents { cluster, behind_since, oldest, newest, groups: groups.collect(), dropped, gaps })
     }
 }

@@ -25,6 +25,10 @@ pub(crate) enum Detail {
     Denied,
     /// The store's file system is full.
     Full,
+    /// The store responds, but does not show whether it has the archive.
+    UnknownArchive,
+    /// The store has lost manifests that the writer knows.
+    RolledBack,
     EarlierPoint(SystemTime),
 }
 
@@ -61,6 +65,10 @@ impl Error {
 
     pub(crate) fn with(self, detail: Detail) -> Self {
         Self { detail, ..self }
+    }
+
+    pub(crate) fn of_unknown_archive(self) -> Self {
+        if self.detail == Detail::None { self.with(Detail::UnknownArchive) } else { self }
     }
 
     pub(crate) fn detail(&self) -> Detail {

@@ -10,7 +10,7 @@ use synod::GroupId;
 
 use crate::bucket::Bucket;
 use crate::clock::Now;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Detail, Error, ErrorKind, Result};
 use crate::format::{self, Coverage, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
 use crate::state::State;
 
@@ -234,6 +234,7 @@ impl History {
             if manifest.records.is_empty() && position.floor == last.floor && !draft.is_forced {
                 return self.summarize(state).await;
             }
+            self.check_continuity(last.sequence).await?;
             let is_created = self.bucket.create(Name::Manifest(position.sequence), format::encode(&manifest)).await?;
             // A writer that has slept may have taken the name of a pruned manifest. Then all earlier summaries are gone.
             if is_created && self.bucket.has(Name::Summary(self.last_sequence())).await? {
@@ -242,6 +243,15 @@ impl History {
             }
             self.refresh(state).await?;
         }
+    }
+
+    /// No point after a missing manifest could be restored.
+    async fn check_continuity(&self, last: u64) -> Result<()> {
+        if last <= self.summaries[0] || self.bucket.has(Name::Manifest(last)).await? || self.is_outdated().await? {
+            return Ok(());
+        }
+        let text = format!("{}/{} is gone: the store has lost its newest objects", self.bucket, Name::Manifest(last));
+        Err(Error::new(ErrorKind::Store, text).with(Detail::RolledBack))
     }
 
     /// Reads the manifests of other writers.

@@ -46,6 +46,9 @@ impl Plan {
             (None, _) => history.newest().await?,
         };
         let point = state.position;
+        if request.time.is_none() && request.index.is_none() && !covers(state.timeline.complete(), point.time) {
+            warnings.push(doubt(point.time, state.timeline.complete()));
+        }
         let lacks = |what: String| {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
         };
@@ -124,10 +127,19 @@ impl Plan {
     }
 
     /// A group as it was right after an entry: without a later truncation or seal.
-    async fn ending_with(&self, id: GroupId, index: u64) -> Result<Option<Group>> {
+    async fn ending_with(&mut self, id: GroupId, index: u64) -> Result<Option<Group>> {
         let uid = self.groups[&id].uid;
         let found = match self.boundary(id, |group| group.entries.end <= index).await? {
-            None => self.history.floor().await?.group(id, uid).and_then(|group| group.ending_with(index, None, &[])),
+            None => {
+                let group =
+                    self.history.floor().await?.group(id, uid).and_then(|group| group.ending_with(index, None, &[]));
+                if let Some(first @ 2..) = group.as_ref().and_then(Group::restore_index) {
+                    self.warnings.push(format!(
+                        "index {index} is older than the oldest point: the entries before {first} are pruned"
+                    ));
+                }
+                group
+            }
             Some(Boundary { last, next }) => next?.and_then(|next| {
                 let losses = next.losses.iter().filter(|loss| loss.group == id && loss.before == last.position);
                 let gaps = Vec::from_iter(losses.filter_map(|loss| loss.gap.clone()));
@@ -141,6 +153,18 @@ impl Plan {
     }
 }
 
+pub(crate) fn covers(complete: Option<Time>, time: Time) -> bool {
+    complete.is_some_and(|complete| time <= complete.plus(LAG_MAX))
+}
+
+fn doubt(point: Time, complete: Option<Time>) -> String {
+    match complete {
+        Some(Time(0)) => format!("the point {point} is from a time when the clocks disagreed"),
+        Some(complete) => format!("the point {point} may lack commits since {complete}"),
+        None => format!("the archive is not known to have caught up at the point {point}"),
+    }
+}
+
 /// The last point up to a time, if it is known to have the commits before that time, or is named exactly.
 async fn covering(history: &History, time: Time, warnings: &mut Vec<String>) -> Result<State> {
     let timeline = history.last_summary().await?.timeline;
@@ -151,12 +175,7 @@ async fn covering(history: &History, time: Time, warnings: &mut Vec<String>) -> 
     let point = last.position.time;
     let next = if point == time { next.ok().flatten() } else { next? };
     let complete = last.timeline.complete().max(next.as_ref().and_then(|next| next.timeline.previous_complete()));
-    let complete = complete.filter(|time| *time > Time(0));
-    let doubt = match complete {
-        Some(complete) => format!("the point {point} may lack commits since {complete}"),
-        None => format!("the point {point} is from before the archive had caught up, or its clocks disagreed"),
-    };
-    let is_covered = complete.is_some_and(|complete| time <= complete.plus(LAG_MAX));
+    let (doubt, is_covered) = (doubt(point, complete), covers(complete, time));
     if is_covered || point == time {
         warnings.extend((!is_covered || point < time && complete < Some(time)).then_some(doubt));
         return Ok(last);

@@ -42,7 +42,7 @@ pub(crate) struct Group {
     /// The highest first index of a leader's log with which the archive has caught up. Replicas trim on their own.
     first_index: u64,
     /// The newest state, with all requests. It may be ahead of the entries.
-    /// Here `is_restoring` means that the group has begun from a backup.
+    /// Here `is_restoring` means that a restore explains a log that begins late.
     pub(crate) state: GroupState,
     /// The newest checkpoint. The entries continue from it.
     pub(crate) checkpoint: Option<Checkpoint>,

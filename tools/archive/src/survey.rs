@@ -128,7 +128,7 @@ impl Survey {
                             of.next_index,
                             of.writer_epoch,
                             of.is_sealed,
-                            of.backup.is_restored,
+                            of.backup.restored_end,
                             of.backup.is_restoring,
                             of.first_index,
                         )

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use synod_archive::{Archive, PrunePlan};
 
-use super::{mib, time_of};
+use super::{mib, time_of, warn_if_behind};
 use crate::error::ToolError;
 use crate::terminal::{complain, say};
 
@@ -39,8 +39,10 @@ fn age(text: &str) -> Result<Age, humantime::DurationError> {
 pub(super) async fn run(args: &Args) -> Result<(), ToolError> {
     let (archive, mut refusal) = (Archive::open(&args.url)?, None);
     let contents = archive.list().await?;
+    warn_if_behind(&contents);
     // Neither this host's clock nor the archiver's may make all points look old.
-    let before = contents.newest.min(SystemTime::now()).checked_sub(args.older_than.duration);
+    let before =
+        contents.behind_since.unwrap_or(contents.newest).min(SystemTime::now()).checked_sub(args.older_than.duration);
     let approves = |plan: &PrunePlan| {
         let PrunePlan { oldest, points: (gone, all), totals, .. } = *plan;
         let mut text = format!(

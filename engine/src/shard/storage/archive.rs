@@ -32,7 +32,7 @@ impl Group {
             lag_seconds: backup.claim().map(|_| self.archive_lag_ns(cx) / 1_000_000_000),
             lacks_before: self.unarchived_index().filter(|_| is_promised && self.lacks_unarchived()),
             is_restoring: backup.is_restoring(),
-            is_restored: backup.phase() == Phase::Open,
+            restored_end: (backup.phase() == Phase::Open).then(|| backup.restored_end(self.apply.next_index)),
         }
     }
 

@@ -96,3 +96,30 @@ fn an_archiver_waits_for_its_store_and_outlasts_a_hung_request() {
     archiver.catch_up();
     assert_eq!(archived(&archive, 1, 70).unwrap().len(), 1);
 }
+
+#[test]
+fn a_restored_group_is_archived_from_its_beginning() {
+    let (old, archive) = (Cluster::start(1, |_| ()), TestArchive::default());
+    assert_eq!([b"a", b"b"].map(|entry| submit(&old, 1, entry)), [1, 2]);
+    archive.runtime.block_on(log(&old, 1).truncate(2)).unwrap();
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    archive.restore(&old.configs[0], |options| options.into = Some(9)).unwrap();
+    archive.runtime.block_on(log(&old, 9).truncate(submit(&old, 9, b"c") + 1)).unwrap();
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    assert_eq!(archived(&archive, 9, 2).unwrap(), [b"b", b"c"]);
+    assert!(archive.runtime.block_on(archive.archive.list()).unwrap().gaps.is_empty());
+}
+
+#[test]
+fn a_running_archiver_does_not_write_past_a_lost_manifest() {
+    let (old, archive) = (Cluster::start(1, |_| ()), TestArchive::default());
+    let archiver = archive.start(&old.configs[0], |_| ());
+    archiver.catch_up();
+    submit(&old, 1, b"a");
+    archiver.catch_up();
+    let manifests = fs::read_dir(archive.path().join("manifests")).unwrap();
+    fs::remove_file(manifests.map(|file| file.unwrap().path()).max().unwrap()).unwrap();
+    submit(&old, 1, b"b");
+    archiver.catch_up();
+    assert_eq!(archived(&archive, 1, 1).unwrap(), [b"a", b"b"]);
+}

@@ -68,7 +68,7 @@ impl Archiver {
         bucket.has(Name::Summary(0)).await?;
         let (client, mut survey) = (connect(cluster)?.with_timeout(CALL_TIMEOUT), Survey::new(cluster));
         let current = current_archive(&client, &survey.logs().await?).await?;
-        let history = match History::find(bucket).await? {
+        let history = match History::find(bucket).await.map_err(Error::of_unknown_archive)? {
             Some(history) => history,
             None if current.is_some() => return Err(has_another_archive()),
             None => {
@@ -291,14 +291,16 @@ impl Archiver {
         if log.is_none() && since <= 1 && state.bounds.first_index > 1 {
             return Ok(None);
         }
-        state.is_restoring = log.is_some_and(|log| log.backup.is_restored);
+        let allows_gaps = state.claim.is_some_and(|claim| !claim.blocks_writes);
+        let restored_end = log.and_then(|log| log.backup.restored_end);
+        state.is_restoring = restored_end.is_some_and(|end| !allows_gaps || state.bounds.first_index <= end);
         let mut changes = Vec::new();
         // A group that has inherited the claim is archived from its first entry, even if that is truncated by now.
         let has_inherited =
             self.state.timeline.complete().is_some() && log.is_some_and(|log| log.backup.lag_seconds.is_some());
         let start = match known {
             Some(_) => since,
-            None if has_inherited && !state.is_restoring => {
+            None if has_inherited => {
                 let mut whole = Box::new(state.clone());
                 whole.bounds.first_index = 1;
                 changes.push(Change::State { since, state: whole });

@@ -18,7 +18,7 @@ use crate::survey::{Logs, Survey, connect};
 /// Each MiB of the checkpoints adds a second, since the replicas must fetch and restore them.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REMEDY: &str = "restore it under a new id (--as) or into a new cluster of the same application, leave it out \
-                      (--group), or drop the group first";
+                      (--group), or drop the group first, unless it is static";
 
 /// All ids are the archive's, until [`Self::id_in_cluster`] maps them.
 pub(super) struct Target<'a> {
