@@ -14,6 +14,9 @@ use crate::{Error, Result, in_file, invalid, segments};
 /// How long a receiver may take to append the end of a new backup.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(10);
 const CONTROL_BYTES: usize = 8192;
+/// PostgreSQL needs these even if they are empty. No manifest lists them, and some ways to copy drop them.
+const DIRECTORIES: &str = "pg_commit_ts pg_dynshmem pg_logical/mappings pg_logical/snapshots pg_multixact/members \
+    pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal";
 
 pub(crate) struct Backup {
     dir: PathBuf,
@@ -49,6 +52,11 @@ impl Backup {
         };
         if let Some(name) = missing_file(dir)? {
             return Err(unusable(&format!("{name} is missing, or has another size than in backup_manifest")));
+        }
+        let missing: Vec<_> = DIRECTORIES.split(' ').filter(|name| !dir.join(name).is_dir()).collect();
+        if !missing.is_empty() {
+            let names = missing.join(" ");
+            return Err(unusable(&format!("it lacks directories. If they were empty, run `mkdir -p {names}` in it")));
         }
         let start = Position { timeline, lsn, ..store.tail().await?.1.start };
         start.check_system((&control[..]).get_u64_ne())?;

@@ -69,6 +69,25 @@ impl DataDir {
         Ok(this)
     }
 
+    /// `cp -a` copies a link and not its target, so the new primary would write into the backup or the old primary.
+    pub(crate) fn check_no_links(&self) -> Result<()> {
+        let mut paths = vec![self.path.join("pg_wal")];
+        for entry in fs::read_dir(self.path.join("pg_tblspc"))? {
+            paths.push(entry?.path());
+        }
+        paths.retain(|path| !path.canonicalize().is_ok_and(|target| target.starts_with(&self.path)));
+        // PostgreSQL makes the links of a tar backup from this file.
+        paths
+            .extend(Some(self.path.join("tablespace_map")).filter(|map| map.metadata().is_ok_and(|map| map.len() > 0)));
+        if paths.is_empty() {
+            return Ok(());
+        }
+        Err(invalid(format_args!(
+            "the new primary could overwrite the backup through the links {paths:?}: copy their targets too, point \
+             the links at those copies, and add --own-links"
+        )))
+    }
+
     pub(crate) fn prepare(&self, generation: u64, replay: &Replay) -> Result<()> {
         for (name, setting, contents) in CONFIG_FILES {
             if !self.path.join(name).exists() && self.setting(setting).is_none() {

@@ -48,6 +48,11 @@ enum Error {
          with an empty group"
     )]
     Refused(String),
+    #[error(
+        "this server's slot `synod` {0}, so another log may have its commits: check --cluster and --group. To use \
+         this log instead, run `SELECT pg_drop_replication_slot('synod')`, run `receive` again, and take a new backup"
+    )]
+    OtherLog(&'static str),
     #[error("the log lacks the WAL at {}, because it begins later: use a newer backup", lsn_text(*.0))]
     Truncated(u64),
     #[error(
@@ -110,6 +115,9 @@ enum Command {
         target: Target,
         /// The copy, which becomes the new primary's data directory
         data: PathBuf,
+        /// Confirm that the copy's links to tablespaces and WAL lead to directories that no backup or other server uses
+        #[arg(long)]
+        own_links: bool,
     },
     /// Write a WAL segment or a timeline's history: the `restore_command`
     Restore {
@@ -148,7 +156,7 @@ async fn run(command: Command) -> Result<ExitCode> {
         Command::Receive { target, server, node: Some(node) } => {
             node::run(Store::open(&target)?, &server, &node).await?
         }
-        Command::Recover { target, data } => recover::run(&target, &data).await?,
+        Command::Recover { target, data, own_links } => recover::run(&target, &data, own_links).await?,
         Command::Restore { target, name, path } => match segments::file(&Store::open(&target)?, &name).await? {
             Some(bytes) => std::fs::write(path, bytes)?,
             None => return Ok(ExitCode::FAILURE),

@@ -14,9 +14,10 @@ use synod::{ErrorKind, Node};
 
 use crate::replication::{Connection, Server, UNDEFINED_FILE};
 use crate::rule::{self, Continuation};
-use crate::wal::{Kind, Position, STATUS_TIMEOUT, Store, lsn_text};
+use crate::wal::{Kind, Phase, Position, STATUS_TIMEOUT, Store, lsn_text};
 use crate::{Error, MAKE_ROOM, RETRY, Result, invalid};
 
+const CREATE_SLOT: &str = "CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL";
 const SLOT_EXISTS: &str = "42710";
 const SLOT_INVALIDATED: &str = "55000";
 /// A rejected login, and a missing privilege.
@@ -91,7 +92,12 @@ async fn attach(store: &Store, mut connection: Connection, node: Option<&Node>) 
     // The check comes before the writer, so that a refused server does not fence the primary.
     let seen = store.log.bounds().await?;
     let next = rule::check(store, seen, &mut connection).await?;
-    connection.query("CREATE_REPLICATION_SLOT synod PHYSICAL RESERVE_WAL", Some(SLOT_EXISTS)).await?;
+    if seen.next_index == 1 {
+        // The rule refuses a slot beside an empty log, so an interrupted first attempt must leave none.
+        connection.query("CREATE_REPLICATION_SLOT synod TEMPORARY PHYSICAL RESERVE_WAL", None).await?;
+    } else {
+        connection.query(CREATE_SLOT, Some(SLOT_EXISTS)).await?;
+    }
     if next.history.is_some() {
         store.cluster.client().set_retention(store.group, Retention::UntilTrimmed)?;
     }
@@ -121,7 +127,9 @@ async fn warn_unless_synchronous(connection: &mut Connection) -> Result<()> {
 }
 
 async fn take_over(store: &Store, mut connection: Connection, seen: Bounds, next: Continuation) -> Result<Infallible> {
-    let mut writer = store.log.with_timeout(Duration::MAX).exclusive_writer_after(seen).await?;
+    let (log, is_first) = (store.log.with_timeout(Duration::MAX), seen.next_index == 1);
+    let phase = if next.history.is_some() && !is_first { Phase::Recovery } else { Phase::Streaming };
+    let mut writer = phase.enter(&log, log.exclusive_writer_after(seen).await?).await?;
     // The previous writer is fenced now, so the next check sees the log's final end.
     if writer.opened_at().next_index != seen.next_index {
         return Err(Error::Outdated);
@@ -129,6 +137,11 @@ async fn take_over(store: &Store, mut connection: Connection, seen: Bounds, next
     let Continuation { start, history } = next;
     if let Some(history) = history {
         writer.append(&start.entry(Kind::Timeline, history.as_bytes())).await?.await?;
+        writer = Phase::Streaming.enter(&log, writer).await?;
+    }
+    if is_first {
+        connection.query("DROP_REPLICATION_SLOT synod", None).await?;
+        connection.query(CREATE_SLOT, None).await?;
     }
     let from = format!("{} TIMELINE {}", lsn_text(start.lsn), start.timeline);
     let report = format!("streaming from {from}, as the writer of epoch {}", writer.opened_at().writer_epoch);

@@ -7,13 +7,16 @@ use synod::log::{Bounds, LogError};
 
 use crate::backup::{Backup, CATCH_UP};
 use crate::data_dir::DataDir;
-use crate::wal::{Kind, Position, Store, Target, lsn_text};
+use crate::wal::{Kind, Phase, Position, Store, Target, lsn_text};
 use crate::{Error, MAKE_ROOM, RETRY, Result, invalid};
 
-pub(crate) async fn run(target: &Target, data: &Path) -> Result<()> {
+pub(crate) async fn run(target: &Target, data: &Path, own_links: bool) -> Result<()> {
     let store = Store::open(target)?;
     // All checks come before the fence, so that a refusal leaves the primary working.
     let (backup, dir) = (Backup::open(&store, data).await?, DataDir::check(data, target)?);
+    if !own_links {
+        dir.check_no_links()?;
+    }
     let deadline = Instant::now() + CATCH_UP;
     let replay = loop {
         match backup.prove(&store).await? {
@@ -42,7 +45,7 @@ pub(crate) async fn run(target: &Target, data: &Path) -> Result<()> {
 }
 
 async fn fence(store: &Store) -> Result<(Bounds, Position)> {
-    let mut writer = store.log.exclusive_writer().await?;
+    let mut writer = Phase::Recovery.enter(&store.log, store.log.exclusive_writer().await?).await?;
     let bounds = writer.opened_at();
     let mut end = store.entry(bounds.next_index - 1).await?.end();
     // A server that came from another group has brought its generation along.

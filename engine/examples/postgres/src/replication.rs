@@ -193,9 +193,16 @@ impl Connection {
 
     /// The position from which the slot `synod` retains the WAL, if it does.
     pub(crate) async fn slot_position(&mut self) -> Result<Option<u64>> {
+        Ok(self.slot().await?.get(1).and_then(|lsn| parse_lsn(lsn)))
+    }
+
+    pub(crate) async fn has_slot(&mut self) -> Result<bool> {
+        Ok(!self.slot().await?.concat().is_empty())
+    }
+
+    async fn slot(&mut self) -> Result<Vec<String>> {
         // Versions before 15 lack this command.
-        let slot = self.query("READ_REPLICATION_SLOT synod", Some(SYNTAX_ERROR)).await?;
-        Ok(slot.get(1).and_then(|lsn| parse_lsn(lsn)))
+        self.query("READ_REPLICATION_SLOT synod", Some(SYNTAX_ERROR)).await
     }
 
     /// Reads durable WAL without confirming it. Returns `None` if the server has removed that WAL.

@@ -26,6 +26,10 @@ pub(crate) async fn check(store: &Store, bounds: Bounds, connection: &mut Connec
     }
     let server = connection.identify().await?;
     let Some(last) = last else {
+        // Even a slot without a position may have served a log: `max_slot_wal_keep_size` removes the position.
+        if connection.has_slot().await? {
+            return Err(Error::OtherLog("exists although this log is empty"));
+        }
         let history = Some(connection.history(server.timeline).await?);
         return Ok(Continuation { start: server.segment_start(), history });
     };
@@ -51,6 +55,10 @@ pub(crate) async fn check(store: &Store, bounds: Bounds, connection: &mut Connec
         return Err(Error::Refused(format!("its timeline {} has another history than the log's", end.timeline)));
     }
     compare(store, bounds, connection, end, is_branch.then_some(end)).await?;
+    // The end is read again, and after the slot: a running receiver moves both.
+    if !is_branch && connection.slot_position().await? > Some(store.tail().await?.1.end().lsn) {
+        return Err(Error::OtherLog("is beyond this log's end"));
+    }
     Ok(Continuation { start: end, history: None })
 }
 

@@ -7,8 +7,10 @@ use synod::log::Bounds;
 
 use crate::backup::{Backup, CATCH_UP};
 use crate::replication::{Connection, Server};
-use crate::wal::{Kind, Position, Store};
+use crate::wal::{Kind, Phase, Position, Store};
 use crate::{Error, RETRY, Result, invalid, rule, segments};
+
+const IN_RECOVERY: &str = "a recovery is in progress, and may need older WAL";
 
 pub(crate) async fn run(store: &Store, server: &Server, backup: &Path) -> Result<()> {
     let backup = Backup::open(store, backup).await?;
@@ -16,6 +18,7 @@ pub(crate) async fn run(store: &Store, server: &Server, backup: &Path) -> Result
     while backup.prove(store).await?.is_none() {
         let (bounds, is_full) = (store.log.bounds().await?, store.overload().await?.is_some());
         if is_full {
+            check_no_recovery(store, bounds, server, is_full).await?;
             make_room(store, bounds, server, &backup).await.map_err(|error| {
                 invalid(format_args!(
                     "the log is full and ends before this backup does, so the backup must be checked against the \
@@ -32,13 +35,27 @@ pub(crate) async fn run(store: &Store, server: &Server, backup: &Path) -> Result
         }
         tokio::time::sleep(RETRY).await;
     }
-    let (bounds, last) = store.tail().await?;
-    // In a full log, the new primary cannot begin without a truncation.
-    if last.kind == Kind::Fence && store.overload().await?.is_none() {
-        return Err(invalid("a recovery is in progress, and may need older WAL: try again once its receiver streams"));
-    }
+    let (is_full, bounds) = (store.overload().await?.is_some(), store.log.bounds().await?);
+    check_no_recovery(store, bounds, server, is_full).await?;
     println!("the log begins at index {}", keep_from(store, bounds, backup.start).await?);
     Ok(())
+}
+
+async fn check_no_recovery(store: &Store, bounds: Bounds, server: &Server, is_full: bool) -> Result<()> {
+    if Phase::of(bounds) == Phase::Streaming && store.entry(bounds.next_index - 1).await?.kind != Kind::Fence {
+        return Ok(());
+    }
+    if !is_full {
+        return Err(invalid(format_args!("{IN_RECOVERY}: start or restart the primary's receiver, and try again")));
+    }
+    // In a full log, the new primary cannot begin without a truncation. It needs no older WAL once it satisfies the rule.
+    let next = async { rule::check(store, bounds, &mut Connection::open(server, "synod truncate").await?).await };
+    let why = match next.await {
+        Ok(next) if next.history.is_some() => return Ok(()),
+        Ok(_) => "this is the old one".into(),
+        Err(error) => error.to_string(),
+    };
+    Err(invalid(format_args!("{IN_RECOVERY}. The log is full, so --host and --port must name the new primary: {why}")))
 }
 
 /// Truncates a log that is too full to reach the backup's end. Until the log gets there, the backup alone has every
@@ -69,6 +86,10 @@ async fn make_room(store: &Store, bounds: Bounds, server: &Server, backup: &Back
 
 async fn keep_from(store: &Store, bounds: Bounds, position: Position) -> Result<u64> {
     let index = segments::first_index(store, bounds, position.segment_start()).await?;
+    // One may have begun during the checks.
+    if Phase::of(bounds) == Phase::Streaming && Phase::of(store.log.bounds().await?) == Phase::Recovery {
+        return Err(invalid(IN_RECOVERY));
+    }
     store.log.truncate(index).await?;
     Ok(index)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut};
 use synod::client::{AsyncClient, Connector};
 use synod::error::Overload;
-use synod::log::{Bounds, Log};
+use synod::log::{Bounds, Log, Writer};
 use synod::{Consistency, GroupId};
 
 use crate::{Error, Result, invalid};
@@ -35,6 +35,26 @@ pub(crate) enum Kind {
     Timeline,
     /// A recovery has ended the timeline.
     Fence,
+}
+
+/// A full log takes no entry, but it does take a new writer. So the writer's epoch tells the phase: it is even from
+/// `recover` until the log has the new primary's timeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Recovery,
+    Streaming,
+}
+
+impl Phase {
+    pub(crate) fn of(bounds: Bounds) -> Self {
+        if bounds.writer_epoch.is_multiple_of(2) { Self::Recovery } else { Self::Streaming }
+    }
+
+    /// Replaces a writer by the next one, unless its epoch is of this phase.
+    pub(crate) async fn enter(self, log: &Log, writer: Writer) -> Result<Writer> {
+        let seen = writer.opened_at();
+        Ok(if Self::of(seen) == self { writer } else { log.exclusive_writer_after(seen).await? })
+    }
 }
 
 /// A server and a position in its WAL.

@@ -11,7 +11,8 @@ use crate::{PROGRAM, Result};
 
 /// The commands find their server by PGHOST and PGPORT.
 fn command(words: &str) -> String {
-    format!("synod-postgres {words} --cluster cluster.toml --group 1")
+    let group = if words.contains("--group") { "" } else { " --group 1" };
+    format!("synod-postgres {words} --cluster cluster.toml{group}")
 }
 
 /// Starts server 1 and its receiver. The backup predates `synchronous_standby_names` and one acknowledged commit.
@@ -79,7 +80,7 @@ impl Host {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn only_a_server_with_all_acknowledged_wal_continues_the_log() -> Result<()> {
-    let (host, _first, receiver) = start(|_| {})?;
+    let (host, _first, receiver) = start(|config| config.groups = 2)?;
     host.run(2, "cp -a backup 2")?;
     let _copy = host.serve(2)?;
     host.write_wal(2, 500)?;
@@ -90,6 +91,7 @@ fn only_a_server_with_all_acknowledged_wal_continues_the_log() -> Result<()> {
     host.sql(1, "SELECT pg_switch_wal()")?;
     host.wait_until(1, "SELECT restart_lsn = pg_current_wal_flush_lsn() FROM pg_replication_slots")?;
     drop(receiver);
+    host.assert_refused(1, "receive --group 2", "another log may have its commits");
     host.sql(1, "CHECKPOINT")?;
     let _receiver = host.spawn(1, &command("receive"))?;
     assert_eq!(host.commit(1)?, 3);
@@ -99,8 +101,16 @@ fn only_a_server_with_all_acknowledged_wal_continues_the_log() -> Result<()> {
     let _early = host.serve(3)?;
     host.assert_refused(3, "receive", "its recovery ended at");
     host.recover("backup", 4)?;
-    let _fourth = host.serve_and_receive(4)?;
+    let (_fourth, receiver) = host.serve_and_receive(4)?;
     assert_eq!(host.commit(4)?, 4);
+
+    // Without its slot, a server may move to another log. Then the first one is the wrong one.
+    host.set(4, "wal_keep_size = 64")?;
+    drop(receiver);
+    host.wait_until(4, "SELECT true FROM pg_drop_replication_slot('synod')")?;
+    let _moved = host.spawn(4, &command("receive --group 2"))?;
+    assert_eq!(host.commit(4)?, 5);
+    host.assert_refused(4, "receive", "another log may have its commits");
     Ok(())
 }
 
@@ -117,6 +127,11 @@ fn only_a_backup_that_recovers_truncates_or_fences() -> Result<()> {
         host.assert_refused(1, &format!("{action} diverged"), "was not the primary");
         host.assert_refused(1, &format!("{action} partial"), "is missing");
     }
+    host.run(1, "cp -a newer linked")?;
+    host.run(1, "ln -s DIR linked/pg_tblspc/1")?;
+    host.assert_refused(1, "recover linked", "--own-links");
+    fs::remove_dir(host.path("linked/pg_notify"))?;
+    host.assert_refused(1, "recover linked --own-links", "mkdir -p pg_notify");
     assert_eq!(host.commit(1)?, 2);
 
     host.recover("backup", 3)?;
@@ -168,9 +183,13 @@ fn a_full_log_allows_a_truncation_and_a_failover() -> Result<()> {
     assert_eq!(host.commit(1)?, 2);
 
     fill()?;
+    host.backup(1, "fenced")?;
     host.recover("newer", 2)?;
+    host.assert_refused(1, "truncate fenced", "a recovery is in progress");
+    host.assert_refused(2, "truncate newer", "a recovery is in progress");
     let _second = host.serve_and_receive(2)?;
     host.backup(2, "newest")?;
+    host.assert_refused(1, "truncate fenced", "a recovery is in progress");
     host.run(2, &command("truncate newest"))?;
     assert_eq!(host.commit(2)?, 3);
     host.wait("the end of the fenced receiver", || receiver.has_ended())?;
