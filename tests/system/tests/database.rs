@@ -1,10 +1,12 @@
 //! The example of a database, used over its sockets.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::archiver::TestArchive;
+use rustix::fs::{FlockOperation, flock};
 use synod::{Config, MachineError};
 use synod_sim::Cluster;
 use tokio::runtime::Runtime;
@@ -60,6 +62,10 @@ fn any_node_serves_and_one_that_was_away_gets_a_snapshot() {
         cluster.configs[..2].iter().all(|config| !config.dir.join(first_segment).exists())
     });
     assert_eq!(two.ask("set key7 new"), "ok 7");
+    // On a busy host, a stop does not wait until all state machines have closed their files.
+    let lock =
+        || flock(File::open(cluster.configs[2].dir.join("lock")).unwrap(), FlockOperation::NonBlockingLockExclusive);
+    synod_sim::wait_until("an unlocked directory", || lock().is_ok());
     let three = Server::start(&runtime, &cluster.configs[2]);
     assert_eq!((three.ask("get key7"), three.ask("get key8")), ("ok new".into(), "ok 8".into()));
     assert!(three.ask("get large") == format!("ok {large}"));
