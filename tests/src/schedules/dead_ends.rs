@@ -156,12 +156,13 @@ fn full_voters_lead_beside_a_replaced_node() {
     let mut world = cluster(3, |_| ());
     world.nodes.iter_mut().for_each(|node| node.disk.limit_bytes(16 * SEGMENT_BYTES));
     assert!((0..1000).any(|_| !append(&mut world, 1, 10_000)));
-    (0..3).for_each(|at| world.kill(at));
-    world.nodes[2].disk = SimDisk::new(SEGMENT_BYTES);
-    world.nodes[2].replica += 1000;
-    (0..3).for_each(|at| world.start(at));
+    let replaced = leader(&mut world, 1);
+    world.kill(replaced);
+    world.nodes[replaced].disk = SimDisk::new(SEGMENT_BYTES);
+    world.nodes[replaced].replica += 1000;
+    world.start(replaced);
     world.run(8000);
-    assert!(world.info(2).votes);
+    assert!(world.info(replaced).votes);
 }
 
 fn a_wal_leaves_room_for_the_next_checkpoint() {

@@ -98,6 +98,19 @@ impl Copier {
         copied.map(drop)
     }
 
+    /// Where a gap ends. A node names its log's first index, but may retain truncated entries before that for the archive.
+    async fn first_readable(&self, key: Key, Range { start: mut lost, mut end }: Range<u64>) -> Result<u64> {
+        let mut probe = end - 1;
+        while lost < probe {
+            match self.source(key).subscribe(probe).try_next().await {
+                Ok(_) => end = probe,
+                Err(error) => lost = error.first_index().map(|_| probe).ok_or(error)?,
+            }
+            probe = lost.midpoint(end);
+        }
+        Ok(end)
+    }
+
     /// Copies a prefix of a range. No further read starts after `until`. A read is abandoned at `deadline`, plus the
     /// time spent in the packer. Returns whether a read was abandoned.
     pub(super) async fn copy(
@@ -114,7 +127,12 @@ impl Copier {
                 Ok(Ok(Some(read))) => read.entries,
                 Ok(Ok(None)) | Err(_) => return Ok(true),
                 Ok(Err(error)) => {
-                    self.record(key, Change::Gap(rest.start..error.first_index().ok_or(error)?.min(rest.end)));
+                    let hidden = rest.start..error.first_index().ok_or(error)?.min(rest.end);
+                    let Ok(end) = tokio::time::timeout_at(deadline.into(), self.first_readable(key, hidden)).await
+                    else {
+                        return Ok(true);
+                    };
+                    self.record(key, Change::Gap(rest.start..end?));
                     break;
                 }
             };
