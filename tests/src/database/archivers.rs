@@ -35,16 +35,18 @@ pub(super) struct Archivers {
     link: Link,
     by_uid: BTreeMap<u128, Archiver>,
     claims_cluster: bool,
-    /// The ids whose catalogs have the claim, and the groups from before that.
+    /// The ids whose catalogs have the claim.
     claimed: BTreeSet<GroupId>,
-    older: BTreeSet<u128>,
+    /// The groups that predate that claim, or have had an archiver.
+    seen: BTreeSet<u128>,
 }
 
 impl Archivers {
     pub(super) fn follow(&mut self, cluster: &mut Cluster, id: GroupId, uid: u128) {
         // So only some runs with archivers claim the cluster.
         self.claims_cluster |= self.by_uid.is_empty() && id == STATIC;
-        let is_new = self.claimed.contains(&id) && !self.older.contains(&uid);
+        // A lagging node may still report a group that was archived and dropped.
+        let is_new = self.seen.insert(uid) && self.claimed.contains(&id);
         let inherits = is_new && !cluster.allows(Feature::Restores);
         self.by_uid.entry(uid).or_insert_with(|| {
             // Only index 0 makes a first claim.
@@ -55,7 +57,7 @@ impl Archivers {
 
     /// Claims the catalog of an id at its leader, and follows the id's group, whose drop would wait otherwise.
     pub(super) fn follow_catalog(&mut self, cluster: &mut Cluster, leader: At, id: GroupId, uid: Option<u128>) {
-        self.older.extend(uid.filter(|_| !self.claimed.contains(&id)));
+        self.seen.extend(uid.filter(|_| !self.claimed.contains(&id)));
         if !self.claims_cluster {
             return;
         }
