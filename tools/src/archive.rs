@@ -256,7 +256,7 @@ fn describe(group: &ArchivedGroup) {
     say(format_args!("group {}: {entries}{checkpoint}\n", group.group));
 }
 
-fn warn_if_behind(contents: &Contents) {
+pub(crate) fn warn_if_behind(contents: &Contents) {
     if let Some(time) = contents.behind_since.map(time_of) {
         complain(format_args!("the archive is known to be complete only up to {time}: see the archiver's log"));
     }

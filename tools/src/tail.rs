@@ -132,7 +132,11 @@ fn optional_with_archive(cluster: clap::Arg) -> clap::Arg {
 async fn copy_from_archive(args: &Args, url: &str) -> Result<(), ToolError> {
     let (cluster, group, output) = (args.source.optional_cluster()?, args.source.group, Output::new()?);
     let mut next = args.from.unwrap_or(1);
-    let mut reader = Archive::open(url)?.read(group, next, cluster.as_ref()).await?;
+    let archive = Archive::open(url)?;
+    let mut reader = archive.read(group, next, cluster.as_ref()).await?;
+    if cluster.is_none() {
+        archive.list().await.iter().for_each(crate::archive::warn_if_behind);
+    }
     let end = match cluster.filter(|_| args.until_end) {
         Some(cluster) => cluster.client().leader(group)?.1.next_index,
         None => u64::MAX,

@@ -50,6 +50,9 @@ impl Backup {
         else {
             return Err(unusable("backup_label or global/pg_control is damaged"));
         };
+        if !dir.join("backup_manifest").exists() {
+            return Err(unusable("it has no backup_manifest. If it is certainly complete, write `{}` into that file"));
+        }
         if let Some(name) = missing_file(dir)? {
             return Err(unusable(&format!("{name} is missing, or has another size than in backup_manifest")));
         }
@@ -129,12 +132,9 @@ impl Replay {
     }
 }
 
-/// Detects an interrupted copy, if the backup has a manifest. Only data files count: operators edit the others.
+/// Detects an interrupted copy. Only data files count: operators edit the others.
 fn missing_file(dir: &Path) -> Result<Option<String>> {
     let path = dir.join("backup_manifest");
-    if !path.exists() {
-        return Ok(None);
-    }
     let manifest = fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<serde_json::Value>(&json)?));
     Ok(manifest.map_err(in_file(&path))?["Files"].as_array().into_iter().flatten().find_map(|file| {
         let name = file["Path"].as_str()?;

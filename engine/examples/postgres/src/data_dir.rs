@@ -29,6 +29,7 @@ pub(crate) struct DataDir {
     metadata: Metadata,
     version: String,
     restore_command: String,
+    is_link: bool,
 }
 
 impl DataDir {
@@ -38,11 +39,16 @@ impl DataDir {
         let restore_command = format!("{program} restore --cluster {cluster} --group {}", target.group);
         let version = path.join("PG_VERSION");
         let version = fs::read_to_string(&version).map_err(in_file(&version))?.trim().to_owned();
-        let this = Self { path: path.canonicalize()?, metadata: fs::metadata(path)?, version, restore_command };
+        let is_link = path.components().as_path().is_symlink();
+        let this =
+            Self { path: path.canonicalize()?, metadata: fs::metadata(path)?, version, restore_command, is_link };
         let refuse = |why: &str| Err(invalid(format_args!("{}: {why}", path.display())));
 
         for file in ["", SETTINGS, "pg_replslot", "pg_wal"].map(|name| path.join(name)) {
             access(&file, Access::WRITE_OK).map_err(io::Error::from).map_err(in_file(&file))?;
+        }
+        if path.join("global/pg_control").metadata().is_ok_and(|file| file.nlink() > 1) {
+            return refuse("the new primary would overwrite the backup through hard links: copy it with `cp -a`");
         }
         if this.metadata.mode() & 0o027 != 0 {
             return refuse("PostgreSQL rejects the directory's permissions: run `chmod 700` on it");
@@ -71,6 +77,12 @@ impl DataDir {
 
     /// `cp -a` copies a link and not its target, so the new primary would write into the backup or the old primary.
     pub(crate) fn check_no_links(&self) -> Result<()> {
+        if self.is_link {
+            let target = self.path.display();
+            return Err(invalid(format_args!(
+                "the directory is a link to {target}: unless that is the backup itself, name it, or add --own-links"
+            )));
+        }
         let mut paths = vec![self.path.join("pg_wal")];
         for entry in fs::read_dir(self.path.join("pg_tblspc"))? {
             paths.push(entry?.path());
@@ -112,10 +124,7 @@ impl DataDir {
         set("recovery_target_timeline", "latest", "latest");
         set("recovery_min_apply_delay", "0", "0");
         for suffix in ["", "_lsn", "_name", "_time", "_xid"] {
-            let name = format!("recovery_target{suffix}");
-            if self.setting(&name).is_some() {
-                set(&name, "", "");
-            }
+            set(&format!("recovery_target{suffix}"), "", "");
         }
         for ((name, default), needed) in LIMITS.into_iter().zip(replay.limits) {
             if self.setting(name).and_then(|value| value.parse().ok()).unwrap_or(default) < needed {
