@@ -294,6 +294,8 @@ synod_core::bugs! {
     TrimsAreForgotten,
     /// Interim summaries are written only under a heavy load.
     IdleShardsWriteNoSummaries,
+/// A stop leaves only one copy of each unchosen value.
+StopsLeaveSingleCopies,
     /// Compaction begins a log only at an anchor, and copies the dead records after it.
     LogsBeginOnlyAtAnchors,
     /// A follower's WAL grows beyond its limit.

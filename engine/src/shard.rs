@@ -128,16 +128,6 @@ pub(crate) struct ShardParts<'a> {
 /// How long a stopping shard waits for in-flight proposals and WAL writes.
 pub(crate) const SHUTDOWN_TIMEOUT_NS: u64 = 1_000_000_000;
 
-/// The shard's state when shutdown began.
-#[derive(Default)]
-struct Shutdown {
-    began_ns: u64,
-    /// The id of the newest WAL frame when shutdown began.
-    last_frame: u64,
-    /// How often the summaries may be repeated because records have followed them.
-    repeats: u8,
-}
-
 /// One core's share of a node: its groups, WAL and connections. See the [module](self) for how they work together.
 pub(crate) struct Shard {
     cx: Context,
@@ -157,7 +147,8 @@ pub(crate) struct Shard {
     sleepers: Sleepers,
     ticked_ns: u64,
     maintenance_due_ns: u64,
-    shutdown: Shutdown,
+    /// When shutdown began.
+    stopped_ns: u64,
 }
 
 impl Shard {
@@ -182,7 +173,7 @@ impl Shard {
             actions: Vec::new(),
             ticked_ns: 0,
             maintenance_due_ns: 0,
-            shutdown: Shutdown::default(),
+            stopped_ns: 0,
         }
     }
 
@@ -684,24 +675,13 @@ impl Shard {
         if self.cx.started {
             self.storage.queue_interim_summaries(&self.groups);
         }
-        self.shutdown = Shutdown { began_ns: self.cx.now_ns, last_frame: self.storage.frames().newest(), repeats: 2 };
+        self.stopped_ns = self.cx.now_ns;
     }
 
-    /// Whether a stopping shard has completed its proposals and persisted all records appended before shutdown began.
-    /// Readers may have seen those records, and with a witness they may be the only other copy. Later records are not
-    /// awaited: under load shutdown would never finish.
+    /// Whether a stopping shard has completed its proposals and closed its WAL. Readers may have seen the last records,
+    /// and with a witness they may be the only other copy.
     pub(crate) fn is_drained(&mut self) -> bool {
-        if self.shutdown.repeats > 0
-            && self.storage.has_unsummarized_votes()
-            && self.storage.frames().is_idle()
-            && self.storage.are_interim_summaries_durable()
-        {
-            self.shutdown.repeats -= 1;
-            self.storage.queue_interim_summaries(&self.groups);
-        }
-        self.writes.is_idle(&self.groups)
-            && (self.storage.is_durable(self.shutdown.last_frame) && self.storage.are_interim_summaries_durable()
-                || is(Bug::StopsWriteNothing))
+        self.writes.is_idle(&self.groups) && (!self.cx.started || is(Bug::StopsWriteNothing) || self.close_wal())
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.

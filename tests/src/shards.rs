@@ -480,6 +480,12 @@ impl Shards {
     pub fn stop(&mut self, at: usize) {
         self.shard(at).stop();
         self.turn(at);
+        for _ in 0..20 {
+            if self.shard(at).may_end() {
+                break;
+            }
+            self.run(1);
+        }
         let Node { shard, disk, .. } = &mut self.nodes[at];
         shard.iter().for_each(|shard| shard.close(disk));
         self.kill(at);

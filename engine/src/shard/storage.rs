@@ -17,6 +17,7 @@ mod archive;
 mod background;
 pub(crate) mod batches;
 pub(crate) mod cache;
+mod closing;
 pub(crate) mod compaction;
 pub(crate) mod disk_reads;
 pub(crate) mod formats;
@@ -48,6 +49,7 @@ use super::context::Context;
 use super::groups::Groups;
 use crate::state::group_idx::GroupIdx;
 use cache::{CachedFrame, MemoryLimits};
+use closing::Closing;
 use compaction::Compaction;
 use disk_reads::DiskReads;
 use formats::FormatGuard;
@@ -74,6 +76,7 @@ pub(crate) struct Storage {
     retention: RetentionState,
     space: SpaceUsage,
     summaries: SummaryQueue,
+    closing: Closing,
     compaction: Compaction,
     scattered: ScatteredRecords,
     spares: SpareSegments,
@@ -107,6 +110,7 @@ impl Storage {
             full_cache_until_ns: 0,
             space: SpaceUsage::default(),
             summaries: SummaryQueue::default(),
+            closing: Closing::default(),
             compaction: Compaction::default(),
             scattered: ScatteredRecords::default(),
             spares: SpareSegments::default(),

@@ -81,6 +81,24 @@ fn no_single_page_of_an_idle_wal_costs_the_vote() {
     }
 }
 
+fn no_single_page_costs_an_unchosen_vote_after_a_stop() {
+    for back in 1..=6 {
+        let mut world = Shards::new(Setup::default()).led();
+        fill(&mut world, 1, 1..=3);
+        // The followers vote, but never learn the outcome.
+        world.propose(0);
+        world.turn(0);
+        world.deliver();
+        world.kill(0);
+        world.run(5);
+        for at in [1, 2] {
+            world.stop(at);
+            zero(&mut world, at, back, 1);
+            assert!(world.try_start(at).is_ok(), "page {back} from the end");
+        }
+    }
+}
+
 fn a_damaged_marker_costs_no_vote_at_a_second_start() {
     let mut world = cluster(Setup { nodes: 1, ..Setup::default() }, |_| ());
     world.run(3000);
@@ -148,6 +166,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_wal_that_has_lost_its_end_does_not_vote shows ExtentsAreIgnored,
     restarted_peers_expose_an_older_copy_of_a_node shows WatermarksAreForgotten,
     no_single_page_of_an_idle_wal_costs_the_vote shows IdleShardsWriteNoSummaries,
+    no_single_page_costs_an_unchosen_vote_after_a_stop shows StopsLeaveSingleCopies,
     a_damaged_marker_costs_no_vote_at_a_second_start shows StartsForgetRedundantFrames,
     lost_oldest_segments_are_fetched,
     segments_that_are_deleted_under_a_running_node_are_restored shows MissingSegmentsAreIgnored,

@@ -585,7 +585,7 @@ impl Shard {
     fn reject_late_proposals(&mut self) {
         if self.cx.stopping {
             let is_late = |idx: &GroupIdx| {
-                self.cx.now_ns >= self.shutdown.began_ns + SHUTDOWN_TIMEOUT_NS / 2
+                self.cx.now_ns >= self.stopped_ns + SHUTDOWN_TIMEOUT_NS / 2
                     || self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers)
             };
             let late: Vec<GroupIdx> = self.writes.queued_groups().filter(is_late).collect();

@@ -7,6 +7,7 @@ use synod_wal::record::RecordHeader;
 
 use super::Storage;
 use super::batches::entries_of;
+use super::closing::Closing;
 use super::pins::CursorStep;
 use super::records::split_value_record;
 use super::repair::is_damage;
@@ -212,6 +213,32 @@ impl Shard {
         mark(Mark::UnchosenRewritten);
         group.retention.rewritten_for = generation;
         self.step_replica(idx, &[], |r, out| old.into_iter().for_each(|slot| r.append_again(slot, out)));
+    }
+
+    /// Advances the [closing](super::closing) of the WAL. Returns whether it is complete.
+    pub(crate) fn close_wal(&mut self) -> bool {
+        loop {
+            self.storage.closing = match self.storage.closing {
+                Closing::Open => Closing::Votes(self.storage.frames.newest()),
+                Closing::Votes(frame) | Closing::Copies(frame) if !self.storage.is_durable(frame) => return false,
+                Closing::Votes(_) => {
+                    for idx in self.storage.groups_to_copy(&self.groups) {
+                        self.step_replica(idx, &[], |r, out| {
+                            (r.log().chosen().0 + 1..=r.log().last().0)
+                                .for_each(|slot| r.append_again(Slot(slot), out));
+                        });
+                    }
+                    Closing::Copies(self.storage.frames.newest())
+                }
+                Closing::Copies(_) => {
+                    if self.storage.has_unsummarized_votes() {
+                        self.storage.queue_interim_summaries(&self.groups);
+                    }
+                    Closing::Summaries
+                }
+                Closing::Summaries => return self.storage.are_interim_summaries_durable(),
+            };
+        }
     }
 
     /// Reclaims the oldest segments, unless a group is being deleted or migrated: recovery still needs its records.

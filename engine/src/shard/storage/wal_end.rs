@@ -51,9 +51,9 @@ impl WalEnd {
 
 impl Storage {
     /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
-    /// votes. They also end before they take the last room on a full disk.
+    /// votes. They also end before they take the last room on a full disk, and when the WAL closes.
     pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
-        if self.is_reserve_spent() {
+        if self.is_reserve_spent() || self.is_closing() {
             return false;
         }
         let Some(from) = self.wal_end.votes_from_ns else { return true };
