@@ -39,7 +39,7 @@ impl DataDir {
         let restore_command = format!("{program} restore --cluster {cluster} --group {}", target.group);
         let version = path.join("PG_VERSION");
         let version = fs::read_to_string(&version).map_err(in_file(&version))?.trim().to_owned();
-        let is_link = path.components().as_path().is_symlink();
+        let is_link = path.components().as_path().ancestors().any(Path::is_symlink);
         let this =
             Self { path: path.canonicalize()?, metadata: fs::metadata(path)?, version, restore_command, is_link };
         let refuse = |why: &str| Err(invalid(format_args!("{}: {why}", path.display())));
@@ -80,7 +80,7 @@ impl DataDir {
         if self.is_link {
             let target = self.path.display();
             return Err(invalid(format_args!(
-                "the directory is a link to {target}: unless that is the backup itself, name it, or add --own-links"
+                "the path has a link, to {target}: unless that is the backup itself, name it, or add --own-links"
             )));
         }
         let mut paths = vec![self.path.join("pg_wal")];

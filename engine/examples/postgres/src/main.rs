@@ -49,6 +49,13 @@ enum Error {
     )]
     Refused(String),
     #[error(
+        "this server may not continue the log: it no longer has the WAL at the log's end, {0}. If it is the primary, \
+         and the log was restored from an archive, only the server has the newest commits: drop its slot `synod` if \
+         it has one, run `receive` with an empty group, and take a new backup. If it is a copy of the primary, run \
+         `recover` on a fresh copy of a base backup"
+    )]
+    Ahead(String),
+    #[error(
         "this server's slot `synod` {0}, so another log may have its commits: check --cluster and --group. To use \
          this log instead, run `SELECT pg_drop_replication_slot('synod')`, run `receive` again, and take a new backup"
     )]
@@ -157,10 +164,14 @@ async fn run(command: Command) -> Result<ExitCode> {
             node::run(Store::open(&target)?, &server, &node).await?
         }
         Command::Recover { target, data, own_links } => recover::run(&target, &data, own_links).await?,
-        Command::Restore { target, name, path } => match segments::file(&Store::open(&target)?, &name).await? {
-            Some(bytes) => std::fs::write(path, bytes)?,
-            None => return Ok(ExitCode::FAILURE),
-        },
+        Command::Restore { target, name, path } => {
+            match async { segments::file(&Store::open(&target)?, &name).await }.await {
+                Ok(Some(bytes)) => std::fs::write(path, bytes)?,
+                // A replica inherits this command from its primary, and streams the WAL that the log cannot supply.
+                Err(error) if !PathBuf::from("standby.signal").exists() => return Err(error),
+                Ok(None) | Err(_) => return Ok(ExitCode::FAILURE),
+            }
+        }
         Command::Truncate { target, server, backup } => truncate::run(&Store::open(&target)?, &server, &backup).await?,
         Command::Demo => demo::run()?,
         Command::Disaster => demo::disaster::run().await?,

@@ -54,11 +54,12 @@ pub(crate) async fn check(store: &Store, bounds: Bounds, connection: &mut Connec
     if is_branch && connection.history(server.timeline).await?.as_bytes() != last.data {
         return Err(Error::Refused(format!("its timeline {} has another history than the log's", end.timeline)));
     }
-    compare(store, bounds, connection, end, is_branch.then_some(end)).await?;
+
     // The end is read again, and after the slot: a running receiver moves both.
     if !is_branch && connection.slot_position().await? > Some(store.tail().await?.1.end().lsn) {
         return Err(Error::OtherLog("is beyond this log's end"));
     }
+    compare(store, bounds, connection, end, is_branch.then_some(end)).await?;
     Ok(Continuation { start: end, history: None })
 }
 
@@ -113,5 +114,5 @@ async fn compare(
     {
         return Ok(());
     }
-    Err(Error::Refused(format!("it no longer has the WAL at the log's end, {end}")))
+    Err(Error::Ahead(end.to_string()))
 }
