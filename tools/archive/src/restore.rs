@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use synod::GroupId;
 use synod::backup::Restore;
 use synod::client::Connector;
+use synod::config::Retention;
 
 use self::target::Target;
 use crate::Archive;
@@ -102,6 +103,7 @@ impl Archive {
     ) -> Result<RestoreProgress> {
         let plan = self.plan(options).await?;
         plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        plan.warn_of_windows();
         let (mut target, mut attempts) = (Target::new(&plan, cluster, options)?, 1);
         loop {
             match async { plan.run(&target.begin().await?, &mut on_progress).await }.await {
@@ -123,6 +125,22 @@ impl Archive {
 }
 
 impl Plan {
+    fn warn_of_windows(&self) {
+        let is_at_risk = |group: &&Group| {
+            group.state.keep == Retention::Window
+                && !group.state.takes_checkpoints
+                && group.kept_index() < group.entries.end
+        };
+        let groups = self.groups.values().filter(is_at_risk).count();
+        if groups > 0 {
+            tracing::warn!(
+                groups,
+                "groups with a window keep only the newest restored entries that fit the cluster's retain_mib: to get \
+                 all, raise it before the restore, or use `synod tail --archive`"
+            );
+        }
+    }
+
     fn checkpoint_bytes(&self) -> u64 {
         self.groups.values().filter_map(|group| group.checkpoint).map(|checkpoint| checkpoint.bytes).sum()
     }

@@ -33,6 +33,16 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
     Ok(state)
 }
 
+/// Fails if the claim has let entries go that this archive lacks: they are in another copy of the archive.
+pub(super) fn check_not_overtaken(state: &GroupState, archived_end: u64) -> Result<()> {
+    let released = state.claim.map_or(0, |claim| claim.next_index).min(state.bounds.first_index);
+    if released <= archived_end {
+        return Ok(());
+    }
+    let text = format!("this is an outdated copy of the archive: the entries from index {archived_end} are in another");
+    Err(Error::refused(text).with_remedy("copy the newer objects here, or accept a gap with --when-stalled gap"))
+}
+
 /// The operator must learn this now, and not at the restore.
 pub(super) fn check_restorable(group: GroupId, state: &GroupState) -> Result<()> {
     if state.has_machine && !state.takes_checkpoints && state.bounds.first_index > 1 {

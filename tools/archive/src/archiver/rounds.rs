@@ -14,7 +14,7 @@ use super::backlog::Backlog;
 use super::checkpoints::Checkpoints;
 use super::cluster::{ClusterClaim, current_archive, has_another_archive};
 use super::copy::{COPIES_IN_FLIGHT, Copier};
-use super::groups::{check_claim, claimed_state};
+use super::groups::{check_claim, check_not_overtaken, claimed_state};
 use super::lag::Lag;
 use super::tailer::Tailer;
 use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal, log_ends};
@@ -67,7 +67,11 @@ impl Archiver {
         // Unlike a listing, this request tells a denial from an outage.
         bucket.has(Name::Summary(0)).await?;
         let (client, mut survey) = (connect(cluster)?.with_timeout(CALL_TIMEOUT), Survey::new(cluster));
-        let current = current_archive(&client, &survey.logs().await?).await?;
+        let logs = survey.logs().await?;
+        let current = current_archive(&client, &logs).await?;
+        if let Some(((group, _), _)) = logs.iter().find(|(_, log)| log.backup.is_restoring) {
+            tracing::warn!(group, "a half-restored group is archived only once its restore has finished");
+        }
         let history = match History::find(bucket).await.map_err(Error::of_unknown_archive)? {
             Some(history) => history,
             None if current.is_some() => return Err(has_another_archive()),
@@ -286,6 +290,14 @@ impl Archiver {
             }
             state => state?,
         };
+        if self.blocks_writes
+            && let Some(known) = known
+            && let Err(error) = check_not_overtaken(&state, known.entries.end)
+        {
+            // A rival on this archive advances the claim too. The next append catches up with its manifests.
+let next = Name::Manifest(self.state.position.sequence + 1);
+if !self.history.bucket.has(next).await? && !self.history.is_outdated().await? { return Err(error); }
+        }
         // Only the survey tells whether a log begins late because it was restored.
         let log = self.logs.get(&key).filter(|log| log.next_index > 1 && !log.backup.is_restoring);
         if log.is_none() && since <= 1 && state.bounds.first_index > 1 {
