@@ -99,6 +99,21 @@ fn no_single_page_costs_an_unchosen_vote_after_a_stop() {
     }
 }
 
+fn no_single_page_of_a_full_disk_costs_the_vote() {
+    for back in 1..=6 {
+        let setup = Setup { nodes: 1, segment_bytes: 256 << 10, ..Setup::default() };
+        let mut world = cluster(setup, |config| config.keep = Retention::UntilTrimmed);
+        world.nodes[0].disk.limit_bytes(0);
+        load(&mut world, 400, 1);
+        let last = world.propose(0);
+        world.run(100);
+        assert!(!matches!(*last.lock().unwrap(), Some(Ok(_))), "the disk is full");
+        world.stop(0);
+        zero(&mut world, 0, back, 1);
+        assert!(world.try_start(0).is_ok(), "page {back} from the end");
+    }
+}
+
 fn a_damaged_marker_costs_no_vote_at_a_second_start() {
     let mut world = cluster(Setup { nodes: 1, ..Setup::default() }, |_| ());
     world.run(3000);
@@ -167,6 +182,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     restarted_peers_expose_an_older_copy_of_a_node shows WatermarksAreForgotten,
     no_single_page_of_an_idle_wal_costs_the_vote shows IdleShardsWriteNoSummaries,
     no_single_page_costs_an_unchosen_vote_after_a_stop shows StopsLeaveSingleCopies,
+    no_single_page_of_a_full_disk_costs_the_vote,
     a_damaged_marker_costs_no_vote_at_a_second_start shows StartsForgetRedundantFrames,
     lost_oldest_segments_are_fetched,
     segments_that_are_deleted_under_a_running_node_are_restored shows MissingSegmentsAreIgnored,

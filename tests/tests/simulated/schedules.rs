@@ -96,6 +96,7 @@ tests! {
     a_wal_that_has_lost_its_end_does_not_vote,
     restarted_peers_expose_an_older_copy_of_a_node,
     no_single_page_of_an_idle_wal_costs_the_vote,
+    no_single_page_of_a_full_disk_costs_the_vote,
     no_single_page_costs_an_unchosen_vote_after_a_stop,
     a_damaged_marker_costs_no_vote_at_a_second_start,
     lost_oldest_segments_are_fetched,

@@ -10,14 +10,17 @@ use crate::state::group_idx::GroupIdx;
 /// The limit on the copied bytes: a stop has a deadline.
 const COPY_BYTES_MAX: u64 = 4 << 20;
 
-/// The step in progress, with the last WAL frame that it waits for.
+/// A new segment or a commit index may follow the summaries, which are then repeated.
+pub(super) const ROUNDS_MAX: u8 = 3;
+
+/// The step in progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Closing {
     #[default]
     Open,
-    Votes(u64),
-    Copies(u64),
-    Summaries,
+    Votes,
+    /// The last essential frame before the summaries, and how often they were written.
+    Summaries(Option<u64>, u8),
 }
 
 impl Storage {
@@ -27,7 +30,7 @@ impl Storage {
 
     /// The groups whose unchosen values are copied.
     pub(super) fn groups_to_copy(&self, groups: &Groups) -> Vec<GroupIdx> {
-        if self.is_full() || self.is_memory_low() || is(Bug::StopsLeaveSingleCopies) {
+        if self.is_memory_low() || is(Bug::StopsLeaveSingleCopies) {
             return Vec::new();
         }
         let mut total = 0;
@@ -37,7 +40,7 @@ impl Storage {
             let fits = log.last() > log.chosen()
                 && group.records.are_durable()
                 && bytes <= COPY_BYTES_MAX
-                && self.has_room_to_copy(|| bytes);
+                && self.has_room_for_redundancy(|| bytes);
             total = if fits { bytes } else { total };
             fits
         };

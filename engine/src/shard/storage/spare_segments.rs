@@ -113,6 +113,12 @@ impl Storage {
             && self.writer.room_bytes() < 2 * self.margin_bytes() + self.frames.open_bytes() as u64
     }
 
+    /// Whether redundant records of this size leave a full shard the room that it needs to vote.
+    pub(super) fn has_room_for_redundancy(&self, bytes: impl FnOnce() -> u64) -> bool {
+        !self.is_full()
+            || self.writer.room_bytes() >= 3 * self.margin_bytes() + self.frames.open_bytes() as u64 + 2 * bytes()
+    }
+
     /// Whether the pending frames leave the reserve and `extra` bytes free.
     fn has_reserve_and(&self, extra: u64) -> bool {
         self.writer.room_bytes() >= self.spares.reserve_bytes + extra + self.frames.open_bytes() as u64

@@ -7,7 +7,7 @@ use synod_wal::record::RecordHeader;
 
 use super::Storage;
 use super::batches::entries_of;
-use super::closing::Closing;
+use super::closing::{Closing, ROUNDS_MAX};
 use super::pins::CursorStep;
 use super::records::split_value_record;
 use super::repair::is_damage;
@@ -219,24 +219,24 @@ impl Shard {
     pub(crate) fn close_wal(&mut self) -> bool {
         loop {
             self.storage.closing = match self.storage.closing {
-                Closing::Open => Closing::Votes(self.storage.frames.newest()),
-                Closing::Votes(frame) | Closing::Copies(frame) if !self.storage.is_durable(frame) => return false,
-                Closing::Votes(_) => {
+                Closing::Open => Closing::Votes,
+                _ if !self.storage.frames.is_idle() || !self.storage.are_interim_summaries_durable() => return false,
+                Closing::Votes => {
                     for idx in self.storage.groups_to_copy(&self.groups) {
                         self.step_replica(idx, &[], |r, out| {
                             (r.log().chosen().0 + 1..=r.log().last().0)
                                 .for_each(|slot| r.append_again(Slot(slot), out));
                         });
                     }
-                    Closing::Copies(self.storage.frames.newest())
+                    Closing::Summaries(None, 0)
                 }
-                Closing::Copies(_) => {
-                    if self.storage.has_unsummarized_votes() {
-                        self.storage.queue_interim_summaries(&self.groups);
-                    }
-                    Closing::Summaries
+                Closing::Summaries(after, rounds)
+                    if after != Some(self.storage.essential_end()) && rounds < ROUNDS_MAX =>
+                {
+                    self.storage.queue_interim_summaries(&self.groups);
+                    Closing::Summaries(Some(self.storage.essential_end()), rounds + 1)
                 }
-                Closing::Summaries => return self.storage.are_interim_summaries_durable(),
+                Closing::Summaries(..) => return true,
             };
         }
     }

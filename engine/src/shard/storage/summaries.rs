@@ -172,15 +172,10 @@ impl Storage {
 
     /// Queues an interim summary of every group, unless space is short.
     pub(crate) fn queue_interim_summaries(&mut self, groups: &Groups) {
-        if !self.is_full() {
+        if self.has_room_for_redundancy(|| summaries_bytes(groups)) {
             self.summaries.interim = groups.live_groups().collect();
             (self.summaries.interim_at, self.summaries.has_votes) = (self.end(), false);
         }
-    }
-
-    /// Whether a replica has written a record since the last interim summaries were queued.
-    pub(crate) fn has_unsummarized_votes(&self) -> bool {
-        self.summaries.has_votes
     }
 
     /// Whether the queued interim summaries are all durable.
