@@ -206,18 +206,6 @@ impl CallError {
     }
 }
 
-impl ClientError {
-    /// See [`Error::may_have_taken_effect`]. The blocking client reports only its last attempt, so this is true unless
-    /// any attempt would have been refused.
-    pub fn may_have_taken_effect(&self) -> bool {
-        use ErrorKind::{Denied, TooLarge, Trimmed, Witness};
-        match self {
-            Self::SessionExpired { perhaps_committed, .. } => *perhaps_committed,
-            _ => ![Denied, TooLarge, Trimmed, Witness].contains(&self.kind()),
-        }
-    }
-}
-
 converts!(CallError);
 converts!(ClientError);
 

@@ -286,7 +286,7 @@ impl Shard {
     pub(crate) fn tick(&mut self) {
         self.ticked_ns = self.cx.now_ns;
         self.producers.due = true;
-        self.writes.forwarding().tick();
+        self.writes.forwarding().tick(self.cx.now_ns);
         self.sleepers.wake(self.cx.now_ns);
         self.retry_preallocation();
         if !self.cx.started {
@@ -672,7 +672,8 @@ impl Shard {
     /// Begins shutdown: new proposals are rejected.
     pub(crate) fn stop(&mut self) {
         self.cx.stopping = true;
-        if self.cx.started {
+        // In case the proposals outlast the timeout, and the WAL is not closed.
+        if self.cx.started && !self.writes.is_idle(&self.groups) {
             self.storage.queue_interim_summaries(&self.groups);
         }
         self.stopped_ns = self.cx.now_ns;

@@ -1,10 +1,10 @@
-//! A TCP proxy in front of a node that can stall its connections without losing bytes.
+//! A TCP proxy in front of a node that can stall or slow down its connections without losing bytes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 /// The poll interval during a stall.
 const POLL: Duration = Duration::from_millis(2);
@@ -14,6 +14,27 @@ const POLL: Duration = Duration::from_millis(2);
 pub struct Relay {
     address: SocketAddr,
     still: Arc<AtomicBool>,
+    uplink: Arc<Uplink>,
+}
+
+/// The direction towards the node, which all connections share.
+#[derive(Debug, Default)]
+struct Uplink {
+    bytes: AtomicU64,
+    /// The bytes per second, and when the link is free again.
+    limit: Mutex<Option<(u32, Instant)>>,
+}
+
+impl Uplink {
+    fn carry(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::SeqCst);
+        let arrival = self.limit.lock().unwrap().as_mut().map(|(rate, free_at)| {
+            // The slack makes up for sleeps that end late.
+            *free_at = (Instant::now() - 10 * POLL).max(*free_at) + Duration::from_secs(bytes as u64) / *rate;
+            *free_at
+        });
+        std::thread::sleep(arrival.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
+    }
 }
 
 impl Relay {
@@ -25,27 +46,39 @@ impl Relay {
         let listener = TcpListener::bind(address).unwrap_or_else(|error| panic!("a relay at {address}: {error}"));
         let address = listener.local_addr().expect("it is bound");
         let still = Arc::<AtomicBool>::default();
-        let stands = Arc::clone(&still);
+        let uplink = Arc::<Uplink>::default();
+        let (stands, shared) = (Arc::clone(&still), Arc::clone(&uplink));
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let Ok(far) = TcpStream::connect(target) else { continue };
                 let ends = Arc::new([near, far]);
                 for from in 0..2 {
                     let (ends, stands) = (Arc::clone(&ends), Arc::clone(&stands));
+                    let link = if from == 0 { Arc::clone(&shared) } else { Arc::default() };
                     std::thread::spawn(move || {
                         // When one direction ends, for any reason, close the other too.
-                        let _ = pump(&ends[from], &ends[1 - from], &stands);
+                        let _ = pump(&ends[from], &ends[1 - from], &stands, &link);
                         ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
                     });
                 }
             }
         });
-        Self { address, still }
+        Self { address, still, uplink }
     }
 
     /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Limits the throughput towards the node.
+    pub fn limit(&self, bytes_per_second: u32) {
+        *self.uplink.limit.lock().unwrap() = Some((bytes_per_second, Instant::now()));
+    }
+
+    /// The bytes that were sent towards the node.
+    pub fn bytes_sent(&self) -> u64 {
+        self.uplink.bytes.load(Ordering::SeqCst)
     }
 
     /// Stalls or resumes all connections.
@@ -54,7 +87,7 @@ impl Relay {
     }
 }
 
-fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &AtomicBool) -> std::io::Result<()> {
+fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &AtomicBool, link: &Uplink) -> std::io::Result<()> {
     from.set_read_timeout(Some(POLL))?;
     to.set_nodelay(true)?;
     let mut buffer = vec![0; 64 << 10];
@@ -69,6 +102,7 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, still: &AtomicBool) -> std::io
                 while still.load(Ordering::SeqCst) {
                     std::thread::sleep(POLL);
                 }
+                link.carry(read);
                 to.write_all(&buffer[..read])?;
             }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}

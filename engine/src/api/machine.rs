@@ -105,7 +105,7 @@ pub trait StateMachine: std::any::Any + Send {
     /// # Errors
     /// An error rejects the entry, and all entries proposed in the same batch, with
     /// [`Rejection::Refused`](crate::Rejection::Refused). The method is not called for a retry that its session is
-    /// known to have committed.
+    /// known to have committed. Callers get the error's text from [`Log::refusal_reason`](crate::log::Log::refusal_reason).
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         let _ = entry;
         Ok(None)

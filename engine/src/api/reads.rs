@@ -46,8 +46,8 @@ pub struct CommittedEntries {
 }
 
 impl CommittedEntries {
-    /// Whether the log is [sealed](crate::log::Log::seal), and no entry follows these. Only a [`Handle`](crate::Handle)'s
-    /// reads report that; a client has the log's [bounds](crate::log::Log::bounds), and the end of its subscription.
+    /// Whether the log is [sealed](crate::log::Log::seal), and no entry follows these. Entries that were read before
+    /// the seal cannot report it, nor can those of the blocking [`Client`](crate::client::Client).
     pub fn ends_log(&self) -> bool {
         self.is_sealed && self.first_index.saturating_add(self.entries.len() as u64) >= self.next_index
     }

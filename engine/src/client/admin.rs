@@ -8,7 +8,7 @@ mod forget;
 
 use std::time::Duration;
 
-use super::error::unexpected;
+use super::error::{failed, unexpected};
 use super::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use super::message::Response;
 use super::nodes::membership;
@@ -46,7 +46,7 @@ impl Client {
                     ErrorKind::Busy if lost => {}
                     _ if lost => {
                         let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
-                        return now.ok_or_else(|| after_lost_response(text).into());
+                        return now.ok_or_else(|| failed(text, true).into());
                     }
                     _ => return Err(ClientError::Failed(text).into()),
                 },
@@ -96,6 +96,7 @@ impl Client {
         deadline.retry(|_| {
             match self.catalog_command_with(group, |client, node, left| dropping.send(client, node, left)) {
                 Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
+                Err(error) if dropping.may_be_done && !error.may_have_taken_effect() => Err(failed(error, true).into()),
                 outcome => Ok(outcome?),
             }
         })
@@ -200,7 +201,7 @@ impl Client {
                 match send(self, node, deadline.left()) {
                     Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
                     Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Superseded => last = text,
-                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_response(text).into()),
+                    Ok(ReplyV1::Failed { text }) if lost => return Err(failed(text, true).into()),
                     Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
                     Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find_by(leader, *deadline)),
@@ -272,12 +273,6 @@ fn has(now: &Membership, change: MembershipChange) -> bool {
         MembershipChange::Quorum(0) => now.majority,
         MembershipChange::Quorum(phase_2) => !now.majority && now.phase_2 == usize::from(phase_2),
     }
-}
-
-fn after_lost_response(refusal: String) -> ClientError {
-    ClientError::Failed(format!(
-        "{refusal} (the response to an earlier attempt was lost: it may have been carried out)"
-    ))
 }
 
 #[cfg(test)]

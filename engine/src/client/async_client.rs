@@ -6,6 +6,7 @@
 mod batching;
 mod connection;
 mod error;
+mod groups;
 mod log_link;
 mod pool;
 mod reading;
@@ -13,11 +14,13 @@ mod routing;
 mod socket;
 pub(crate) mod source;
 mod submitting;
+mod window;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
+use tokio::sync::Semaphore;
 
 use self::batching::Batcher;
 pub use self::error::CallError;
@@ -25,14 +28,19 @@ use self::log_link::ClientLink;
 use self::routing::Router;
 use self::submitting::{Answered, Submission};
 use super::background::Background;
+use super::budget::Budget;
 use super::log::Log;
 use super::retry::Deadline;
 use super::submissions::{Answer, fits};
 use super::{Connector, DEFAULT_TIMEOUT, lock};
 use crate::api::batch::Entries;
+use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::api::submit::RequestId;
+
+/// Approximate memory overhead per submission.
+const OVERHEAD_BYTES: usize = 256;
 
 /// An async client of a cluster, for any executor. Clones share their connections, and any number of calls may be in flight.
 ///
@@ -54,6 +62,9 @@ pub struct AsyncClient {
     /// The router of reads and subscriptions.
     readers: Arc<Router>,
     batcher: Arc<Batcher>,
+    budget: Budget,
+    /// Limits the threads for commands about groups.
+    commands: Arc<Semaphore>,
     background: Arc<Background>,
     timeout: Duration,
 }
@@ -80,7 +91,8 @@ impl AsyncClient {
     fn with_background(cluster: Connector, background: Background) -> Self {
         let (router, background) = (Arc::new(Router::new(cluster)), Arc::new(background));
         let batcher = Arc::new(Batcher::new(Arc::clone(&router)));
-        Self { readers: Arc::clone(&router), router, batcher, background, timeout: DEFAULT_TIMEOUT }
+        let (budget, commands) = (Budget::new(), Semaphore::new(groups::COMMANDS_MAX).into());
+        Self { readers: Arc::clone(&router), router, budget, commands, batcher, background, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.
@@ -98,7 +110,11 @@ impl AsyncClient {
 
     /// A group's log, for ordered and fenced [writers](crate::log::Writer), truncation and sealing.
     pub fn open_log(&self, group: GroupId) -> Log {
-        Log::new(ClientLink::new(Arc::clone(&self.router), group), Arc::clone(&self.background), self.timeout)
+        Log::new(
+            ClientLink::new(Arc::clone(&self.router), self.budget.clone(), group),
+            Arc::clone(&self.background),
+            self.timeout,
+        )
     }
 
     /// Commits one entry of at most 64 MiB, and returns its position and the state machine's
@@ -109,7 +125,7 @@ impl AsyncClient {
     /// After [`OutcomeUnknown`](super::ErrorKind::OutcomeUnknown) the entry may take effect, and after
     /// [`AnswerLost`](super::ErrorKind::AnswerLost) it has. After any other kind it never does.
     pub async fn submit(&self, group: GroupId, entry: &[u8]) -> Result<Executed, CallError> {
-        self.submit_entries(group, None, one(entry)?).await.map(only)
+        self.submit_one(group, None, entry).await
     }
 
     /// Like [`AsyncClient::submit`], for entries that take effect together, in order, at consecutive indexes.
@@ -117,7 +133,7 @@ impl AsyncClient {
     /// # Errors
     /// As for [`AsyncClient::submit`]. An empty batch is rejected as [`TooLarge`](super::ErrorKind::TooLarge).
     pub async fn submit_batch(&self, group: GroupId, entries: Entries) -> Result<ExecutedBatch, CallError> {
-        self.submit_entries(group, None, entries).await
+        self.submit_entries(group, None, entries.bytes.len(), || Some(entries)).await
     }
 
     /// Like [`AsyncClient::submit`], with a request id that makes your own retries idempotent, even from another
@@ -127,7 +143,7 @@ impl AsyncClient {
     /// As for [`AsyncClient::submit`], but about this call only: an earlier call with the same id may have taken
     /// effect.
     pub async fn submit_once(&self, group: GroupId, id: RequestId, entry: &[u8]) -> Result<Executed, CallError> {
-        self.submit_entries(group, Some(id), one(entry)?).await.map(only)
+        self.submit_one(group, Some(id), entry).await
     }
 
     /// Returns a replica's last applied index, once that replica satisfies `consistency`.
@@ -181,21 +197,38 @@ impl AsyncClient {
         Deadline::after(self.timeout)
     }
 
+    async fn submit_one(&self, group: GroupId, id: Option<RequestId>, entry: &[u8]) -> Result<Executed, CallError> {
+        match self.submit_entries(group, id, entry.len(), || Entries::one(entry).ok()).await {
+            Ok(ExecutedBatch { committed, mut answers }) => Ok(Executed { committed, answer: answers.pop().flatten() }),
+            Err(error) if error.kind() == super::ErrorKind::Refused => {
+                let reason = Box::pin(self.open_log(group).refusal_reason(entry)).await;
+                Err(reason.map_or(error, |reason| CallError::refused(&reason)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn submit_entries(
         &self,
         group: GroupId,
         id: Option<RequestId>,
-        entries: Entries,
+        bytes: usize,
+        entries: impl FnOnce() -> Option<Entries>,
     ) -> Result<ExecutedBatch, CallError> {
-        if !fits(&entries) {
+        if bytes > LARGE_ENTRY_BYTES_MAX {
             return Err(CallError::too_large());
         }
+        let deadline = self.deadline();
+        let memory = async { tokio::time::timeout(self.timeout, self.budget.take(bytes + OVERHEAD_BYTES)).await };
+        let memory = self.background.enter(memory).await.map_err(|_| CallError::overloaded())?;
+        // The entry is copied only now, so that a waiting call needs no memory.
+        let entries = entries().filter(fits).ok_or_else(CallError::too_large)?;
         let Answered { committed, answers } = match id {
-            None => self.background.enter(self.batcher.submit(group, entries, self.deadline())).await?,
+            None => self.background.enter(self.batcher.submit(group, entries, deadline, memory)).await?,
             Some(id) => {
                 let submission = Submission::new(group, id, entries, submitting::UNKNOWN_ANSWER_BYTES);
                 // Box this large future, so that it does not inflate the common path's future.
-                self.background.enter(Box::pin(submission.run(&self.router, self.deadline()))).await?
+                self.background.enter(Box::pin(submission.run(&self.router, deadline))).await?
             }
         };
         let answers = answers.into_iter().map(|answer| match answer {
@@ -211,12 +244,4 @@ impl std::fmt::Debug for AsyncClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("AsyncClient").field("timeout", &self.timeout).finish_non_exhaustive()
     }
-}
-
-fn one(entry: &[u8]) -> Result<Entries, CallError> {
-    Entries::one(entry).map_err(|_| CallError::too_large())
-}
-
-fn only(ExecutedBatch { committed, mut answers }: ExecutedBatch) -> Executed {
-    Executed { committed, answer: answers.pop().flatten() }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, poll};
 use synod_transport::Socket;
 use synod_transport::hello::{Extension, HelloStatus};
 use synod_transport::net::encrypted::TlsStream;
@@ -20,7 +21,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
 
 /// The deadline is checked after encrypting and writing this many bytes.
-const TLS_WRITE_BYTES_MAX: usize = 256 << 10;
+const TLS_WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
@@ -169,11 +170,15 @@ impl Stream {
         }
     }
 
-    /// Writes some of the bytes, and returns their number. Blocks for at most about `timeout`.
-    pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
+    /// Writes some of the bytes, and returns their number: 0 if the socket stays full for `wait`. A TLS write that has
+    /// begun cannot be resumed, so it may take until `timeout`.
+    pub(super) fn write(&self, bytes: &[u8], wait: Duration, timeout: Duration) -> io::Result<usize> {
+        if poll(&mut [PollFd::new(self.socket(), PollFlags::OUT)], wait.try_into().ok().as_ref())? == 0 {
+            return Ok(0);
+        }
         let limit = |timeout: Duration| self.socket().set_write_timeout(Some(timeout.max(Duration::from_millis(1))));
         match self {
-            Self::Plain(stream) => limit(timeout).and_then(|()| (&**stream).write(bytes)),
+            Self::Plain(stream) => limit(wait).and_then(|()| (&**stream).write(bytes)),
             Self::Tls(stream) => {
                 // A stall takes two timeouts: the first ends in a partial write.
                 let piece = &bytes[..bytes.len().min(TLS_WRITE_BYTES_MAX)];

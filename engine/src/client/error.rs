@@ -1,9 +1,10 @@
 //! The blocking client's error type.
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::refusals::refusal_like;
 use super::texts;
 use crate::api::error::ErrorKind;
 use crate::api::groups::name_of;
@@ -14,7 +15,7 @@ use crate::config::{Member, hosts};
 impl ErrorKind {
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
-        const KINDS: [(&str, ErrorKind); 16] = [
+        const KINDS: [(&str, ErrorKind); 17] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
             (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
             (texts::MALFORMED, ErrorKind::NeedsUpgrade),
@@ -31,8 +32,10 @@ impl ErrorKind {
             (texts::REFUSED, ErrorKind::Refused),
             (texts::TOO_LARGE, ErrorKind::TooLarge),
             (texts::NO_GOOD_COPY, ErrorKind::Damaged),
+            (texts::OUT_OF_SEQUENCE, ErrorKind::Conflict),
         ];
-        KINDS.into_iter().find(|(words, _)| text.contains(words)).map_or(Self::Other, |(_, kind)| kind)
+        let kind = KINDS.into_iter().find(|(words, _)| text.contains(words)).map(|(_, kind)| kind);
+        kind.or_else(|| Some(refusal_like(text)?.kind())).unwrap_or(Self::Other)
     }
 }
 
@@ -102,6 +105,22 @@ impl ClientError {
         }
     }
 
+    /// See [`Error::may_have_taken_effect`](crate::Error::may_have_taken_effect). This is true unless the call was refused,
+    /// and none of its attempts has an unknown outcome.
+    pub fn may_have_taken_effect(&self) -> bool {
+        use ErrorKind::{NeedsUpgrade, Other, OutcomeUnknown, Unavailable};
+        match self {
+            Self::SessionExpired { perhaps_committed, .. } => *perhaps_committed,
+            Self::Connection { .. } | Self::NoLeader { .. } => true,
+            Self::Unknown(_) | Self::Trimmed { .. } => false,
+            Self::Failed(text) if text.contains(texts::RESPONSE_LOST) => true,
+            Self::Failed(text) => refusal_like(text).map_or_else(
+                || [OutcomeUnknown, Unavailable, NeedsUpgrade, Other].contains(&self.kind()),
+                |error| error.may_have_taken_effect(),
+            ),
+        }
+    }
+
     /// Whether the node's release is too old for the request.
     pub fn is_older_release(&self) -> bool {
         self.kind() == ErrorKind::NeedsUpgrade
@@ -112,6 +131,11 @@ impl ClientError {
     pub fn is_outcome_unknown(&self) -> bool {
         self.kind() == ErrorKind::OutcomeUnknown
     }
+}
+
+/// A refusal. `is_in_doubt`: an earlier attempt of the call may have taken effect.
+pub(super) fn failed(text: impl Display, is_in_doubt: bool) -> ClientError {
+    ClientError::Failed(if is_in_doubt { format!("{text} {}", texts::RESPONSE_LOST) } else { text.to_string() })
 }
 
 /// A connection error.
@@ -174,7 +198,7 @@ mod tests {
         let kind = |error: &dyn ToString| ClientError::Failed(error.to_string()).kind();
         assert_eq!(kind(&Rejection::Refused), ErrorKind::Refused);
         assert_eq!(kind(&Rejection::TooLarge), ErrorKind::TooLarge);
-        assert_eq!(kind(&GroupError::TooMany), ErrorKind::Other);
+        assert_eq!(kind(&GroupError::TooMany), ErrorKind::Invalid);
         let member = Member { node: 1, address: "127.0.0.1:7001".parse().unwrap() };
         let refused = DialError::Connect { addr: member.address, source: std::io::ErrorKind::ConnectionRefused.into() };
         assert_eq!(lost(member, refused).kind(), ErrorKind::Unreachable);

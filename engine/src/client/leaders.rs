@@ -1,19 +1,17 @@
 //! Leader discovery for [`Client`].
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::error::failed;
+use super::flow::{PROBE_INTERVAL, SILENCE, backoff};
 use super::protocol::{GroupInfoV1, RejectionV1, ReplyV1};
 use super::retry::{Deadline, Failure, PAUSE};
-use super::sessions::refused;
 use super::texts::TOO_LARGE;
-use super::{Client, ClientError, Connector, ErrorKind};
-use crate::api::groups::name_of;
-use crate::api::outcome::{GroupId, NodeId, Overload};
+use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind};
+use crate::api::groups::{GroupError, name_of};
+use crate::api::outcome::{GroupId, NodeId, Overload, Rejection};
 use crate::config::Cluster;
-
-/// The delay before trying another node.
-pub(super) const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
 impl Client {
     /// Finds the leader of a group or catalog that accepts proposals. Returns that node and its view of the group.
@@ -64,12 +62,13 @@ impl Client {
         let mut unknown = false;
         self.begin_call(self.timeout).retry(|_| {
             let node = search.node(&self.cluster);
-            let mut pause = SEARCH_PAUSE;
-            if let Err(error) = self.with_connection(node, group, self.probe_timeout(), |_| Ok(())) {
-                search.on_failure(&error);
-                return Err(Failure::no_leader(group, &search.last, pause));
-            }
-            match send(self, node) {
+            let watch = LeaderWatch::new(&self.cluster, group);
+            let connected = self.with_connection(node, group, search.connect_timeout(self.deadline()), |connection| {
+                Ok(connection.watch.replace(watch))
+            });
+            let reply = connected.and_then(|_| send(self, node).inspect_err(|_| unknown = true));
+            self.connections.values_mut().for_each(|connection| connection.watch = None);
+            let pause = match reply {
                 Ok(
                     reply @ (ReplyV1::Committed { .. }
                     | ReplyV1::Duplicate
@@ -79,33 +78,15 @@ impl Client {
                     self.leaders.insert(group, node);
                     return Ok((reply, unknown));
                 }
-                Ok(ReplyV1::Rejected {
-                    rejection: rejection @ (RejectionV1::TooLarge | RejectionV1::Refused), ..
-                }) => {
-                    self.leaders.insert(group, node);
-                    let is_refused = rejection == RejectionV1::Refused;
-                    return Err(
-                        if is_refused { refused(unknown) } else { ClientError::Failed(TOO_LARGE.into()) }.into()
-                    );
-                }
-                Ok(ReplyV1::Rejected { rejection, leader }) => {
-                    pause = search.rejected(&self.cluster, self.deadline(), group, node, rejection, leader)?;
+                Ok(reply) => {
+                    unknown |= !reply.has_no_effect();
+                    let pause = search.on_reply(&self.cluster, self.deadline(), group, &reply, unknown);
+                    pause.inspect_err(|_| _ = self.leaders.insert(group, node))?
                 }
                 // A retry would fail in the same way.
                 Err(error @ ClientError::Failed(_)) => return Err(error.into()),
-                Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Denied => {
-                    return Err(ClientError::Failed(text).into());
-                }
-                // Any other response is safe to retry.
-                Ok(reply) => {
-                    unknown |= !matches!(reply, ReplyV1::Superseded);
-                    search.last = format!("node {node} answered {reply:?}");
-                }
-                Err(error) => {
-                    unknown = true;
-                    search.on_failure(&error);
-                }
-            }
+                Err(error) => search.on_failure(&error),
+            };
             Err(Failure::no_leader(group, &search.last, pause))
         })
     }
@@ -118,18 +99,29 @@ pub(super) struct Search {
     candidates: VecDeque<NodeId>,
     /// Nodes that do not know the group.
     without: BTreeSet<NodeId>,
+    /// The node of the last attempt.
+    current: NodeId,
+    failures: usize,
     pub(super) last: String,
 }
 
 impl Search {
     pub(super) fn new(leader: Option<NodeId>, candidates: Vec<NodeId>) -> Self {
-        Self { leader, candidates: candidates.into(), without: BTreeSet::new(), last: "no node was contacted".into() }
+        Self {
+            leader,
+            candidates: candidates.into(),
+            without: BTreeSet::new(),
+            current: 0,
+            failures: 0,
+            last: "no node was contacted".into(),
+        }
     }
 
     pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {
         // The cluster gains members as they are discovered.
         self.candidates.extend(cluster.members.iter().skip(self.candidates.len()).map(|member| member.node));
         let node = self.leader.unwrap_or(self.candidates[0]);
+        self.current = node;
         if let Some(position) = self.candidates.iter().position(|other| *other == node) {
             self.candidates.remove(position);
             self.candidates.push_back(node);
@@ -137,27 +129,42 @@ impl Search {
         node
     }
 
-    /// Records that a node was unreachable or did not respond.
-    pub(super) fn on_failure(&mut self, error: &ClientError) {
-        self.last = error.to_string();
-        self.leader = None;
+    /// Short at first, because a frozen node accepts connections too.
+    pub(super) fn connect_timeout(&self, deadline: Deadline) -> Duration {
+        deadline.share(if self.failures + 1 < self.candidates.len() { 2 * SILENCE } else { CONNECT_TIMEOUT })
     }
 
-    /// Records a rejection and returns the delay before the next attempt.
-    pub(super) fn rejected(
+    /// Records that a node was unreachable or did not respond, and returns the delay before the next attempt.
+    pub(super) fn on_failure(&mut self, error: &ClientError) -> Duration {
+        (self.last, self.leader, self.failures) = (error.to_string(), None, self.failures + 1);
+        backoff(0)
+    }
+
+    /// Records a failed attempt, and returns the delay before the next one, unless that would fail too.
+    pub(super) fn on_reply(
         &mut self,
         cluster: &Connector,
         deadline: Deadline,
         group: GroupId,
-        node: NodeId,
-        rejection: RejectionV1,
-        leader: NodeId,
+        reply: &ReplyV1,
+        is_in_doubt: bool,
     ) -> Result<Duration, ClientError> {
+        let node = self.current;
+        self.last = format!("node {node} answered {reply:?}");
+        let (rejection, leader) = match reply {
+            ReplyV1::Rejected { rejection, leader } => (*rejection, *leader),
+            ReplyV1::Failed { text } if ErrorKind::of_text(text) == ErrorKind::Denied => {
+                return Err(failed(text, false));
+            }
+            _ => return Ok(backoff(0)),
+        };
         match rejection {
+            RejectionV1::TooLarge => Err(failed(TOO_LARGE, false)),
+            RejectionV1::Refused => Err(failed(Rejection::Refused, is_in_doubt)),
             RejectionV1::NotLeader => {
                 self.last = format!("node {node} does not lead");
                 self.leader = (leader > 0 && leader != node).then_some(leader);
-                Ok(if self.leader.is_some() { Duration::from_millis(1) } else { SEARCH_PAUSE })
+                Ok(if self.leader.is_some() { Duration::from_millis(1) } else { backoff(0) })
             }
             // A group that was just created is not on every node yet.
             RejectionV1::UnknownGroup => {
@@ -166,23 +173,49 @@ impl Search {
                     let mut client = cluster.client();
                     client.set_timeout(deadline.left());
                     if !client.exists(group) {
-                        return Err(ClientError::Unknown(format!("group {group}")));
+                        let gone = ClientError::Unknown(name_of(group));
+                        return Err(if is_in_doubt { failed(GroupError::UnknownGroup(group), true) } else { gone });
                     }
                     self.without.clear();
                 }
                 self.last = format!("node {node} knows no such group");
                 self.leader = None;
-                Ok(SEARCH_PAUSE)
+                Ok(backoff(0))
             }
             RejectionV1::Overloaded { what, retry_after_ms } => {
                 let what = Overload::ALL.get(usize::from(what)).map_or_else(String::new, Overload::to_string);
                 self.last = format!("node {node} is overloaded: {what}");
-                Ok(Duration::from_millis(u64::from(retry_after_ms).clamp(1, 1000)))
+                Ok(backoff(retry_after_ms))
             }
-            other => {
-                self.last = format!("node {node} answered {other:?}");
-                Ok(SEARCH_PAUSE)
-            }
+            _ => Ok(backoff(0)),
         }
+    }
+}
+
+/// Finds out whether a silent leader has a successor, long before a response times out.
+pub(super) struct LeaderWatch {
+    others: Client,
+    group: GroupId,
+    due: Instant,
+}
+
+impl LeaderWatch {
+    pub(super) fn new(cluster: &Connector, group: GroupId) -> Box<Self> {
+        Box::new(Self { others: cluster.client(), group, due: Instant::now() + SILENCE })
+    }
+
+    pub(super) fn on_progress(&mut self) {
+        self.due = Instant::now() + SILENCE;
+    }
+
+    pub(super) fn successor_of(&mut self, silent: NodeId, deadline: Deadline) -> Option<NodeId> {
+        if Instant::now() < self.due {
+            return None;
+        }
+        let mut others = self.others.candidates().into_iter().filter(|node| *node != silent);
+        let view =
+            others.find_map(|node| self.others.group_info(node, self.group, deadline.share(2 * SILENCE)).ok()?);
+        self.due = Instant::now() + PROBE_INTERVAL / 2;
+        view.map(|view| view.leader).filter(|leader| ![0, silent].contains(leader))
     }
 }

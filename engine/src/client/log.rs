@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use self::pipeline::{ATTEMPT_TIMEOUT_MS, Pipeline, obstacle_and_pause};
+use self::pipeline::{Pipeline, obstacle_and_pause};
 use self::writer::Writer;
 use super::background::Background;
+use super::budget::Budget;
+use super::flow::ATTEMPT_TIMEOUT;
 use super::milliseconds;
 use super::retry::{Deadline, Failure, GRACE};
 use crate::api::backup::GroupState;
@@ -29,6 +31,13 @@ use crate::state::control::LogCommand;
 /// Carries one group's calls to a node, normally in the order of the futures' first polls. It repeats nothing.
 pub(crate) trait Link: Send + Sync {
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome>;
+
+    fn budget(&self) -> &Budget;
+
+    /// The total time for which calls have waited behind other entries that were making progress.
+    fn waited_ns(&self) -> u64 {
+        0
+    }
 
     /// Starts the task that makes a writer's calls.
     fn spawn_writer(&self, task: BoxFuture<'static, ()>, background: &Background) {
@@ -140,16 +149,36 @@ impl Log {
     /// # Errors
     /// As for [`Log::bounds`]; [`LogError::BeyondEnd`]; or [`LogError::Pinned`] if a named reader is further back.
     pub async fn truncate(&self, before: u64) -> Result<(), LogError> {
-        self.truncate_in(0, before).await
+        self.truncate_in(None, before).await
     }
 
-    async fn truncate_in(&self, epoch: u64, before: u64) -> Result<(), LogError> {
+    async fn truncate_in(&self, epoch: Option<u64>, before: u64) -> Result<(), LogError> {
         // Checked before anything is proposed: a delayed attempt could otherwise take effect once the log has grown.
-        let (deadline, Bounds { next_index, .. }) = (self.deadline(), self.bounds().await?);
-        if before > next_index {
+        let (deadline, Bounds { next_index, writer_epoch, .. }) = (self.deadline(), self.bounds().await?);
+        // The command cannot name a shared writer. But a later successor's entries begin at `next_index` or after it.
+        if epoch == Some(0) && writer_epoch > 0 {
+            return Err(LogError::Fenced { epoch: writer_epoch });
+        } else if before > next_index {
             return Err(LogError::BeyondEnd { next_index });
         }
-        self.commit(Operation::Command(LogCommand::Truncate { epoch, before }), deadline).await.map(drop)
+        self.commit(Operation::Command(LogCommand::Truncate { epoch: epoch.unwrap_or(0), before }), deadline)
+            .await
+            .map(drop)
+    }
+
+    /// Why [`before_propose`](crate::StateMachine::before_propose) has just rejected this entry, from any write call: the
+    /// first 256 characters of its error. Takes at most about a second. `None` if the leader has changed or does not
+    /// respond, or its shard has rejected thousands of entries since.
+    pub async fn refusal_reason(&self, entry: &[u8]) -> Option<String> {
+        let reason_in = |outcome: &LogOutcome| match outcome {
+            LogOutcome::Data(text) => Some(String::from_utf8_lossy(text).into_owned()),
+            outcome => matches!(outcome, LogOutcome::State(_)).then(String::new),
+        };
+        let operation = Operation::refusal_reason(crc32c::crc32c(entry));
+        self.retry(operation, &Arc::default(), Deadline::after(GRACE), reason_in)
+            .await
+            .ok()
+            .filter(|text| !text.is_empty())
     }
 
     fn deadline(&self) -> Deadline {
@@ -196,7 +225,7 @@ impl Log {
     ) -> Result<T, LogError> {
         let in_doubt = &AtomicU32::new(0);
         let attempt = || async move {
-            let wait_ms = milliseconds(deadline.left()).min(ATTEMPT_TIMEOUT_MS);
+            let wait_ms = milliseconds(deadline.left().min(ATTEMPT_TIMEOUT));
             let call = LogCall { uid: self.binding.uid(), wait_ms, operation };
             let open = in_doubt.fetch_add(1, Ordering::Relaxed) + 1;
             let limit = Duration::from_nanos(call.wait_ns()) + GRACE;
@@ -206,8 +235,8 @@ impl Log {
             result_in(&outcome).ok_or_else(|| match outcome {
                 LogOutcome::Failed(error) | LogOutcome::Rejected(error) => Failure::Final(error),
                 outcome => {
-                    let (obstacle, pause_ns) = obstacle_and_pause(outcome);
-                    Failure::Transient(obstacle, Duration::from_nanos(pause_ns))
+                    let (obstacle, pause) = obstacle_and_pause(outcome);
+                    Failure::Transient(obstacle, pause)
                 }
             })
         };

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use synod_transport::frame::{Decoder, append_frame};
 
 use super::connector::Stream;
-use super::depth::Depth;
 use super::error::{lost, older_release};
+use super::flow::{Depth, PROBE_INTERVAL};
+use super::leaders::LeaderWatch;
 use super::log_requests::LogRequest;
 use super::message::Response;
 use super::protocol::{ReplyV1, Request};
@@ -33,7 +34,8 @@ pub struct NodeClient {
     stream: Stream,
     decoder: Decoder,
     next_request: u64,
-    write_timeout: Duration,
+    /// Makes reads and writes fail once the node is silent and no longer leads.
+    pub(super) watch: Option<Box<LeaderWatch>>,
     deadline: Deadline,
     parts: Depth,
 }
@@ -45,7 +47,7 @@ impl NodeClient {
             stream,
             decoder: Decoder::new(),
             next_request: 1,
-            write_timeout: Duration::MAX,
+            watch: None,
             deadline: Deadline::never(),
             parts: Depth::new(PARTS_IN_FLIGHT),
         }
@@ -59,9 +61,14 @@ impl NodeClient {
         Connector::from(cluster.clone()).connect(member, group, timeout)
     }
 
-    /// Makes a write fail once the node has accepted no data for this long.
-    pub(super) fn set_write_timeout(&mut self, timeout: Duration) {
-        self.write_timeout = timeout;
+    /// Shortens the timeout of a system call, so that the watch gets its turn.
+    fn sliced(&self, timeout: Duration) -> Duration {
+        if self.watch.is_some() { timeout.min(PROBE_INTERVAL) } else { timeout }
+    }
+
+    fn on_silence(&mut self) -> Result<(), ClientError> {
+        let successor = self.watch.as_mut().and_then(|watch| watch.successor_of(self.member.node, self.deadline));
+        successor.map_or(Ok(()), |node| Err(self.failed(format_args!("does not answer, and node {node} leads now"))))
     }
 
     /// Makes all reads and writes fail after this deadline and its grace period.
@@ -96,7 +103,11 @@ impl NodeClient {
         self.send_bodies(requests.iter().map(Request::encode), Deadline::never())
     }
 
-    fn send_bodies(&mut self, bodies: impl Iterator<Item = Vec<u8>>, deadline: Deadline) -> Result<u64, ClientError> {
+    pub(super) fn send_bodies(
+        &mut self,
+        bodies: impl Iterator<Item = Vec<u8>>,
+        deadline: Deadline,
+    ) -> Result<u64, ClientError> {
         let first = self.next_request;
         let mut bytes = Vec::new();
         for body in bodies {
@@ -105,7 +116,13 @@ impl NodeClient {
         }
         let mut unsent = &bytes[..];
         while !unsent.is_empty() {
-            match self.stream.write(unsent, self.bounded(self.write_timeout.min(deadline.left()))?) {
+            let timeout = self.bounded(deadline.left())?;
+            let written = match self.stream.write(unsent, self.sliced(timeout), timeout) {
+                Ok(0) if self.sliced(timeout) == timeout => Err(TimedOut.into()),
+                written => written,
+            };
+            match written {
+                Ok(0) => self.on_silence()?,
                 Ok(written) => unsent = &unsent[written..],
                 Err(error) if error.kind() == Interrupted => {}
                 Err(error) => {
@@ -141,6 +158,7 @@ impl NodeClient {
         timeout: Duration,
         decode: impl Fn(&[u8]) -> Option<R>,
     ) -> Result<Option<(u64, R)>, ClientError> {
+        let mut left = timeout;
         loop {
             let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
             match frame {
@@ -149,13 +167,22 @@ impl NodeClient {
                 Err(error) => return Err(self.failed(error)),
                 Ok(None) => {}
             }
-            let timeout = self.bounded(timeout)?.max(Duration::from_millis(1));
-            self.stream.socket().set_read_timeout(Some(timeout)).map_err(|error| self.failed(error))?;
+            let wait = self.bounded(self.sliced(left))?.max(Duration::from_millis(1));
+            self.stream.socket().set_read_timeout(Some(wait)).map_err(|error| self.failed(error))?;
             match self.stream.read(self.decoder.space()) {
                 Ok(0) => return Err(self.failed("closed the connection")),
-                Ok(n) => self.decoder.filled(n),
+                Ok(n) => {
+                    self.decoder.filled(n);
+                    self.watch.iter_mut().for_each(|watch| watch.on_progress());
+                }
                 Err(error) => match error.kind() {
-                    WouldBlock | TimedOut => return Ok(None),
+                    WouldBlock | TimedOut => {
+                        self.on_silence()?;
+                        left = left.saturating_sub(wait);
+                        if left.is_zero() || self.watch.is_none() {
+                            return Ok(None);
+                        }
+                    }
                     Interrupted => {}
                     _ => return Err(self.failed(error)),
                 },

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::unexpected;
-use super::leaders::{SEARCH_PAUSE, Search};
+use super::leaders::Search;
 use super::log_requests::{LogReply, LogRequest};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, rejected};
@@ -44,8 +44,7 @@ impl Client {
             let node = search.node(&self.cluster);
             // The command is not retried, so first probe that the node and the connection are alive.
             let pause = if let Err(error) = self.group_info(node, key, self.probe_timeout()) {
-                search.on_failure(&error);
-                SEARCH_PAUSE
+                search.on_failure(&error)
             } else {
                 let left = deadline.left();
                 let request = LogRequest::Place { order: order.clone(), wait_ms: milliseconds(left) };
@@ -54,8 +53,8 @@ impl Client {
                         self.last_contact = Some(node);
                         return Ok(slot);
                     }
-                    Response::V1(ReplyV1::Rejected { rejection, leader }) => {
-                        search.rejected(&self.cluster, *deadline, key, node, rejection, leader)?
+                    Response::V1(reply @ ReplyV1::Rejected { .. }) => {
+                        search.on_reply(&self.cluster, *deadline, key, &reply, false)?
                     }
                     Response::V1(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     response => return Err(unexpected(node, &response).into()),

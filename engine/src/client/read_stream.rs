@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use super::depth::Depth;
+use super::flow::Depth;
 use super::protocol::{ReplyV1, Request};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::GroupId;

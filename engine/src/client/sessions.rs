@@ -1,9 +1,14 @@
 //! [`Client`] methods for sessions and appends.
 
+use std::time::Duration;
+
+use super::error::failed;
+use super::flow::ATTEMPT_TIMEOUT;
 use super::protocol::{ReplyV1, Request};
-use super::{Client, ClientError, appender};
+use super::texts::OUT_OF_SEQUENCE;
+use super::{Client, ClientError};
 use crate::api::batch::Entries;
-use crate::api::outcome::{Committed, GroupId, Rejection};
+use crate::api::outcome::{Committed, GroupId};
 
 impl Client {
     /// Opens a session in a group and returns its id. A lost response may leave an unused session, which later expires.
@@ -43,8 +48,7 @@ impl Client {
         match reply {
             ReplyV1::Committed { slot, first_index, count } => Ok(Some(Committed { slot, first_index, count })),
             ReplyV1::Duplicate => Ok(None),
-            ReplyV1::SessionExpired => Err(ClientError::SessionExpired { group, session, perhaps_committed }),
-            reply => Err(out_of_sequence(group, session, sequence, &reply)),
+            reply => Err(append_error(group, (session, sequence), &reply, perhaps_committed)),
         }
     }
 
@@ -52,21 +56,30 @@ impl Client {
     /// and whether an earlier attempt may have taken effect.
     fn call_leader(&mut self, group: GroupId, request: &Request) -> Result<(ReplyV1, bool), ClientError> {
         // A large entry takes a while, even on a healthy node.
-        let bytes = if let Request::Append { entries, .. } = request { entries.bytes.len() } else { 0 };
-        let timeout = appender::response_timeout(bytes);
+        let extra =
+            if let Request::Append { entries, .. } = request { entries.transfer_time() } else { Duration::ZERO };
+        let timeout = ATTEMPT_TIMEOUT + extra;
         self.try_leaders(group, |client, node| client.call(node, request, timeout))
     }
 }
 
-/// The error for entries that the state machine rejected.
-pub(super) fn refused(perhaps_committed: bool) -> ClientError {
-    let before = if perhaps_committed { "; an earlier attempt of this append may have been committed" } else { "" };
-    ClientError::Failed(format!("{}{before}", Rejection::Refused))
+/// The error for a batch that its session does not take.
+pub(super) fn append_error(
+    group: GroupId,
+    (session, sequence): (u64, u64),
+    reply: &ReplyV1,
+    perhaps_committed: bool,
+) -> ClientError {
+    if matches!(reply, ReplyV1::SessionExpired) {
+        return ClientError::SessionExpired { group, session, perhaps_committed };
+    }
+    let batch = format!("sequence {sequence} of session {session} in group {group}");
+    failed(format_args!("{batch} failed with {reply:?}: {OUT_OF_SEQUENCE}"), perhaps_committed)
 }
 
-/// The error for an out-of-order sequence number.
-pub(super) fn out_of_sequence(group: GroupId, session: u64, sequence: u64, reply: &ReplyV1) -> ClientError {
-    ClientError::Failed(format!(
-        "sequence {sequence} of session {session} in group {group} failed with {reply:?}: retry the earlier entries first"
-    ))
+impl ReplyV1 {
+    /// Whether the attempt that got this response never takes effect.
+    pub(super) fn has_no_effect(&self) -> bool {
+        matches!(self, Self::Rejected { .. } | Self::Superseded | Self::OutOfSession | Self::SessionExpired)
+    }
 }

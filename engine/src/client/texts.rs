@@ -21,6 +21,9 @@ pub(super) const WITNESS: &str = "this node is a witness: it keeps no entries an
 pub(super) const READS_OVERLOADED: &str = "too many reads wait: read again later";
 pub(super) const REFUSED: &str = "the group's state machine refuses the entry";
 pub(super) const TOO_LARGE: &str = "an entry is larger than 64 MiB";
+pub(super) const OUT_OF_SEQUENCE: &str = "retry the earlier entries first";
+/// The client adds this to a refusal that is not conclusive.
+pub(super) const RESPONSE_LOST: &str = "(the response to an earlier attempt was lost: it may have been carried out)";
 /// Prefix of the error for a connection that was never established.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";
 

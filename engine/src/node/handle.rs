@@ -35,6 +35,7 @@ use crate::api::oneshot::Completer;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::ReadError;
 use crate::api::shard_map::{Placement, Target};
+use crate::client::budget::Budget;
 use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
@@ -75,6 +76,7 @@ pub struct Handle {
     senders: Arc<[MailSender]>,
     node: NodeId,
     large: LargeBudget,
+    writers: Budget,
     placement: Arc<Placement>,
     pins: Arc<Pins>,
     pub(super) reports: Arc<Reports>,
@@ -109,6 +111,7 @@ impl Handle {
             node,
             placement,
             large,
+            writers: Budget::new(),
             pins,
             reports: Arc::default(),
             descriptors: Arc::default(),

@@ -40,6 +40,7 @@ pub(crate) struct Writes {
     proposals: Proposals,
     deferred: DeferredRequests,
     forwarding: Forwarding,
+    reasons: rewrite::Reasons,
     large: LargeEntries,
     admission: Admission,
     expiry: Expiry,
@@ -54,6 +55,7 @@ impl Writes {
             proposals: Proposals::default(),
             deferred: DeferredRequests::default(),
             forwarding: Forwarding::default(),
+            reasons: rewrite::Reasons::default(),
         }
     }
 

@@ -8,7 +8,7 @@ use crate::api::batch::Entries;
 use crate::api::log::{Bounds, LogError};
 use crate::api::outcome::GroupId;
 use crate::client::log::commit::Commit;
-use crate::client::log::pipeline::Pipeline;
+use crate::client::log::pipeline::{Appendage, Pipeline};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
@@ -87,7 +87,7 @@ impl SimWriter {
 
     /// Queues an entry, unless the writer has stopped or knows that the index is wrong.
     pub fn append(&mut self, expected: Option<u64>, entry: &[u8]) -> Option<Commit> {
-        self.0.append(expected, entry).ok().map(|(commit, _)| commit)
+        self.0.append(expected, Appendage::One(entry)).ok().map(|(commit, _)| commit)
     }
 
     /// Passes in the oldest call's outcome, if it has come, and the time. Returns whether other outcomes still count.

@@ -34,7 +34,7 @@ impl StateMachine for Empty {
     }
 }
 
-fn start(nodes: u64, apply_threads: usize) -> Cluster {
+pub(crate) fn start(nodes: u64, apply_threads: usize) -> Cluster {
     let mut cluster = Cluster::prepare(nodes as usize, |config| config.groups = 2);
     let options =
         Options { machines: Some(Arc::new(|_| Ok(Some(Box::new(Empty))))), apply_threads, ..Options::default() };
@@ -44,7 +44,7 @@ fn start(nodes: u64, apply_threads: usize) -> Cluster {
 }
 
 /// Blocks the thread that runs group 1's state machine, until the result is dropped.
-fn block(node: &Handle) -> Sender<()> {
+pub(crate) fn block(node: &Handle) -> Sender<()> {
     let ((release, released), (start, started)) = (channel(), channel());
     drop(node.query(1, Consistency::Stale, PATIENCE, move |_: &Empty| (start.send(()), released.recv())));
     started.recv().unwrap();
@@ -146,7 +146,7 @@ const ASYNC_CALLS: &[Case<AsyncClient>] = cases! { client:
 };
 
 /// The cluster as seen through a relay to each node.
-fn relayed(cluster: &Cluster) -> (synod::Cluster, Vec<Relay>) {
+pub(crate) fn relayed(cluster: &Cluster) -> (synod::Cluster, Vec<Relay>) {
     let mut relayed = cluster.configs[0].cluster();
     let relays =
         Vec::from_iter(relayed.members.iter().map(|member| Relay::start(free_addresses(1)[0], member.address)));

@@ -99,6 +99,7 @@ async fn a_fence_shuts_out_every_other_write_also_after_restarts() {
         assert_eq!(writer.append(b"late").await.unwrap().await, Err(fenced.clone()));
         assert_eq!((writer.append(b"later").await.unwrap_err(), writer.settle().await), (fenced.clone(), Ok(count)));
     }
+    assert_eq!(shared.truncate(2).await, Err(fenced.clone()));
     assert_eq!((old.truncate(2).await, log.writer().await.unwrap_err()), (Err(fenced.clone()), fenced));
     for node in cluster.handles() {
         assert_eq!(node.submit(1, b"late", PATIENCE).await, Err(SubmitError::Fenced));
@@ -150,6 +151,31 @@ async fn subscribers_get_all_entries_of_a_sealed_log_and_then_its_end() {
     wait_until("the move", || cluster.node(1).info(PLACED).is_none());
     for tail in early.into_iter().chain(subscribe()) {
         assert_eq!(tokio::time::timeout(PATIENCE, tail).await.unwrap().unwrap(), b"last");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_stays_together_and_a_client_sees_the_end_of_a_sealed_log() {
+    let cluster = Cluster::start(1, |_| ());
+    let client = client(&cluster);
+    client.create_group(PLACED, None).await.unwrap();
+    for group in [1, PLACED] {
+        let log = client.open_log(group);
+        let (mut writers, mut commits) = ([log.writer().await.unwrap(), log.writer().await.unwrap()], Vec::new());
+        assert_eq!(writers[0].append_batch(&Entries::new()).await.unwrap_err(), LogError::TooLarge);
+        for number in 0..10 {
+            let mut batch = Entries::new();
+            (0..3).for_each(|_| batch.push(&vec![number; 100_000]).unwrap());
+            commits.push(writers[usize::from(number % 2)].append_batch(&batch).await.unwrap());
+        }
+        assert_eq!([writers[0].settle().await, writers[1].settle().await, log.seal().await], [Ok(15), Ok(15), Ok(31)]);
+        let reads: Vec<_> = client.subscribe(group, 0).try_collect().await.unwrap();
+        assert_eq!(reads.iter().position(|read| read.ends_log()), Some(reads.len() - 1));
+        assert!(client.read(group, 30, Consistency::Stale).await.unwrap().ends_log());
+        let numbers = Vec::from_iter(reads.iter().flat_map(|read| read.entries.iter().map(|entry| entry[0])));
+        for (number, commit) in (0..).zip(commits) {
+            assert_eq!(numbers[commit.await.unwrap() as usize - 1..][..3], [number; 3]);
+        }
     }
 }
 

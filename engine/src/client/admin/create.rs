@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use super::after_lost_response;
 use crate::api::groups::{CATALOG_IDS_START, GroupError};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{PlacementCommand, Replicas};
-use crate::client::error::unexpected;
+use crate::client::error::{failed, unexpected};
 use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
 use crate::client::message::Response;
 use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
@@ -113,11 +112,11 @@ impl Client {
                 Ok(AdminReply::Exists { is_foreign }) => {
                     let text = GroupError::Exists(group).to_string();
                     let is_certain = !lost || is_foreign && !lost_without_token;
-                    Err(if is_certain { ClientError::Failed(text) } else { after_lost_response(text) }.into())
+                    Err(failed(text, !is_certain).into())
                 }
                 Ok(AdminReply::Retry { reason }) => Err(transient(lost, format!("node {leader}: {reason}"))),
                 Err(error @ ClientError::Failed(_)) if !error.is_outcome_unknown() => {
-                    Err(if lost && !has_token { after_lost_response(error.to_string()) } else { error }.into())
+                    Err(failed(error, lost && !has_token).into())
                 }
                 Ok(_) | Err(_) => {
                     (lost, lost_without_token) = (true, lost_without_token || !has_token);

@@ -10,6 +10,7 @@ use synod_transport::net::listen::ServingListener;
 
 use super::*;
 use crate::api::outcome::Overload;
+use crate::client::protocol::RejectionV1;
 use crate::client::tests::{client_of, serve};
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::sessions::command::Command;
@@ -129,7 +130,7 @@ fn answer_all(stream: &mut TcpStream, mut answer: impl FnMut(u64, &Entries) -> O
             let Request::Append { session: Some((SESSION, sequence)), entries, .. } =
                 Request::decode(frame.body).ok()?
             else {
-                panic!("nothing else is asked")
+                return None;
             };
             let mut bytes = Vec::new();
             append_frame(&mut bytes, CLIENT_REPLY, frame.header.tag, &answer(sequence, &entries)?.encode());
@@ -226,7 +227,7 @@ fn small_calls_share_batches_while_the_way_is_full() {
     told.extend(appender.flush().unwrap());
     let log = log.lock().unwrap();
     check(&log, &told, &all);
-    assert_eq!(log.batches, POSITIONS_MAX + 1);
+    assert_eq!(log.batches, 2);
 }
 
 #[test]
@@ -242,7 +243,7 @@ fn a_session_goes_on_where_an_earlier_life_has_stopped() {
     let mut appender = client.appender(1, SESSION, 1);
     // They become one batch, which can no longer be committed.
     calls.iter().for_each(|call| appender.take(call));
-    assert_eq!(appender.batches.len(), 1);
+    assert_eq!(appender.queued.len(), 1);
     let told = appender.flush().unwrap();
     let all: Vec<Vec<u8>> = calls.iter().flat_map(|call| call.iter().map(<[u8]>::to_vec)).collect();
     check(&log.lock().unwrap(), &told, &all);
@@ -271,7 +272,7 @@ fn an_ended_session_gives_back_what_is_not_committed() {
             });
         })];
         let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
-        [b"a", b"b", b"c"].iter().for_each(|entry| drop(appender.append(&entries(&[*entry])).unwrap()));
+        [b"a", b"b", b"c"].iter().for_each(|entry| appender.queued.push_back((entries(&[*entry]), vec![1])));
         match appender.flush() {
             Err(ClientError::SessionExpired { perhaps_committed, .. }) => assert_eq!(perhaps_committed, lost),
             other => panic!("{other:?}"),
@@ -304,9 +305,7 @@ fn what_is_refused_for_good_is_told_when_all_before_it_is_committed() {
         });
     })];
     let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
-    [&b"a"[..], b"b", b"bad", b"c"].iter().for_each(|entry| appender.take(&entries(&[entry])));
-    // As if each had been sent alone.
-    appender.split_head();
+    [&b"a"[..], b"b", b"bad", b"c"].iter().for_each(|entry| appender.queued.push_back((entries(&[entry]), vec![1])));
     for _ in 0..2 {
         let error = appender.flush().unwrap_err().to_string();
         assert!(error.contains("refuses the entry"), "{error}");

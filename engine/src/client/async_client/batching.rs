@@ -11,30 +11,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use super::routing::Router;
 use super::submitting::{Answered, Submission, UNKNOWN_ANSWER_BYTES};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
-use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId};
 use crate::api::submit::RequestId;
 use crate::client::ErrorKind;
-use crate::client::depth::Depth;
-use crate::client::retry::{Deadline, GRACE};
+use crate::client::flow::{Depth, MERGED_BYTES_MAX};
+use crate::client::retry::{Deadline, GRACE, PAUSE};
 use crate::client::submissions::Answer;
 use crate::random::random_u128;
 
 const SENDERS: usize = 4;
 const SENDERS_MAX: usize = u64::BITS as usize;
-/// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
-const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Backpressure: new calls wait once pending calls use this much memory.
-const PENDING_BYTES_MAX: usize = 64 << 20;
-/// Approximate memory overhead per call.
-const OVERHEAD_BYTES: usize = 256;
 /// The lower bound of the estimated size of a state machine's result.
 const ANSWER_BYTES_MIN: usize = 2 << 10;
 /// Limits the estimated total size of a batch's state machine results. A node has room for many times as much.
@@ -45,7 +38,6 @@ const GROUPS_MAX: usize = 1 << 16;
 pub(super) struct Batcher {
     router: Arc<Router>,
     queues: Mutex<HashMap<GroupId, Queue>>,
-    memory: Arc<Semaphore>,
     /// A random base for client ids: each of a group's sender tasks changes the low bits.
     client: u128,
     /// Generates call numbers and batch sequence numbers.
@@ -102,8 +94,7 @@ impl Drop for Queued<'_> {
 
 impl Batcher {
     pub(super) fn new(router: Arc<Router>) -> Self {
-        let memory = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
-        Self { router, queues: Mutex::default(), memory, client: random_u128(), counter: AtomicU64::new(0) }
+        Self { router, queues: Mutex::default(), client: random_u128(), counter: AtomicU64::new(0) }
     }
 
     pub(super) async fn submit(
@@ -111,12 +102,8 @@ impl Batcher {
         group: GroupId,
         entries: Entries,
         deadline: Deadline,
+        memory: OwnedSemaphorePermit,
     ) -> Result<Answered, CallError> {
-        let memory = Arc::clone(&self.memory)
-            .acquire_many_owned((entries.body_bytes() + OVERHEAD_BYTES).min(PENDING_BYTES_MAX) as u32);
-        let Ok(Ok(memory)) = timeout(deadline.left(), memory).await else {
-            return Err(CallError::new(ErrorKind::Overloaded, "this client already has 64 MiB of pending submissions"));
-        };
         let (respond, mut outcome) = oneshot::channel();
         let queued = self.enqueue(group, Call { entries, deadline, respond: Some(respond), _memory: memory });
         let outcome = match timeout(deadline.left(), &mut outcome).await {
@@ -201,8 +188,12 @@ impl Batcher {
             if matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge) && calls.len() > 1 {
                 return vec![calls.split_off(calls.len() / 2), calls];
             }
-            let is_final = !deadline.has_passed();
-            fail(&mut calls, &error, |call| is_final || call.deadline.has_passed());
+            // Calls with more time left get another attempt.
+            let is_shed = error.kind() == ErrorKind::Overloaded;
+            let (is_final, needed) = (!is_shed && !deadline.has_passed(), deadline.left().saturating_add(PAUSE));
+            fail(&mut calls, &error, |call| {
+                is_final || call.deadline.has_passed() || is_shed && call.deadline.is_too_close(needed)
+            });
             if !submission.may_have_taken_effect() {
                 return vec![calls];
             }

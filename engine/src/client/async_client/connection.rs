@@ -6,40 +6,47 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures_util::future::{Either, select};
 use synod_transport::frame::{Decoder, append_frame};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::CallError;
 use super::socket::AsyncSocket;
+use super::window::{self, InFlight, Window};
 use crate::api::limits::{CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
+use crate::client::flow::SILENCE;
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
 use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
+use crate::codec::wire::log_calls::LogOutcome;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
 
-/// The flow control window: bytes of requests or their responses in flight.
-const WINDOW_BYTES: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
+/// The limit on the expected bytes of outstanding responses.
+const RESPONSES_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
 /// Covers a wire frame's header and a short response.
 const OVERHEAD_BYTES: usize = 256;
+/// A request of up to this size does not queue for the [`Window`].
+const SMALL_BYTES: usize = 4 << 10;
 /// The time between pings.
-const PING_INTERVAL: Duration = Duration::from_millis(500);
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this many ping intervals is considered failed. None pass while this process is paused.
-const SILENT_INTERVALS_MAX: usize = 4;
+const SILENT_INTERVALS_MAX: usize = 8;
 /// A ping queues behind earlier requests, so the node gets an extra interval per this many request bytes, up to 1 MiB.
-const BYTES_PER_INTERVAL: usize = 128 << 10;
+const BYTES_PER_INTERVAL: usize = 64 << 10;
 /// An idle connection is closed after this many ping intervals.
-const IDLE_INTERVALS_MAX: usize = 120;
+const IDLE_INTERVALS_MAX: usize = 240;
 
 /// Submissions use separate connections, so that they do not queue behind long reads, and reads are unaffected when an
 /// older node closes the connection on an unknown request.
@@ -83,19 +90,22 @@ struct Waiter {
     due: Instant,
     request_bytes: usize,
     /// Held until the response arrives, even if the caller was cancelled.
-    _reservation: Reservation,
+    reservation: Reservation,
 }
 
-/// A reservation in a connection's flow control window.
+/// Room for a request and its response.
 pub(super) struct Reservation {
-    _permit: OwnedSemaphorePermit,
+    _response: OwnedSemaphorePermit,
+    request: Option<InFlight>,
 }
 
 #[derive(Clone)]
 pub(super) struct Connection {
     member: Member,
     requests: mpsc::UnboundedSender<Outgoing>,
-    window: Arc<Semaphore>,
+    responses: Arc<Semaphore>,
+    pub(super) window: Arc<Window>,
+    is_silent: watch::Receiver<bool>,
     state: watch::Receiver<State>,
 }
 
@@ -109,9 +119,20 @@ impl Connection {
         report: impl Fn(bool) + Send + 'static,
     ) -> Self {
         let ((requests, queue), (publish, state)) = (mpsc::unbounded_channel(), watch::channel(State::Connecting));
-        let mut callers = Callers { queue, in_flight: HashMap::new(), state: publish, report: Box::new(report) };
+        let ((silence, is_silent), window) = (watch::channel(false), Arc::<Window>::default());
+        let mut callers = Callers {
+            queue,
+            silence,
+            window: Arc::clone(&window),
+            in_flight: HashMap::new(),
+            state: publish,
+            report: Box::new(report),
+        };
         tokio::spawn(async move {
-            let end = match dial(connector, member, group, purpose).await {
+            let mut dialing = pin!(dial(connector, member, group, purpose));
+            let early = tokio::time::timeout(SILENCE + PING_INTERVAL, &mut dialing).await;
+            callers.silence.send_replace(early.is_err());
+            let end = match if let Ok(dialled) = early { dialled } else { dialing.await } {
                 Ok(socket) => {
                     let mut task = Task::new(member, socket, group, purpose, &mut callers);
                     poll_fn(|context| task.poll(context)).await
@@ -121,7 +142,7 @@ impl Connection {
             let error = end.inspect_err(|_| (callers.report)(false)).err();
             callers.fail(error.unwrap_or_else(|| lost(member, "the idle connection is closed").into())).await;
         });
-        Self { member, requests, window: Arc::new(Semaphore::new(WINDOW_BYTES)), state }
+        Self { member, requests, window, is_silent, responses: Arc::new(Semaphore::new(RESPONSES_BYTES_MAX)), state }
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -133,13 +154,29 @@ impl Connection {
         matches!(&*self.state.borrow(), State::Closed(_, since) if since.elapsed() >= time)
     }
 
-    /// Waits until the connection is open, and has room for a request or a response of this size.
-    pub(super) async fn reserve(&self, bytes: usize) -> Result<Reservation, CallError> {
+    /// Waits until the node has sent nothing for [`SILENCE`].
+    pub(super) async fn silence(&self) {
+        if self.is_silent.clone().wait_for(|is_silent| *is_silent).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Cancels a call on this connection once `end` is ready.
+    pub(super) async fn until<T>(&self, end: impl Future, call: impl Future<Output = T>) -> Result<T, CallError> {
+        match select(pin!(call), pin!(end)).await {
+            Either::Left((outcome, _)) => Ok(outcome),
+            Either::Right(_) => Err(lost(self.member, "does not answer").into()),
+        }
+    }
+
+    /// Waits until the connection is open, and has room for a request and its response.
+    pub(super) async fn reserve(&self, bytes: usize, response_bytes: usize) -> Result<Reservation, CallError> {
         let _ = self.state.clone().wait_for(|state| !matches!(state, State::Connecting)).await;
-        let bytes = (bytes + OVERHEAD_BYTES).min(WINDOW_BYTES) as u32;
-        let permit = Arc::clone(&self.window).acquire_many_owned(bytes).await.expect("it is never closed");
+        let request = if bytes > SMALL_BYTES { Some(self.window.enter(bytes).await) } else { None };
+        let bytes = (bytes.min(SMALL_BYTES) + response_bytes + OVERHEAD_BYTES).min(RESPONSES_BYTES_MAX) as u32;
+        let permit = Arc::clone(&self.responses).acquire_many_owned(bytes).await.expect("it is never closed");
         let is_open = matches!(*self.state.borrow(), State::Open(_));
-        if is_open { Ok(Reservation { _permit: permit }) } else { Err(self.failure()) }
+        if is_open { Ok(Reservation { _response: permit, request }) } else { Err(self.failure()) }
     }
 
     /// The node's retry window, and in `clock_ns` a lower bound on its current clock.
@@ -153,11 +190,11 @@ impl Connection {
         self.start(reservation, body, wait)?.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
     }
 
-    /// Sends a stream's read, unless the window is full. The node queues only one such response at a time, for which the
-    /// window leaves room.
+    /// Sends a stream's read, if there is room. The node queues only one such response at a time, which fits into
+    /// the rest of its outbox.
     pub(super) fn start_stream_read(&self, request: &Request) -> Option<PendingResponse> {
-        let permit = Arc::clone(&self.window).try_acquire_many_owned(OVERHEAD_BYTES as u32).ok()?;
-        self.start(Reservation { _permit: permit }, request.encode(), Duration::ZERO).ok()
+        let permit = Arc::clone(&self.responses).try_acquire_many_owned(OVERHEAD_BYTES as u32).ok()?;
+        self.start(Reservation { _response: permit, request: None }, request.encode(), Duration::ZERO).ok()
     }
 
     pub(super) fn start(
@@ -167,7 +204,7 @@ impl Connection {
         wait: Duration,
     ) -> Result<PendingResponse, Lost> {
         let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + RESPONSE_TIMEOUT);
-        let waiter = Waiter { respond, due, request_bytes: body.len(), _reservation: reservation };
+        let waiter = Waiter { respond, due, request_bytes: body.len(), reservation };
         self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
         Ok(response)
     }
@@ -179,7 +216,7 @@ impl Connection {
         response_bytes: usize,
         wait: Duration,
     ) -> Result<Response, CallError> {
-        match self.send(self.reserve(response_bytes).await?, body, wait).await? {
+        match self.send(self.reserve(0, response_bytes).await?, body, wait).await? {
             Response::V1(ReplyV1::Failed { text }) => Err(CallError::reported(self.member.node, &text)),
             response => Ok(response),
         }
@@ -229,6 +266,8 @@ struct Callers {
     queue: mpsc::UnboundedReceiver<Outgoing>,
     in_flight: HashMap<u64, Waiter>,
     state: watch::Sender<State>,
+    silence: watch::Sender<bool>,
+    window: Arc<Window>,
     report: Box<dyn Fn(bool) + Send>,
 }
 
@@ -259,7 +298,8 @@ struct Task<'a> {
     last_tag: u64,
     purpose: Purpose,
     ping: Vec<u8>,
-    awaits_pong: bool,
+    /// The window when the outstanding ping was sent.
+    at_ping: Option<window::State>,
     ticks: Interval,
     silent_ticks: usize,
     idle_ticks: usize,
@@ -288,7 +328,7 @@ impl<'a> Task<'a> {
             last_tag: PING,
             purpose,
             ping,
-            awaits_pong: false,
+            at_ping: None,
             ticks,
             silent_ticks: 0,
             idle_ticks: 0,
@@ -334,7 +374,6 @@ impl<'a> Task<'a> {
         self.sent = self.output.len() - unsent.len();
         if self.sent >= unsent.len() {
             self.output.drain(..std::mem::take(&mut self.sent));
-            self.output.shrink_to(4 * WINDOW_BYTES);
         }
         Ok(())
     }
@@ -374,15 +413,21 @@ impl<'a> Task<'a> {
         let response = response.ok_or_else(|| self.failed("sent an invalid response"))?;
         if tag == PING {
             return self.on_pong(&response);
+        } else if tag == FRAGMENT {
+            self.callers.window.on_progress();
         }
         if let Some(waiter) = self.callers.in_flight.remove(&tag) {
+            if let Response::Submit(SubmitResponse::Executed(..) | SubmitResponse::Log(LogOutcome::Done(_))) = response
+            {
+                waiter.reservation.request.iter().for_each(InFlight::on_committed);
+            }
             let _ = waiter.respond.send(Ok(response));
         }
         Ok(())
     }
 
     fn on_pong(&mut self, response: &Response) -> Result<(), CallError> {
-        self.awaits_pong = false;
+        self.at_ping.take().into_iter().for_each(|at_ping| self.callers.window.on_pong(at_ping));
         match response {
             _ if self.purpose == Purpose::Reads => {}
             Response::Submit(SubmitResponse::Terms(terms)) => {
@@ -398,14 +443,18 @@ impl<'a> Task<'a> {
 
     fn tick(&mut self) -> Result<(), CallError> {
         let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
-        let (now, is_silent) =
+        let (now, has_failed) =
             (Instant::now(), self.silent_ticks >= SILENT_INTERVALS_MAX + bytes.min(1 << 20) / BYTES_PER_INTERVAL);
-        if is_silent || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
+        if has_failed || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
             return Err(self.failed("does not answer"));
         }
         self.silent_ticks += 1;
         self.idle_ticks += usize::from(self.callers.in_flight.is_empty());
-        if !std::mem::replace(&mut self.awaits_pong, true) {
+        let is_silent = PING_INTERVAL * self.silent_ticks as u32 > SILENCE;
+        self.callers.silence.send_if_modified(|was_silent| std::mem::replace(was_silent, is_silent) != is_silent);
+        self.output.shrink_to(2 * bytes);
+        if self.at_ping.is_none() {
+            self.at_ping = Some(self.callers.window.state());
             append_frame(&mut self.output, CLIENT_REQUEST, PING, &self.ping);
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::client::error::unexpected;
+use crate::client::texts::REFUSED;
 use crate::client::{ClientError, ErrorKind};
 
 /// Why an [`AsyncClient`](super::AsyncClient) call failed. The client has already retried where that could help.
@@ -58,6 +59,14 @@ impl CallError {
 
     pub(super) fn timed_out(group: GroupId) -> Self {
         Self::new(ErrorKind::Unavailable, format_args!("no node served group {group} within the timeout"))
+    }
+
+    pub(super) fn overloaded() -> Self {
+        Self::new(ErrorKind::Overloaded, "the call has waited too long behind this client's other calls")
+    }
+
+    pub(super) fn refused(reason: &str) -> Self {
+        Self::new(ErrorKind::Refused, format_args!("{REFUSED}: {reason}"))
     }
 
     pub(super) fn too_large() -> Self {

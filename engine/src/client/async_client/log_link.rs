@@ -1,51 +1,69 @@
 //! Carries a group's log calls to the node that the router prefers.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
 use super::CallError;
-use super::connection::{Lost, PendingResponse, Purpose};
+use super::connection::{Connection, Lost, PendingResponse, Purpose};
 use super::routing::Router;
 use crate::api::batch::Entries;
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
 use crate::api::log::LogError;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::ErrorKind;
+use crate::client::budget::Budget;
+use crate::client::flow::PROBE_INTERVAL;
 use crate::client::log::Link;
 use crate::client::message::Response;
 use crate::client::protocol::ReplyV1;
 use crate::client::retry::Failure;
 use crate::client::submissions::{SubmitResponse, encode_log_call};
+use crate::clock::now_ns;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
 
 pub(super) struct ClientLink {
     router: Arc<Router>,
     group: GroupId,
-    /// A fair lock, which keeps calls in order while one of them waits for a route or a connection.
+    /// A fair lock, which keeps entries in order while they wait for a route, a connection or its window.
     order: tokio::sync::Mutex<()>,
+    waited_ns: AtomicU64,
+    budget: Budget,
 }
 
 impl ClientLink {
-    pub(super) fn new(router: Arc<Router>, group: GroupId) -> Self {
-        Self { router, group, order: tokio::sync::Mutex::default() }
+    pub(super) fn new(router: Arc<Router>, budget: Budget, group: GroupId) -> Self {
+        Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default() }
     }
 
-    async fn start(&self, node: NodeId, call: LogCall, entries: &Entries) -> Result<PendingResponse, CallError> {
-        // A connection for submissions needs the role `write`.
-        let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
-        let connection = self.router.connection(node, self.group, purpose)?;
+    async fn start(
+        &self,
+        connection: &Connection,
+        call: LogCall,
+        entries: &Entries,
+    ) -> Result<PendingResponse, CallError> {
         let response_bytes = match call.operation {
-            Operation::Backup(BackupCall::State { since }) if since < u64::MAX => {
+            Operation::Backup(BackupCall::State { since }) if since < 1 << 63 => {
                 REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
             }
             Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
             _ => 0,
         };
-        let reservation = connection.reserve(response_bytes).await?;
-        if purpose == Purpose::Submissions && !connection.terms()?.knows_uids {
+        let (mut reserving, mut since_ns) = (pin!(connection.reserve(entries.body_bytes(), response_bytes)), now_ns());
+        let reservation = loop {
+            let reserved = tokio::time::timeout(PROBE_INTERVAL, &mut reserving).await;
+            let waited_ns = connection.window.state().progress_ns.saturating_sub(since_ns);
+            self.waited_ns.fetch_add(waited_ns, Ordering::Relaxed);
+            since_ns += waited_ns;
+            if let Ok(reserved) = reserved {
+                break reserved?;
+            }
+        };
+        if !call.operation.only_reads() && !connection.terms()?.knows_uids {
             return Err(connection.older_release());
         }
         let body = encode_log_call(self.group, &call, entries);
@@ -54,20 +72,33 @@ impl ClientLink {
 }
 
 impl Link for ClientLink {
+    fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    fn waited_ns(&self) -> u64 {
+        self.waited_ns.load(Ordering::Relaxed)
+    }
+
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
         Box::pin(async move {
-            let turn = self.order.lock().await;
+            let turn = if entries.is_empty() { None } else { Some(self.order.lock().await) };
             let node = match self.router.preferred_node(self.group).await {
                 Ok(node) => node,
                 Err(Failure::Transient(error, _)) => return LogOutcome::retry(error),
                 Err(Failure::Final(error)) => return without_effect(0, &error),
             };
-            let started = self.start(node, call, &entries).await;
-            drop(turn);
-            let outcome = match started {
-                Ok(response) => response.await.map_or(LogOutcome::Unknown, |response| outcome_in(node, response)),
-                Err(error) => without_effect(node, &error),
+            // A connection for submissions needs the role `write`.
+            let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
+            let attempt = async {
+                let to = self.router.connection(node, self.group, purpose)?;
+                let mut successor = pin!(self.router.successor(self.group, node, &to));
+                let response = to.until(&mut successor, self.start(&to, call, &entries)).await??;
+                drop(turn);
+                let response = to.until(successor, response).await.ok().and_then(Result::ok);
+                Ok(response.map_or(LogOutcome::Unknown, |response| outcome_in(node, response)))
             };
+            let outcome = attempt.await.unwrap_or_else(|error| without_effect(node, &error));
             // Only backpressure names a delay, and another node would not help against it.
             if matches!(outcome, LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. })
             {

@@ -15,7 +15,7 @@ use crate::config::{Member, hosts};
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Pool {
-    connector: Arc<Connector>,
+    pub(super) connector: Arc<Connector>,
     /// The members from the cluster file, plus those discovered from nodes.
     members: Mutex<BTreeMap<NodeId, Member>>,
     /// By node and shard.

@@ -4,16 +4,17 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use futures_util::future::join;
 use futures_util::stream::FuturesOrdered;
 
 use super::connection::{Connection, PendingResponse, Purpose};
-use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
+use super::routing::{Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
-use crate::client::depth::Depth;
+use crate::client::flow::{ATTEMPT_TIMEOUT, Depth};
 use crate::client::incarnation::{check_uid, uid_request};
 use crate::client::log_requests::{LogInfo, LogReply};
 use crate::client::message::Response;
@@ -45,11 +46,12 @@ pub(super) async fn read(
     consistency: Consistency,
     deadline: Deadline,
 ) -> Result<CommittedEntries, CallError> {
+    let cursor = &Cursor::new(group, from_index);
     let attempt = |connection| async move {
         if consistency != Consistency::Stale {
             fetch_read_index(&connection, group, consistency, deadline.left()).await?;
         }
-        entries(&connection, group, from_index).await
+        cursor.with_seal(&connection, entries(&connection, group, from_index)).await
     };
     router.call(group, Purpose::Reads, deadline, attempt).await
 }
@@ -132,15 +134,9 @@ impl Cursor {
             let read = if router.is_dynamic(group) {
                 cursor.read_same_group(connection.clone()).await
             } else {
-                entries(&connection, group, next_index).await
+                cursor.with_seal(&connection, entries(&connection, group, next_index)).await
             };
-            let (mut read, took) = (read?, sent_at.elapsed());
-            if read.entries.is_empty()
-                && let Some(end) = cursor.sealed_end(&connection).await?
-            {
-                (read.is_sealed, read.next_index) = (true, end);
-            }
-            Ok((read, connection, took))
+            Ok((read?, connection, sent_at.elapsed()))
         };
         let (read, connection, took) = router.call(group, Purpose::Reads, deadline, attempt).await?;
         let mut pipeline = earlier.filter(|(last, _)| last.is_same(&connection)).map(|(_, of)| of).unwrap_or_default();
@@ -191,7 +187,9 @@ impl Cursor {
         if !is_bound && let Incarnation::Bound(uid, _) = incarnation {
             self.uid_at(&connection, Some(uid)).await.ok()?;
         }
-        entries_in(reply, &connection, self.group, self.next_index).await.ok()
+        let read = entries_in(reply, &connection, self.group, self.next_index).await.ok()?;
+        let is_last = self.next_index.saturating_add(read.entries.len() as u64) >= read.next_index;
+        if is_last { self.with_seal(&connection, async { Ok(read) }).await.ok() } else { Some(read) }
     }
 
     async fn read_same_group(&self, connection: Connection) -> Attempted<CommittedEntries> {
@@ -203,20 +201,28 @@ impl Cursor {
             Incarnation::Bound(uid, _) => (Some(uid), self.uid_at(&connection, Some(uid)).await?),
         };
         let read = entries(&connection, group, self.next_index).await;
-        if self.uid_at(&connection, bound).await? != before {
+        let log = self.log_at(&connection, bound).await?;
+        if log.uid != before {
             return Err(Failure::transient(CallError::no_group(group)));
         }
-        read.inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, Some(connection)))
+        read.map(|read| with_end_of(log, read))
+            .inspect(|_| *lock(&self.incarnation) = Incarnation::Bound(before, Some(connection)))
     }
 
-    /// The log's end, if a node knows that the log is sealed.
-    async fn sealed_end(&self, connection: &Connection) -> Attempted<Option<u64>> {
-        let bound = match *lock(&self.incarnation) {
-            Incarnation::Unreported => return Ok(None),
+    /// The response to a read does not tell of a seal, so a second request travels with it.
+    async fn with_seal(
+        &self,
+        connection: &Connection,
+        read: impl Future<Output = Attempted<CommittedEntries>>,
+    ) -> Attempted<CommittedEntries> {
+        let incarnation = lock(&self.incarnation).clone();
+        let bound = match incarnation {
+            Incarnation::Unreported => return read.await,
             Incarnation::Unbound => None,
             Incarnation::Bound(uid, _) => Some(uid),
         };
-        self.log_at(connection, bound).await.map(|log| log.is_sealed.then_some(log.next_index))
+        let (read, log) = join(read, self.log_at(connection, bound)).await;
+        read.and_then(|read| Ok(with_end_of(log?, read)))
     }
 
     async fn uid_at(&self, connection: &Connection, bound: Option<u128>) -> Attempted<u128> {
@@ -238,6 +244,10 @@ impl Cursor {
         check_uid(self.group, bound, found.map(|log| log.uid)).map_err(CallError::from)?;
         found.ok_or_else(|| Failure::transient(CallError::no_group(self.group)))
     }
+}
+
+fn with_end_of(log: LogInfo, read: CommittedEntries) -> CommittedEntries {
+    if log.is_sealed { CommittedEntries { is_sealed: true, next_index: log.next_index, ..read } } else { read }
 }
 
 async fn fetch_read_index(

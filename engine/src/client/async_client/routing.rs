@@ -12,6 +12,7 @@ use super::{CallError, lock};
 use crate::api::groups::{CATALOG_IDS_START, catalog_group};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Layout;
+use crate::client::flow::PROBE_INTERVAL;
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
@@ -21,8 +22,6 @@ use crate::config::SHARDS_MAX;
 
 /// A route's time to live, so that calls follow leader changes and leave a partitioned node.
 const ROUTE_TTL: Duration = Duration::from_secs(5);
-/// The timeout for one attempt at one node.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The route cache is cleared when it reaches this size.
 const ROUTES_MAX: usize = 1 << 16;
 /// The estimated size of a response that lists nodes.
@@ -86,7 +85,23 @@ impl Router {
 
     /// The node for a group's next attempt.
     pub(super) async fn preferred_node(&self, group: GroupId) -> Attempted<NodeId> {
-        self.next_node(group, &self.route(group)).await
+        self.next_node(group, &self.route(group), ROUTE_TTL).await
+    }
+
+    /// Waits until `node` is silent, and the other nodes no longer take it for the group's leader.
+    pub(super) async fn successor(&self, group: GroupId, node: NodeId, connection: &Connection) {
+        loop {
+            connection.silence().await;
+            if Box::pin(self.next_node(group, &self.route(group), PROBE_INTERVAL)).await.is_ok_and(|next| next != node)
+            {
+                return;
+            }
+            Box::pin(tokio::time::sleep(PROBE_INTERVAL)).await;
+        }
+    }
+
+    pub(super) fn connector(&self) -> &Connector {
+        &self.pool.connector
     }
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {
@@ -112,11 +127,12 @@ impl Router {
     ) -> Result<T, CallError> {
         let (route, attempt) = (&self.route(group), &attempt);
         let at_next_node = || async move {
-            let node = self.next_node(group, route).await?;
+            let node = self.next_node(group, route, ROUTE_TTL).await?;
             let outcome = match self.pool.connection(node, group, purpose) {
-                Ok(connection) => attempt(connection).await,
-                Err(error) => Err(Failure::transient(error)),
+                Ok(to) => to.until(self.successor(group, node, &to), attempt(to.clone())).await,
+                Err(error) => Err(error),
             };
+            let outcome = outcome.unwrap_or_else(|error| Err(Failure::transient(error)));
             if let Err(Failure::Transient(error, _)) = &outcome {
                 // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
                 route.avoid(|other| other == node || error.kind() == ErrorKind::NotFound);
@@ -147,15 +163,15 @@ impl Router {
         Arc::clone(routes.entry(group).or_default())
     }
 
-    async fn next_node(&self, group: GroupId, route: &Route) -> Attempted<NodeId> {
+    async fn next_node(&self, group: GroupId, route: &Route, age_max: Duration) -> Attempted<NodeId> {
         if !(1..CATALOG_IDS_START).contains(&group) {
             return Err(CallError::no_group(group).into());
         }
-        if let Some(node) = route.best(ROUTE_TTL) {
+        if let Some(node) = route.best(age_max) {
             return Ok(node);
         }
         let _lookup = route.lookup.lock().await;
-        if let Some(node) = route.best(ROUTE_TTL) {
+        if let Some(node) = route.best(age_max) {
             return Ok(node);
         }
         let mut nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
@@ -178,7 +194,10 @@ impl Router {
                 continue;
             }
             queried.push(node);
-            match self.view(node, group).await {
+            // A saturated link makes all nodes silent.
+            let is_last_hope = found.is_empty()
+                && queue.iter().all(|other| queried.contains(other) || self.pool.failed_at(*other).is_some());
+            match self.view(node, group, is_last_hope).await {
                 Ok(View::Replica { leader }) => {
                     found.insert(0, node);
                     if let Some(leader) = leader {
@@ -218,14 +237,14 @@ impl Router {
     async fn replica_in_zone(&self, group: GroupId, informant: NodeId) -> Option<NodeId> {
         self.zone.as_ref()?;
         let connection = self.pool.connection(informant, group, Purpose::Reads).ok()?;
-        let layout = layout_known_to(&connection, group).await.ok()?;
+        let layout = connection.until(connection.silence(), layout_known_to(&connection, group)).await.ok()?.ok()?;
         let placed = layout.group(group).filter(|placed| placed.policy.is_some());
         let near = layout.nodes.iter().filter(|node| node.zone == self.zone && !node.witness).map(|node| node.node);
         let near = Vec::from_iter(near.filter(|node| placed.is_none_or(|placed| placed.is_on(*node))));
         self.learn_addresses(&connection, &near).await;
         for node in near {
             if self.is_usable(node, group)
-                && matches!(self.view(node, group).await, Ok(View::Replica { leader: Some(_) }))
+                && matches!(self.view(node, group, false).await, Ok(View::Replica { leader: Some(_) }))
             {
                 return Some(node);
             }
@@ -243,12 +262,14 @@ impl Router {
     }
 
     /// Queries one node about a group, and discovers the addresses of the nodes that it mentions.
-    async fn view(&self, node: NodeId, group: GroupId) -> Result<View, CallError> {
+    async fn view(&self, node: NodeId, group: GroupId, is_patient: bool) -> Result<View, CallError> {
         let connection = self.pool.connection(node, group, Purpose::Reads)?;
-        let view = match leader_known_to(&connection, group).await? {
-            Some(leader) => View::Replica { leader },
-            None => view_without_replica(&connection, group).await?,
-        };
+        let leader = leader_known_to(&connection, group);
+        let view =
+            match if is_patient { leader.await? } else { connection.until(connection.silence(), leader).await?? } {
+                Some(leader) => View::Replica { leader },
+                None => view_without_replica(&connection, group).await?,
+            };
         let named = match &view {
             View::Replica { leader } | View::Missing { catalog_leader: leader } => leader.as_slice(),
             View::Elsewhere(nodes) => nodes,

@@ -8,16 +8,16 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use super::connection::{Connection, Lost, Purpose};
-use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
+use super::routing::{Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
-use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, Overload, Rejection};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::client::ErrorKind;
+use crate::client::flow::{ATTEMPT_TIMEOUT, backoff};
 use crate::client::message::Response;
 use crate::client::protocol::{RejectionV1, ReplyV1};
-use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::retry::{Deadline, Failure};
 use crate::client::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 
@@ -34,7 +34,7 @@ pub(super) struct Submission {
     group: GroupId,
     id: RequestId,
     entries: Entries,
-    /// An attempt's share of its connection's window.
+    /// The room for an attempt's response.
     reserved_bytes: usize,
     /// Survives the cancellation of an attempt.
     progress: Mutex<Progress>,
@@ -55,7 +55,7 @@ struct Progress {
 impl Submission {
     /// `answer_bytes` is the expected size of the state machine's result for each entry.
     pub(super) fn new(group: GroupId, id: RequestId, entries: Entries, answer_bytes: usize) -> Self {
-        let reserved_bytes = entries.body_bytes().min(ENTRY_BYTES_MAX).max(entries.len() * answer_bytes);
+        let reserved_bytes = entries.len() * answer_bytes;
         Self { group, id, entries, reserved_bytes, progress: Mutex::default() }
     }
 
@@ -88,7 +88,7 @@ impl Submission {
             return Ok(None);
         }
         // The terms are known once the connection is open.
-        drop(connection.reserve(0).await.map_err(not_connected)?);
+        drop(connection.reserve(0, 0).await.map_err(not_connected)?);
         if !connection.terms().map_err(not_connected)?.knows_uids {
             return Ok(None);
         }
@@ -116,7 +116,12 @@ impl Submission {
 
     async fn attempt(&self, router: &Router, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
         let uid = self.bind(router, &connection).await?;
-        let reservation = connection.reserve(self.reserved_bytes).await.map_err(not_connected)?;
+        let reservation =
+            connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
+        // Under overload, the link would otherwise carry only entries that expire on their way.
+        if deadline.is_too_close(2 * connection.window.state().latency) && !self.may_have_taken_effect() {
+            return Err(CallError::overloaded().into());
+        }
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns, knows_uids } = connection.terms().map_err(not_connected)?;
         if self.entries.is_large() && !knows_uids {
@@ -204,7 +209,7 @@ fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
         RejectionV1::Overloaded { what, retry_after_ms } => {
             let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
             let error = CallError::new(ErrorKind::Overloaded, Rejection::Overloaded { what, retry_after_ms });
-            Failure::Transient(error, Duration::from_millis(retry_after_ms.min(1000).into()).max(PAUSE))
+            Failure::Transient(error, backoff(retry_after_ms))
         }
         RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
         RejectionV1::NotLeader | RejectionV1::HandleClosed => {

@@ -1,6 +1,6 @@
 //! [`Writer`], and the task that drives its [`Pipeline`].
 //!
-//! Invariant: no task is woken under the lock.
+//! Invariant: no task is woken under the lock, except for submissions that wait for memory.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,9 +13,12 @@ use futures_util::stream::FuturesOrdered;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::commit::Commit;
-use super::pipeline::Pipeline;
+use super::pipeline::{Appendage, Pipeline};
 use super::{Link, Log};
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::log::{Bounds, LogError};
+use crate::client::budget::Share;
 use crate::client::lock;
 use crate::clock::now_ns;
 
@@ -32,6 +35,7 @@ pub struct Writer {
 
 struct Shared {
     pipeline: Pipeline,
+    memory: Share,
     is_dropped: bool,
     driver: Option<Waker>,
     /// The owner's task, while it waits for room or for outcomes.
@@ -40,7 +44,8 @@ struct Shared {
 
 impl Writer {
     pub(super) fn start(log: Log, opened_at: Bounds, pipeline: Pipeline) -> Self {
-        let shared = Arc::new(Mutex::new(Shared { pipeline, is_dropped: false, driver: None, owner: None }));
+        let memory = log.link.budget().share();
+        let shared = Arc::new(Mutex::new(Shared { pipeline, memory, is_dropped: false, driver: None, owner: None }));
         log.link.spawn_writer(Box::pin(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link))), &log.background);
         Self { log, opened_at, shared }
     }
@@ -51,13 +56,14 @@ impl Writer {
         self.opened_at
     }
 
-    /// Queues an entry of up to 64 MiB, and returns the future of its commit. Waits while 32 MiB are uncommitted.
+    /// Queues an entry of up to 64 MiB, and returns the future of its commit. Waits while 32 MiB are uncommitted, or
+    /// fewer if the other writers of the client or node need the memory.
     /// If this call fails or is cancelled, the entry is not queued.
     ///
     /// # Errors
     /// If the entry is too large, or the writer has stopped.
     pub async fn append(&mut self, entry: &[u8]) -> Result<Commit, LogError> {
-        self.queue(None, entry).await
+        self.queue(None, Appendage::One(entry)).await
     }
 
     /// Like [`Writer::append`], but the entry takes effect only at this index: a compare-and-set on the log's end.
@@ -66,12 +72,33 @@ impl Writer {
     /// As for [`Writer::append`]. An exclusive writer knows its indexes, so it reports [`LogError::UnexpectedIndex`]
     /// here, and continues. A shared writer learns that error from the commit, and stops.
     pub async fn append_at(&mut self, index: u64, entry: &[u8]) -> Result<Commit, LogError> {
-        self.queue(Some(index), entry).await
+        self.queue(Some(index), Appendage::One(entry)).await
     }
 
-    async fn queue(&mut self, expected: Option<u64>, entry: &[u8]) -> Result<Commit, LogError> {
-        let try_append = |Shared { pipeline, driver, .. }: &mut Shared| {
-            let appended = (!pipeline.is_full()).then(|| pipeline.append(expected, entry))?;
+    /// Like [`Writer::append`], for entries that take effect together at consecutive indexes, or not at all. The commit
+    /// has the first index. [`Writer::settle`] counts each entry.
+    ///
+    /// # Errors
+    /// As for [`Writer::append`]. An empty batch is rejected as [`LogError::TooLarge`].
+    pub async fn append_batch(&mut self, entries: &Entries) -> Result<Commit, LogError> {
+        // The result of a read may exceed a batch.
+        match entries.len() {
+            1 => self.append(&entries.bytes).await,
+            2..=BATCH_ENTRIES_MAX if entries.body_bytes() <= BATCH_BYTES_MAX => {
+                self.queue(None, Appendage::Batch(entries)).await
+            }
+            _ => Err(LogError::TooLarge),
+        }
+    }
+
+    async fn queue(&mut self, expected: Option<u64>, new: Appendage<'_>) -> Result<Commit, LogError> {
+        if new.bytes() > 4 + LARGE_ENTRY_BYTES_MAX {
+            return Err(LogError::TooLarge);
+        }
+        let try_append = |Shared { pipeline, memory, driver, .. }: &mut Shared| {
+            let is_ready = pipeline.failure().is_some() || memory.admits(pipeline.bytes(), new.bytes());
+            let appended = is_ready.then(|| pipeline.append(expected, new))?;
+            let appended = appended.inspect_err(|_| memory.shrink_to(pipeline.bytes()));
             Some(appended.map(|(commit, is_due)| (commit, driver.take_if(|_| is_due))))
         };
         let (commit, driver) = self.wait_for(try_append).await?;
@@ -101,10 +128,10 @@ impl Writer {
         settled.unwrap_or_else(|_| Err(LogError::OutcomeUnknown("appends are still outstanding".into())))
     }
 
-    /// Like [`Log::truncate`], but fails once this exclusive writer is fenced. Appends may continue meanwhile.
+    /// Like [`Log::truncate`], but fails once this writer is fenced. Appends may continue meanwhile.
     pub fn truncate(&self, before: u64) -> impl Future<Output = Result<(), LogError>> + Send + use<> {
         let (log, epoch) = (self.log.clone(), self.opened_at.writer_epoch);
-        async move { log.truncate_in(epoch, before).await }
+        async move { log.truncate_in(Some(epoch), before).await }
     }
 
     async fn wait_for<T>(&self, mut check: impl FnMut(&mut Shared) -> Option<T>) -> T {
@@ -154,11 +181,14 @@ impl Driver {
     /// Runs until the writer is dropped, and has committed everything or stopped.
     async fn send_all(&self, link: &dyn Link) {
         let (mut calls, mut timer, mut timer_ns) = (FuturesOrdered::new(), pin!(sleep(Duration::ZERO)), u64::MAX);
+        let mut waited_ns = link.waited_ns();
         poll_fn(|context| {
             loop {
                 let outcome = if let Poll::Ready(outcome) = calls.poll_next_unpin(context) { outcome } else { None };
                 let (mut shared, now_ns, had_outcome) = (lock(&self.0), now_ns(), outcome.is_some());
-                let Shared { pipeline, is_dropped, driver, owner } = &mut *shared;
+                let Shared { pipeline, is_dropped, driver, owner, .. } = &mut *shared;
+                let earlier_ns = std::mem::replace(&mut waited_ns, link.waited_ns());
+                pipeline.on_backpressure(waited_ns - earlier_ns, now_ns);
                 outcome.into_iter().for_each(|outcome| pipeline.on_outcome(outcome, now_ns));
                 pipeline.expire(now_ns);
                 pipeline.hurry(owner.is_some(), context.waker());
@@ -193,6 +223,8 @@ impl Driver {
 }
 
 fn wake_callers(mut shared: MutexGuard<'_, Shared>) {
+    let used = shared.pipeline.bytes();
+    shared.memory.shrink_to(used);
     let (wakers, owner) = (shared.pipeline.take_wakers(), shared.owner.take());
     drop(shared);
     wakers.into_iter().chain(owner).for_each(Waker::wake);

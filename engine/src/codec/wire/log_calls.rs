@@ -78,7 +78,22 @@ impl BackupCall {
     }
 }
 
+/// The upper half of [`BackupCall::State::since`] in a request for a refusal's reason. No log reaches such an index.
+const REASON: u64 = 1 << 31;
+
 impl Operation {
+    /// Requests why `before_propose` has rejected the entry with this CRC. The response is [`LogOutcome::Data`]. Release
+    /// `3e7a3fe` responds with its state instead; a new variant would make it close the connection.
+    pub(crate) fn refusal_reason(checksum: u32) -> Self {
+        Self::Backup(BackupCall::State { since: REASON << 32 | u64::from(checksum) })
+    }
+
+    /// The inverse of [`Self::refusal_reason`].
+    pub(crate) fn refused_checksum(self) -> Option<u32> {
+        let Self::Backup(BackupCall::State { since }) = self else { return None };
+        (since >> 32 == REASON).then_some(since as u32)
+    }
+
     pub(crate) fn only_reads(self) -> bool {
         use BackupCall::{Checkpoint, Download, State};
         matches!(

@@ -11,6 +11,7 @@ use crate::api::outcome::{GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::client::DEFAULT_TIMEOUT;
 use crate::client::background::Background;
+use crate::client::budget::Budget;
 use crate::client::log::{Link, Log};
 use crate::clock::now_ns;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome};
@@ -39,6 +40,10 @@ struct HandleLink {
 }
 
 impl Link for HandleLink {
+    fn budget(&self) -> &Budget {
+        &self.handle.writers
+    }
+
     fn spawn_writer(&self, task: BoxFuture<'static, ()>, background: &Background) {
         let Some(shard) = self.handle.senders.iter().find(|sender| sender.shard().is_own_thread()) else {
             return background.spawn(task);

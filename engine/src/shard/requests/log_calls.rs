@@ -51,7 +51,13 @@ impl Shard {
     fn serve_log_call(&mut self, idx: GroupIdx, request: CallRequest) {
         let (deadline_ns, CallRequest { call, entries, permit, caller, .. }) = (request.deadline_ns(), request);
         let (group, operation, count) = (&self.groups[idx], call.operation, entries.len());
-        let known = decided(&group.apply, operation, count).or_else(|| obstacle(group, operation, &self.peers));
+        let reason = |checksum| self.writes.reasons().find(group.ids.uid, checksum).unwrap_or_default().into();
+        let known = operation
+            .refused_checksum()
+            .map(reason)
+            .map(LogOutcome::Data)
+            .or_else(|| decided(&group.apply, operation, count))
+            .or_else(|| obstacle(group, operation, &self.peers));
         if let Some(outcome) = known {
             return self.respond_to(caller, outcome);
         }

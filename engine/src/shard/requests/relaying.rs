@@ -52,8 +52,8 @@ impl Shard {
     /// Sends a call under the relay's next number. Returns the peer and the connection.
     fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(usize, u64), LogOutcome> {
         let (forwarding, peers) = (self.writes.forwarding(), &mut self.peers);
-        let route = forwarding.relay().route(id, self.cx.now_ns, &self.groups, peers);
-        let (peer, connection) = route.ok_or(LogOutcome::NotLeader(None))?;
+        let route = forwarding.locator().leader(id, self.cx.now_ns, &self.groups, peers);
+        let ((peer, connection), _) = route.ok_or(LogOutcome::NotLeader(None))?;
         let message = ForwardMessage::Call { number: forwarding.relay().next_number(), call };
         match peers.runs(peer, Release::Writers) {
             None => return Err(LogOutcome::NotLeader(None)),
@@ -119,10 +119,10 @@ impl Shard {
 
     /// Handles the leader's response to a relayed call.
     pub(crate) fn on_relayed(&mut self, number: u64, outcome: LogOutcome, entries: Entries) {
-        let relay = self.writes.forwarding().relay();
-        let Some(Relayed { group, waiter, .. }) = relay.take(number) else { return };
-        if let LogOutcome::NotLeader(leader) = outcome {
-            relay.on_miss(group, leader);
+        let forwarding = self.writes.forwarding();
+        let Some(Relayed { group, waiter, .. }) = forwarding.relay().take(number) else { return };
+        if let LogOutcome::NotLeader(_) = outcome {
+            forwarding.locator().on_miss(group);
         }
         let read = match waiter {
             Waiter::Call(caller) => return self.respond_to(caller, outcome),
@@ -145,8 +145,11 @@ impl Shard {
 
     /// Ends or repeats the relayed calls whose responses are overdue.
     pub(crate) fn expire_relayed(&mut self) {
-        for Relayed { group, waiter, .. } in self.writes.forwarding().relay().take_overdue(self.cx.now_ns, &self.peers)
-        {
+        let overdue = self.writes.forwarding().relay().take_overdue(self.cx.now_ns, &self.peers);
+        for Relayed { group, waiter, sent_to, .. } in overdue {
+            if sent_to.is_some() {
+                self.writes.forwarding().locator().on_miss(group);
+            }
             match waiter {
                 Waiter::Call(caller) => self.respond_to(caller, LogOutcome::Unknown),
                 Waiter::Read(read) => self.attempt_read(group, *read),

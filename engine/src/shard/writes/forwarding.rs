@@ -3,7 +3,7 @@
 //! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by [request
 //! ids](idempotent). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
 //! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
-//! This file finds the leader and sends and receives the messages.
+//! This file sends and receives the messages.
 //!
 //! Invariants:
 //! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
@@ -11,6 +11,7 @@
 
 pub(crate) mod fragments;
 pub(crate) mod idempotent;
+mod locator;
 pub(crate) mod relay;
 pub(crate) mod serving;
 pub(crate) mod steps;
@@ -37,6 +38,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use fragments::Fragments;
+use locator::Locator;
 use relay::Relay;
 use submission::Submission;
 use submitter::{Route, Submitter};
@@ -44,8 +46,6 @@ use submitters::Submitters;
 
 /// Timeout for the leader's reply to a forwarded batch, and for state machine responses from other nodes.
 const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
-/// Interval between leader lookups on a node that follows no leader.
-const LOCATE_NS: u64 = 20_000_000;
 
 /// The node that a submitter (a group's queue of entries to forward) runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,6 +68,7 @@ pub(crate) struct Forwarding {
     /// The session whose state machine responses a peer wants, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
     relay: Relay,
+    locator: Locator,
     fragments: Fragments,
 }
 
@@ -78,6 +79,10 @@ impl Forwarding {
 
     pub(crate) fn relay(&mut self) -> &mut Relay {
         &mut self.relay
+    }
+
+    pub(crate) fn locator(&mut self) -> &mut Locator {
+        &mut self.locator
     }
 
     pub(crate) fn fragments(&mut self) -> &mut Fragments {
@@ -101,7 +106,7 @@ impl Forwarding {
 
     /// The groups with outstanding submissions or recently relayed calls.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.submitters.busy_groups().chain(self.relay.groups())
+        self.submitters.busy_groups().chain(self.locator.groups())
     }
 
     /// See [`Submitters::prefetch`].
@@ -115,7 +120,8 @@ impl Forwarding {
     }
 
     /// Schedules submitters, to check for timeouts and leader changes.
-    pub(crate) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self, now_ns: u64) {
+        self.locator.forget_idle(now_ns);
         self.submitters.poll();
     }
 
@@ -266,10 +272,10 @@ fn request_watches(group: GroupId, submitter: &mut Submitter, groups: &Groups, p
     submitter.watching = connected.into_iter().map(|(_, connection)| connection).collect();
 }
 
-/// The route to the group's leader, if known. A voter knows its leader; any other node asks the replicas.
+/// The route to the group's leader, if known.
 fn route(
     group: GroupId,
-    submitter: &mut Submitter,
+    locator: &mut Locator,
     cx: &Context,
     groups: &Groups,
     peers: &mut Peers,
@@ -277,44 +283,9 @@ fn route(
     if let Some(epoch) = groups.leader_epoch(group) {
         return Some(Ok(Route { peer: None, epoch }));
     }
-    let (peer, epoch) = match groups.find(group).filter(|idx| groups[*idx].replica.votes()) {
-        Some(idx) => {
-            let ballot = groups[idx].replica.leader()?;
-            (peers.peer_of(&groups[idx], ballot.member())?, ballot.pack())
-        }
-        None => locate(group, submitter, cx, groups, peers)?,
-    };
-    let state = &peers[peer];
-    let connection = state.connection.filter(|_| state.is_up())?;
-    let route = Route { peer: Some((peer, connection)), epoch };
-    peers
-        .runs(peer, Release::Forwarding)
-        .map(|supported| if supported { Ok(route) } else { Err(SubmitError::NeedsUpgrade(state.node)) })
-}
-
-/// The leader's peer and epoch from the last lookup. Starts another lookup if that leader is unknown or down.
-fn locate(
-    group: GroupId,
-    submitter: &mut Submitter,
-    cx: &Context,
-    groups: &Groups,
-    peers: &mut Peers,
-) -> Option<(usize, u64)> {
-    let replicas = replica_peers(group, groups, peers);
-    let is_on = |peer: &&usize, node| peers[**peer].node == node && peers[**peer].is_up();
-    if let Some((node, epoch)) = submitter.located
-        && let Some(peer) = replicas.iter().find(|peer| is_on(peer, node))
-    {
-        return Some((*peer, epoch));
-    }
-    if cx.now_ns >= submitter.locate_ns {
-        (submitter.located, submitter.locate_ns) = (None, cx.now_ns + LOCATE_NS);
-        for peer in replicas {
-            peers.set_needed(peers[peer].node_idx, true);
-            send_forwarding(peer, group, &ForwardMessage::Locate, peers);
-        }
-    }
-    None
+    let (to @ (peer, _), epoch) = locator.leader(group, cx.now_ns, groups, peers)?;
+    let route = peers.runs(peer, Release::Forwarding)?.then_some(Route { peer: Some(to), epoch });
+    Some(route.ok_or(SubmitError::NeedsUpgrade(peers[peer].node)))
 }
 
 /// Sends a forwarding message without payload, if the peer supports forwarding.

@@ -1,15 +1,47 @@
 //! Runs the state machine's `before_propose` hook, which may rewrite or reject entries.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 
 use crate::api::batch::Entries;
 use crate::api::outcome::{Overload, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::group::Group;
 
+const REASONS_MAX: usize = 4096;
+const REASON_CHARS_MAX: usize = 256;
+
+/// A shard's last refusals, each with its group's uid and the entry's CRC. The released errors have no room for a reason,
+/// so callers ask for it afterwards.
+#[derive(Default)]
+pub(crate) struct Reasons(VecDeque<(u128, u32, String)>);
+
+impl Reasons {
+    pub(crate) fn find(&self, uid: u128, checksum: u32) -> Option<&str> {
+        self.0.iter().rfind(|of| (of.0, of.1) == (uid, checksum)).map(|of| &*of.2)
+    }
+
+    fn add(&mut self, uid: u128, entry: &[u8], reason: &str) {
+        if self.0.len() == REASONS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((uid, crc32c::crc32c(entry), reason.chars().take(REASON_CHARS_MAX).collect()));
+    }
+}
+
+impl super::Writes {
+    pub(crate) fn reasons(&self) -> &Reasons {
+        &self.reasons
+    }
+}
+
 impl Group {
     /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
-    pub(super) fn rewrite_entry<'a>(&mut self, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
+    pub(super) fn rewrite_entry<'a>(
+        &mut self,
+        entry: &'a [u8],
+        reasons: &mut Reasons,
+    ) -> Result<Cow<'a, [u8]>, Rejection> {
         if !self.proposals.rewrites_proposals {
             return Ok(Cow::Borrowed(entry));
         }
@@ -27,16 +59,21 @@ impl Group {
             Err(reason) => {
                 mark(Mark::EntryRefused);
                 tracing::debug!(group = self.ids.id, %reason, "before_propose rejected an entry");
+                reasons.add(self.ids.uid, entry, &reason.to_string());
                 Err(Rejection::Refused)
             }
         }
     }
 
     /// Runs `before_propose` on entries that are proposed atomically. Returns `None` if no entry was rewritten.
-    pub(super) fn rewrite_entries(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
+    pub(super) fn rewrite_entries(
+        &mut self,
+        entries: &Entries,
+        reasons: &mut Reasons,
+    ) -> Result<Option<Entries>, Rejection> {
         let mut rewritten: Option<Entries> = None;
         for (position, entry) in entries.iter().enumerate() {
-            let entry = self.rewrite_entry(entry)?;
+            let entry = self.rewrite_entry(entry, reasons)?;
             if rewritten.is_none() && matches!(entry, Cow::Owned(_)) {
                 let mut before = Entries::new();
                 entries.iter().take(position).for_each(|entry| before.append_one(entry));
@@ -50,10 +87,14 @@ impl Group {
     }
 
     /// The positions of the entries that `before_propose` rejects. Other callers in a forwarded batch do not fail.
-    pub(super) fn rejected_positions(&mut self, entries: &Entries) -> Vec<u32> {
+    pub(super) fn rejected_positions(&mut self, entries: &Entries, reasons: &mut Reasons) -> Vec<u32> {
         if entries.len() == 1 {
             return vec![0];
         }
-        (0..).zip(entries.iter()).filter(|(_, entry)| self.rewrite_entry(entry).is_err()).map(|(i, _)| i).collect()
+        (0..)
+            .zip(entries.iter())
+            .filter(|(_, entry)| self.rewrite_entry(entry, reasons).is_err())
+            .map(|(i, _)| i)
+            .collect()
     }
 }

@@ -154,12 +154,12 @@ impl Shard {
             if let Err(rejection) = self.admit(idx, 0, run.submitted_ns) {
                 return Err((run, rejection));
             }
-            match self.groups[idx].rewrite_entries(&entries) {
+            match self.groups[idx].rewrite_entries(&entries, &mut self.writes.reasons) {
                 Ok(Some(rewritten)) => entries = rewritten,
                 Ok(None) => {}
                 Err(rejection) => {
                     if let (ProposalReply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
-                        forwarded.refused = self.groups[idx].rejected_positions(&entries);
+                        forwarded.refused = self.groups[idx].rejected_positions(&entries, &mut self.writes.reasons);
                     }
                     return Err((run, rejection));
                 }
@@ -272,7 +272,7 @@ impl Shard {
         self.groups[idx].check_writer(None, 1)?;
         let SplitLimits { entry_bytes_max, part_bytes } = self.writes.large.split_limits;
         self.admit(idx, if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 }, now_ns)?;
-        let entry = &*self.groups[idx].rewrite_entry(entry)?;
+        let entry = &*self.groups[idx].rewrite_entry(entry, &mut self.writes.reasons)?;
         let reply = ProposalReply::Local(producer);
         let run = || ProposalRun { reply, tag, count: 1, submitted_ns: now_ns, handle: None };
         if entry.len() > entry_bytes_max {

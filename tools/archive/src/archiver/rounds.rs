@@ -295,8 +295,10 @@ impl Archiver {
             && let Err(error) = check_not_overtaken(&state, known.entries.end)
         {
             // A rival on this archive advances the claim too. The next append catches up with its manifests.
-let next = Name::Manifest(self.state.position.sequence + 1);
-if !self.history.bucket.has(next).await? && !self.history.is_outdated().await? { return Err(error); }
+            let next = Name::Manifest(self.state.position.sequence + 1);
+            if !self.history.bucket.has(next).await? && !self.history.is_outdated().await? {
+                return Err(error);
+            }
         }
         // Only the survey tells whether a log begins late because it was restored.
         let log = self.logs.get(&key).filter(|log| log.next_index > 1 && !log.backup.is_restoring);

@@ -128,13 +128,13 @@ fn only_a_backup_that_recovers_truncates_or_fences() -> Result<()> {
         host.assert_refused(1, &format!("{action} partial"), "is missing");
     }
     host.run(1, "ln -s . latest")?;
-host.assert_refused(1, "recover latest/newer", "the path has a link");
-host.run(1, "cp -al newer hard")?;
-host.assert_refused(1, "recover hard", "hard links");
-host.run(1, "cp -a newer bare")?;
-host.run(1, "rm bare/backup_manifest")?;
-host.assert_refused(1, "truncate bare", "backup_manifest");
-host.run(1, "cp -a newer linked")?;
+    host.assert_refused(1, "recover latest/newer", "the path has a link");
+    host.run(1, "cp -al newer hard")?;
+    host.assert_refused(1, "recover hard", "hard links");
+    host.run(1, "cp -a newer bare")?;
+    host.run(1, "rm bare/backup_manifest")?;
+    host.assert_refused(1, "truncate bare", "backup_manifest");
+    host.run(1, "cp -a newer linked")?;
     host.run(1, "ln -s DIR linked/pg_tblspc/1")?;
     host.assert_refused(1, "recover linked", "--own-links");
     fs::remove_dir(host.path("linked/pg_notify"))?;

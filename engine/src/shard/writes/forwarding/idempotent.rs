@@ -9,10 +9,11 @@
 use std::collections::VecDeque;
 
 use super::submission::Submission;
-use super::submitter::{RETRY_NS, Route};
+use super::submitter::Route;
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, Overload, Rejection};
 use crate::api::submit::SubmitError;
+use crate::client::flow::RETRY_NS;
 use crate::codec::wire::forwarding::{Attempt, Position, Verdict};
 use crate::state::requests::RequestKey;
 

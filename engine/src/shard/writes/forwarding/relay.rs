@@ -2,27 +2,23 @@
 //!
 //! Invariant: a relayed call ends by its deadline. Only reads are repeated here; a writer repeats its own calls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::replica_peers;
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
 use crate::api::formats::Formats;
 use crate::api::limits::LOG_READS_MAX;
-use crate::api::outcome::{GroupId, NodeId, Outcome};
+use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
-use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::request::{Callback, ReadRequest};
 use crate::state::large::LargePermit;
 
 /// The interval between checks of all relayed calls, and so between a read's attempts.
 const CHECK_NS: u64 = 20_000_000;
-/// How long a guess of the leader, and the connections to the group's nodes, outlive the last call.
-const GUESS_NS: u64 = 10_000_000_000;
 
 /// The return address of a log call.
 pub(crate) enum Caller {
@@ -83,18 +79,9 @@ pub(crate) enum Served {
 /// With the group's id and uid.
 type ServedCall = ((GroupId, u128), Caller, Served);
 
-/// Where a node without a vote sends a group's calls.
-#[derive(Default)]
-struct Guess {
-    leader: Option<NodeId>,
-    misses: usize,
-    used_ns: u64,
-}
-
 pub(crate) struct Relay {
     number: u64,
     relayed: BTreeMap<u64, Relayed>,
-    guesses: BTreeMap<GroupId, Guess>,
     check_ns: u64,
     /// A channel, because callbacks cannot reach the shard.
     served: (Sender<ServedCall>, Receiver<ServedCall>),
@@ -103,7 +90,7 @@ pub(crate) struct Relay {
 impl Default for Relay {
     fn default() -> Self {
         let served = crossbeam_channel::unbounded();
-        Self { number: 0, relayed: BTreeMap::new(), guesses: BTreeMap::new(), check_ns: 0, served }
+        Self { number: 0, relayed: BTreeMap::new(), check_ns: 0, served }
     }
 }
 
@@ -114,38 +101,6 @@ impl Relay {
 
     pub(crate) fn is_full(&self) -> bool {
         self.relayed.len() >= LOG_READS_MAX
-    }
-
-    /// The groups whose nodes this shard needs connections to.
-    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.guesses.keys().copied()
-    }
-
-    /// The peer that probably leads a group, and the connection to it.
-    pub(crate) fn route(
-        &mut self,
-        id: GroupId,
-        now_ns: u64,
-        groups: &Groups,
-        peers: &mut Peers,
-    ) -> Option<(usize, u64)> {
-        let peer = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
-            Some(group) => peers.peer_of(group, group.replica.leader()?.member())?,
-            None => {
-                let (guess, mut replicas) = (self.guesses.entry(id).or_default(), replica_peers(id, groups, peers));
-                guess.used_ns = now_ns;
-                replicas.iter().for_each(|peer| peers.set_needed(peers[*peer].node_idx, true));
-                replicas.retain(|peer| peers[*peer].is_up());
-                let named = replicas.iter().find(|peer| Some(peers[**peer].node) == guess.leader);
-                *named.or_else(|| replicas.get(guess.misses.checked_rem(replicas.len())?))?
-            }
-        };
-        Some((peer, peers[peer].connection.filter(|_| peers[peer].is_up())?))
-    }
-
-    /// The node that got a group's call did not serve it, and may have named the leader.
-    pub(crate) fn on_miss(&mut self, id: GroupId, leader: Option<NodeId>) {
-        self.guesses.entry(id).and_modify(|guess| (guess.leader, guess.misses) = (leader, guess.misses + 1));
     }
 
     /// The number of the call that is added next.
@@ -168,18 +123,12 @@ impl Relay {
             return Vec::new();
         }
         self.check_ns = now_ns + CHECK_NS;
-        self.guesses.retain(|_, guess| now_ns < guess.used_ns + GUESS_NS);
         let is_open =
             |(peer, connection): (usize, u64)| peers[peer].connection == Some(connection) && peers[peer].is_up();
         let overdue =
             self.relayed.iter().filter(|(_, call)| call.deadline_ns <= now_ns || !call.sent_to.is_some_and(is_open));
         let numbers = Vec::from_iter(overdue.map(|(number, _)| *number));
-        let overdue = Vec::from_iter(numbers.into_iter().filter_map(|number| self.take(number)));
-        // Once per group: a multiple of the number of replicas would lead back to the silent one.
-        let unanswered =
-            BTreeSet::from_iter(overdue.iter().filter(|call| call.sent_to.is_some()).map(|call| call.group));
-        unanswered.into_iter().for_each(|group| self.on_miss(group, None));
-        overdue
+        numbers.into_iter().filter_map(|number| self.take(number)).collect()
     }
 
     /// A callback that queues a call's result for [`Self::next_served`].

@@ -96,7 +96,7 @@ impl Shard {
         if !has_replica || is_moving {
             request_watches(group, submitter, &self.groups, &mut self.peers);
         }
-        let route = match route(group, submitter, &self.cx, &self.groups, &mut self.peers) {
+        let route = match route(group, &mut self.writes.forwarding.locator, &self.cx, &self.groups, &mut self.peers) {
             Some(Ok(route)) => route,
             Some(Err(error)) => return submitter.fail_unsent(error, |_| true),
             None => {
@@ -147,16 +147,19 @@ impl Shard {
                     send_forwarding(peer, group, &ForwardMessage::Leads { epoch }, &mut self.peers);
                 }
             }
-            ForwardMessage::Leads { epoch } => self.writes.forwarding.notify(group, |submitter| {
-                submitter.located = submitter.located.filter(|(_, known)| *known > epoch).or(Some((node, epoch)));
+            ForwardMessage::Leads { epoch } => {
+                self.writes.forwarding.locator.on_leads(group, node, epoch);
                 // A replica that was migrating has dropped the watch.
-                submitter.watching.clear();
-            }),
+                self.writes.forwarding.notify(group, |submitter| submitter.watching.clear());
+            }
             ForwardMessage::Propose(attempt) => {
                 idx.into_iter().for_each(|idx| self.reads.add_hint_subscriber(idx, peer, &self.cx));
                 self.on_attempt(SubmitterOrigin::Peer(connection), (group, uid), attempt, tail);
             }
             ForwardMessage::Outcome { attempt, verdict } => {
+                if verdict == Verdict::NotLeader {
+                    self.writes.forwarding.locator.on_miss(group);
+                }
                 self.writes.forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
             }
             ForwardMessage::Watch { session } => {

@@ -17,20 +17,16 @@ use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
 use super::window::SubmitWindow;
 use crate::api::batch::Entries;
-use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
-use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
+use crate::api::limits::BATCH_ENTRIES_MAX;
+use crate::api::outcome::{Committed, Overload, Rejection};
 use crate::api::submit::SubmitError;
+use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::groups::prefetch::{fetch_end, fetch_one, fetch_start};
 use crate::shard::writes::proposals::rewind;
 use crate::state::requests::RequestKey;
-
-/// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
-const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Backoff after a transient failure.
-pub(super) const RETRY_NS: u64 = 20_000_000;
 
 /// How to reach a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -124,9 +120,6 @@ pub(crate) struct Submitter {
     deadline_ns: u64,
     /// The time of the last submission in the session.
     used_ns: u64,
-    /// The leader and epoch found by the last lookup, and the earliest time for the next lookup.
-    pub(super) located: Option<(NodeId, u64)>,
-    pub(super) locate_ns: u64,
     /// The connections to replicas that report the state machine's responses for the session.
     pub(super) watching: Vec<u64>,
     /// The submissions with request ids, which need no session.
@@ -291,7 +284,6 @@ impl Submitter {
         } else if attempt == self.opening {
             return self.on_opened(verdict, now_ns);
         } else if self.idempotent.on_verdict(attempt, verdict, now_ns) {
-            self.located.take_if(|_| *verdict == Verdict::NotLeader);
             return;
         }
         let is_open = |batch: &SequencedBatch| batch.state == BatchState::Open;
@@ -311,7 +303,6 @@ impl Submitter {
             Verdict::SessionExpired if i == 0 => self.on_expired(),
             Verdict::IdReused | Verdict::IdOutdated => {}
             Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
-                self.located.take_if(|_| *verdict == Verdict::NotLeader);
                 let batch = &mut self.in_flight[i];
                 batch.open_attempts -= u32::from(*verdict != Verdict::Retry);
                 (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
@@ -328,7 +319,6 @@ impl Submitter {
                 self.session = Some(SubmitterSession { id: *id, next_sequence: 1, highest_epoch: 0 });
             }
             Verdict::Rejected(obstacle) => self.on_obstacle(obstacle, now_ns),
-            Verdict::NotLeader => self.located = None,
             _ => {}
         }
     }

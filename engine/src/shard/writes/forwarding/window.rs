@@ -1,14 +1,11 @@
 //! Decides whether a submitter may put another batch in flight.
 
-use crate::api::limits::{POSITIONS_MAX, WIDE_WINDOW_BYTES, WINDOW_SLOTS};
+use crate::api::limits::{POSITIONS_MAX, WIDE_WINDOW_BYTES};
+use crate::client::flow::{BATCHES_MAX, spacing_ns};
 use crate::shard::peers::flow::Throughput;
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
 const PARTIAL_BATCHES_MAX: usize = 2;
-/// That limit on a long link. Each batch takes one of the leader's slots, which all nodes' submitters share.
-const SPREAD_BATCHES_MAX: usize = 24;
-/// One round trip's worth of batches travels to the leader, while another occupies the leader's slots.
-const BATCHES_MAX: usize = 2 * WINDOW_SLOTS as usize;
 
 #[derive(Default)]
 pub(super) struct SubmitWindow {
@@ -40,6 +37,6 @@ impl SubmitWindow {
     /// Whether a partial batch may join `batches` in flight, the newest of which was formed `age_ns` ago.
     pub(super) fn admits_partial(&self, batches: usize, age_ns: u64) -> bool {
         batches < PARTIAL_BATCHES_MAX
-            || self.path_ns > 0 && batches < SPREAD_BATCHES_MAX && age_ns * SPREAD_BATCHES_MAX as u64 >= self.path_ns
+            || spacing_ns(self.path_ns, batches, BATCHES_MAX).is_some_and(|spacing_ns| age_ns >= spacing_ns)
     }
 }

@@ -9,32 +9,32 @@ use std::time::Duration;
 /// With a shorter base, the least depth fills the link.
 const LONG_BASE: Duration = Duration::from_millis(5);
 /// A longer queue would risk the response timeouts.
-const LATENCY_MAX: Duration = Duration::from_secs(1);
+pub(crate) const LATENCY_MAX: Duration = Duration::from_secs(1);
 
 /// How many requests may be in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Depth {
+pub(crate) struct Depth {
     requests: usize,
     limits: RangeInclusive<usize>,
     base: Duration,
 }
 
 impl Depth {
-    pub(super) fn new(limits: RangeInclusive<usize>) -> Self {
+    pub(crate) fn new(limits: RangeInclusive<usize>) -> Self {
         Self { requests: *limits.start(), limits, base: Duration::MAX }
     }
 
-    pub(super) fn get(&self) -> usize {
+    pub(crate) fn get(&self) -> usize {
         self.requests
     }
 
-    /// The base, if the link is long.
-    pub(super) fn long_base(&self) -> Option<Duration> {
-        (LONG_BASE..Duration::MAX).contains(&self.base).then_some(self.base)
+    /// The base, or 0 if the link is short.
+    pub(super) fn long_base_ns(&self) -> u64 {
+        if (LONG_BASE..Duration::MAX).contains(&self.base) { self.base.as_nanos() as u64 } else { 0 }
     }
 
     /// A request that was sent behind `ahead` others got its response after `took`.
-    pub(super) fn on_response(&mut self, ahead: usize, took: Duration) {
+    pub(crate) fn on_response(&mut self, ahead: usize, took: Duration) {
         // A lone request may also show that the link has become longer.
         self.base = if ahead == 0 { took } else { self.base.min(took) };
         if self.base < LONG_BASE || took >= (2 * self.base).min(LATENCY_MAX) {

@@ -1,0 +1,53 @@
+//! Creates, lists and drops groups. These calls are rare, so the blocking client makes them on other threads.
+
+use std::sync::Arc;
+
+use super::{AsyncClient, CallError};
+use crate::api::error::{Error, ErrorKind};
+use crate::api::outcome::GroupId;
+use crate::api::placement::Replicas;
+use crate::client::{Client, ClientError};
+
+pub(super) const COMMANDS_MAX: usize = 16;
+
+impl AsyncClient {
+    /// Creates a group on these replicas, or else on every node. Of concurrent calls for one id, at most one succeeds.
+    ///
+    /// # Errors
+    /// As for [`Client::create_group`].
+    pub async fn create_group(&self, group: GroupId, replicas: Option<Replicas>) -> Result<(), Error> {
+        self.command(move |client| client.create(group, 0, replicas.as_ref()).map(drop)).await
+    }
+
+    /// Drops a group with all its data.
+    ///
+    /// # Errors
+    /// As for [`Client::drop_group`].
+    pub async fn drop_group(&self, group: GroupId) -> Result<(), Error> {
+        self.command(move |client| client.drop_group(group).map(drop)).await
+    }
+
+    /// The ids of all groups in ascending order, after every create and drop that has returned.
+    ///
+    /// # Errors
+    /// If a catalog has no leader in time.
+    pub async fn groups(&self) -> Result<Vec<GroupId>, Error> {
+        let layout = self.command(Client::current_layout).await.map_err(|error| error.with_effect(false))?;
+        Ok(layout.groups.iter().filter(|of| !of.is_dropped()).map(|of| of.group).collect())
+    }
+
+    async fn command<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let deadline = self.deadline();
+        let run = async {
+            let turn = tokio::time::timeout(self.timeout, Arc::clone(&self.commands).acquire_owned()).await;
+            let (turn, mut client) = (turn.map_err(|_| CallError::overloaded())?, self.router.connector().client());
+            client.set_timeout(deadline.left());
+            let ended = tokio::task::spawn_blocking(move || (call(&mut client), turn).0).await;
+            Ok(ended.map_err(|error| CallError::new(ErrorKind::OutcomeUnknown, error))??)
+        };
+        self.background.enter(run).await
+    }
+}

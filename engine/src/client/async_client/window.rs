@@ -1,0 +1,92 @@
+//! A connection's window for entries: about as many bytes as the link and the cluster commit in [`LATENCY_MAX`]. So the
+//! queue is in the client, where waiting causes no resend, and not in the network.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::client::flow::{BATCHES_MAX, LATENCY_MAX, MERGED_BYTES_MAX};
+use crate::client::lock;
+use crate::clock::now_ns;
+
+const BYTES_MIN: usize = MERGED_BYTES_MAX;
+const BYTES_MAX: usize = BATCHES_MAX * MERGED_BYTES_MAX;
+/// The growth per round trip is limited, because a shaped link lets a burst pass quickly.
+const GROWTH_MAX: f64 = 4.0;
+
+#[derive(Default)]
+pub(super) struct Window {
+    state: Mutex<State>,
+    /// A fair lock: only its holder waits for room.
+    turn: tokio::sync::Mutex<()>,
+    room: Notify,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct State {
+    bytes: usize,
+    limit: usize,
+    /// When entries were last committed, and how long that took.
+    pub(super) progress_ns: u64,
+    pub(super) latency: Duration,
+}
+
+/// A request's part of the window, until it is dropped.
+pub(super) struct InFlight {
+    window: Arc<Window>,
+    bytes: usize,
+    /// The bytes in flight when the request was sent, with its own.
+    load: usize,
+    sent_ns: u64,
+}
+
+impl Window {
+    pub(super) fn state(&self) -> State {
+        *lock(&self.state)
+    }
+
+    pub(super) async fn enter(self: &Arc<Self>, bytes: usize) -> InFlight {
+        let _turn = self.turn.lock().await;
+        let is_full = |state: State| state.bytes >= state.limit.max(BYTES_MIN);
+        while is_full(self.state()) {
+            self.room.notified().await;
+        }
+        let mut state = lock(&self.state);
+        state.bytes += bytes;
+        InFlight { window: Arc::clone(self), bytes, load: state.bytes, sent_ns: now_ns() }
+    }
+
+    /// A part of a large entry has arrived.
+    pub(super) fn on_progress(&self) {
+        lock(&self.state).progress_ns = now_ns();
+    }
+
+    /// Handles a pong. If the ping has overtaken all entries in flight, they wait for their group and not for the link,
+    /// and must not hold up other groups.
+    pub(super) fn on_pong(&self, at_ping: State) {
+        let mut state = lock(&self.state);
+        if state.progress_ns == at_ping.progress_ns {
+            state.limit = state.limit.max(at_ping.bytes + BYTES_MIN);
+            drop(state);
+            self.room.notify_one();
+        }
+    }
+}
+
+impl InFlight {
+    pub(super) fn on_committed(&self) {
+        let (mut state, now_ns) = (lock(&self.window.state), now_ns());
+        (state.progress_ns, state.latency) = (now_ns, Duration::from_nanos(now_ns - self.sent_ns));
+        let fitting = (self.load as f64 * LATENCY_MAX.div_duration_f64(state.latency).min(GROWTH_MAX)) as usize;
+        state.limit = if state.latency < LATENCY_MAX { state.limit.max(fitting) } else { state.limit.min(fitting) }
+            .min(BYTES_MAX);
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        lock(&self.window.state).bytes -= self.bytes;
+        self.window.room.notify_one();
+    }
+}

@@ -1,0 +1,86 @@
+//! Finds a group's leader, for submissions and for log calls. A voter knows its leader; any other node asks the replicas.
+
+use std::collections::BTreeMap;
+
+use super::{replica_peers, send_forwarding};
+use crate::api::outcome::{GroupId, NodeId};
+use crate::client::flow::RETRY_NS;
+use crate::codec::wire::forwarding::ForwardMessage;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+
+/// How long a lookup, and the connections to the group's nodes, outlive the last call.
+const IDLE_NS: u64 = 10_000_000_000;
+
+#[derive(Default)]
+struct Lookup {
+    /// With its epoch.
+    leader: Option<(NodeId, u64)>,
+    repeat_ns: u64,
+    used_ns: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Locator {
+    lookups: BTreeMap<GroupId, Lookup>,
+    sweep_ns: u64,
+}
+
+impl Locator {
+    /// The peer that leads a group, the connection to it, and its epoch.
+    pub(crate) fn leader(
+        &mut self,
+        id: GroupId,
+        now_ns: u64,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) -> Option<((usize, u64), u64)> {
+        let (peer, epoch) = match groups.find(id).map(|idx| &groups[idx]).filter(|group| group.replica.votes()) {
+            Some(group) => {
+                group.replica.leader().and_then(|of| Some((peers.peer_of(group, of.member())?, of.pack())))?
+            }
+            None => self.look_up(id, now_ns, groups, peers)?,
+        };
+        Some(((peer, peers[peer].connection.filter(|_| peers[peer].is_up())?), epoch))
+    }
+
+    fn look_up(&mut self, id: GroupId, now_ns: u64, groups: &Groups, peers: &mut Peers) -> Option<(usize, u64)> {
+        let (lookup, replicas) = (self.lookups.entry(id).or_default(), replica_peers(id, groups, peers));
+        lookup.used_ns = now_ns;
+        if let Some((node, epoch)) = lookup.leader
+            && let Some(peer) = replicas.iter().find(|peer| peers[**peer].node == node && peers[**peer].is_up())
+        {
+            return Some((*peer, epoch));
+        } else if now_ns >= lookup.repeat_ns {
+            (lookup.leader, lookup.repeat_ns) = (None, now_ns + RETRY_NS);
+            for peer in replicas {
+                peers.set_needed(peers[peer].node_idx, true);
+                send_forwarding(peer, id, &ForwardMessage::Locate, peers);
+            }
+        }
+        None
+    }
+
+    pub(super) fn on_leads(&mut self, id: GroupId, node: NodeId, epoch: u64) {
+        self.lookups
+            .entry(id)
+            .and_modify(|of| of.leader = of.leader.filter(|known| known.1 > epoch).or(Some((node, epoch))));
+    }
+
+    /// The supposed leader has not served a call.
+    pub(crate) fn on_miss(&mut self, id: GroupId) {
+        self.lookups.entry(id).and_modify(|lookup| lookup.leader = None);
+    }
+
+    /// The groups whose nodes this shard needs connections to.
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.lookups.keys().copied()
+    }
+
+    pub(super) fn forget_idle(&mut self, now_ns: u64) {
+        if now_ns >= self.sweep_ns {
+            self.sweep_ns = now_ns + IDLE_NS / 10;
+            self.lookups.retain(|_, lookup| now_ns < lookup.used_ns + IDLE_NS);
+        }
+    }
+}
