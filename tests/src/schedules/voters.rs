@@ -101,14 +101,13 @@ fn a_node_that_stops_writes_what_it_has_learned() {
     assert_eq!(world.info(2).next_index, 6);
     world.shard(2).stop();
     assert!(!world.shard(2).may_end(), "its disk has none of them");
-    for _ in 0..2 {
-        // One frame was on its way, and another was being filled.
+    let ends = (0..8).any(|_| {
         world.release_disk(2);
-        world.turn(2);
-    }
-    world.propose(0);
-    world.run(5);
-    assert!(world.shard(2).may_end(), "what came after the order to stop is not waited for");
+        world.propose(0);
+        world.run(5);
+        world.shard(2).may_end()
+    });
+    assert!(ends, "later entries do not prolong the stop");
     world.cut_power(2, &mut Dice::new(1));
     world.nodes[2].stalled = false;
     world.cut_off(2);

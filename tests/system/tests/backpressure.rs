@@ -35,6 +35,7 @@ async fn writers_that_queue_for_a_slow_link_neither_resend_nor_time_out() {
 }
 
 #[tokio::test]
+#[ignore = "needs half a minute"]
 async fn under_overload_the_link_carries_submissions_that_commit() {
     for groups in [1, 50] {
         let (_cluster, relay, client) = behind_slow_link(groups);

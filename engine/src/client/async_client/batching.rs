@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
@@ -169,10 +169,16 @@ impl Batcher {
             submission.reserve_less();
         }
         let sent_at = Instant::now();
-        let earliest = |calls: &[Call]| {
-            calls.iter().filter(|call| call.is_awaited()).map(|call| call.deadline).min_by_key(|of| of.left())
+        // A batch in doubt cannot drop its late calls, so it is not sent again for each of them.
+        let next_deadline = |calls: &[Call]| {
+            let all = calls.iter().filter(|call| call.is_awaited()).map(|call| call.deadline);
+            if submission.may_have_taken_effect() {
+                all.max_by_key(|of| of.left())
+            } else {
+                all.min_by_key(|of| of.left())
+            }
         };
-        while let Some(deadline) = earliest(&calls) {
+        while let Some(deadline) = next_deadline(&calls) {
             let error = match submission.run(&self.router, deadline).await {
                 Ok(Answered { committed, answers }) => {
                     self.with_queue(group, |queue| {
@@ -188,12 +194,11 @@ impl Batcher {
             if matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge) && calls.len() > 1 {
                 return vec![calls.split_off(calls.len() / 2), calls];
             }
-            // Calls with more time left get another attempt.
-            let is_shed = error.kind() == ErrorKind::Overloaded;
-            let (is_final, needed) = (!is_shed && !deadline.has_passed(), deadline.left().saturating_add(PAUSE));
-            fail(&mut calls, &error, |call| {
-                is_final || call.deadline.has_passed() || is_shed && call.deadline.is_too_close(needed)
-            });
+            // After a timeout, calls with more time left get another attempt.
+            let is_final = !deadline.has_passed() && !deadline.is_too_close(Duration::MAX);
+            let is_late =
+                |other: Deadline| other.has_passed() || other.is_too_close(deadline.left().saturating_add(PAUSE));
+            fail(&mut calls, &error, |call| is_final || is_late(call.deadline));
             if !submission.may_have_taken_effect() {
                 return vec![calls];
             }

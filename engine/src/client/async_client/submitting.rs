@@ -119,7 +119,7 @@ impl Submission {
         let reservation =
             connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
         // Under overload, the link would otherwise carry only entries that expire on their way.
-        if deadline.is_too_close(2 * connection.window.state().latency) && !self.may_have_taken_effect() {
+        if deadline.is_too_close(2 * connection.window.state().latency) {
             return Err(CallError::overloaded().into());
         }
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.

@@ -27,6 +27,8 @@ pub(super) struct Window {
 pub(super) struct State {
     bytes: usize,
     limit: usize,
+    /// The number of requests that have left the window.
+    ended: u64,
     /// When entries were last committed, and how long that took.
     pub(super) progress_ns: u64,
     pub(super) latency: Duration,
@@ -66,7 +68,7 @@ impl Window {
     /// and must not hold up other groups.
     pub(super) fn on_pong(&self, at_ping: State) {
         let mut state = lock(&self.state);
-        if state.progress_ns == at_ping.progress_ns {
+        if state.ended == at_ping.ended {
             state.limit = state.limit.max(at_ping.bytes + BYTES_MIN);
             drop(state);
             self.room.notify_one();
@@ -86,7 +88,9 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        lock(&self.window.state).bytes -= self.bytes;
+        let mut state = lock(&self.window.state);
+        (state.bytes, state.ended) = (state.bytes - self.bytes, state.ended + 1);
+        drop(state);
         self.window.room.notify_one();
     }
 }
