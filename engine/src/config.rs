@@ -296,6 +296,16 @@ impl Config {
         Ok(config)
     }
 
+    /// The program may change its working directory while the node runs.
+    pub(crate) fn make_paths_absolute(&mut self) {
+        let dirs = [&mut self.dir].into_iter().chain(&mut self.wal_dirs).chain(&mut self.checkpoint_dir);
+        for path in dirs.chain(self.tls.iter_mut().flat_map(TlsConfig::paths)) {
+            if let Ok(absolute) = std::path::absolute(&path) {
+                *path = absolute;
+            }
+        }
+    }
+
     /// The element of `wal_dirs` for a shard.
     pub(crate) fn wal_dir(&self, shard: usize) -> Option<&Path> {
         Some(&self.wal_dirs[shard.checked_rem(self.wal_dirs.len())?])

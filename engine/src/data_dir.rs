@@ -3,6 +3,7 @@
 pub(crate) mod bootstrap;
 pub(crate) mod disks;
 pub(crate) mod error;
+mod file_lock;
 pub(crate) mod introductions;
 pub(crate) mod meta;
 pub(crate) mod peers;

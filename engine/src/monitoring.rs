@@ -102,6 +102,8 @@ pub struct ShardMetrics {
     pub leaders: BTreeMap<NodeId, u64>,
     /// All groups if requested; otherwise the first few that are leaderless or catching up.
     pub groups: Vec<GroupMetrics>,
+    /// If all groups were requested: the other voters of each group that this shard leads.
+    pub followers: BTreeMap<GroupId, Vec<FollowerMetrics>>,
     /// The size of the WAL.
     pub log_bytes: u64,
     /// The WAL size at which proposals are rejected.
@@ -191,8 +193,22 @@ pub struct GroupMetrics {
     pub first_index: u64,
     /// The index that the next entry gets.
     pub next_index: u64,
+    /// The last index that the state machine has applied; without one, the last committed index.
+    pub applied_index: u64,
     /// The group's share of the WAL.
     pub log_bytes: u64,
+}
+
+/// A leader's view of another voter.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct FollowerMetrics {
+    /// The voter's node.
+    pub node: NodeId,
+    /// How many of the committed entries in the leader's log the voter has yet to confirm as committed and durable.
+    pub lag: u64,
+    /// Whether the voter responds to heartbeats.
+    pub is_reachable: bool,
 }
 
 /// The self-reported health of a replica of a group or catalog.

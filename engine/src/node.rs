@@ -20,7 +20,7 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::{Placement, ReplicaIds};
 use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
-use crate::config::{Config, ConfigError, DiskBackend, IoDriver, Member};
+use crate::config::{Config, ConfigError, DiskBackend, Member};
 use crate::data_dir::bootstrap::{Origin, attach_registrations};
 use crate::data_dir::error::DataDirError;
 use crate::data_dir::introductions::IntroductionsFile;
@@ -35,6 +35,8 @@ use crate::node::handle::Handle;
 use crate::node::mailbox::{Mail, MailSender, Mailbox, mailbox};
 use crate::node::registration::Registrar;
 use crate::node::runtime::{Built, Setup};
+use crate::platform::process::Process;
+use crate::platform::threads;
 use crate::random::random_u128;
 use crate::shard::context::events::OnEvent;
 use crate::shard::leadership::transfer::shutdown::LEAVE_TIME_MAX;
@@ -77,7 +79,6 @@ use fatal::Fatal;
 use handle::Pending;
 use registration::members;
 use shard_pairs::Pair;
-use thread_start::Startup;
 
 /// How often the watchdog checks the shard threads and the host's clock.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -154,9 +155,12 @@ pub struct Options {
     /// A custom transport; the default is TCP. All nodes of a cluster must use the same transport. This crate's clients
     /// and the tools connect only by TCP.
     pub transport: Option<Arc<dyn Transport>>,
+    /// Runs the io_uring driver without a glommio executor, which only your own glommio tasks need. glommio 0.9 never
+    /// closes an executor's eventfd, so set this in a process that starts many nodes.
+    pub without_glommio: bool,
 }
 
-/// A running node. Dropping it stops it as [`Node::shutdown`] does.
+/// A running node. Dropping it stops it as [`Node::shutdown`] does. In a forked child, neither has an effect.
 pub struct Node {
     handle: Handle,
     shared: Arc<Shared>,
@@ -171,6 +175,7 @@ pub struct Node {
     watch: Option<mpsc::Sender<()>>,
     event_logger: EventLogger,
     server: Option<Server>,
+    process: Process,
     /// Released last, since another process may then use the data directory.
     lock: Option<DataDirLock>,
 }
@@ -287,6 +292,7 @@ impl Node {
     /// The reason why the node cannot start, with the remedy.
     pub fn start(mut config: Config, options: Options) -> Result<Self, StartError> {
         config.validate()?;
+        config.make_paths_absolute();
         if options.apply_threads > APPLY_THREADS_MAX {
             return Err(ConfigError::Invalid(format!("`apply_threads` must be at most {APPLY_THREADS_MAX}")).into());
         }
@@ -376,7 +382,7 @@ impl Node {
 
         let address = config.listen_address();
         let failed = |error| StartError::Listen { address, error };
-        let listener = listen(config, shared.transport.as_deref()).map_err(failed)?;
+        let listener = listen(config, shared.transport.as_deref(), DNS_TIMEOUT).map_err(failed)?;
 
         let large = LargeBudget::default();
         let (registrar, registrar_queue) = Registrar::new();
@@ -398,6 +404,7 @@ impl Node {
             watch: None,
             event_logger: EventLogger::start(),
             server: None,
+            process: Process::current(),
             lock: Some(lock),
             shared: Arc::clone(&shared),
         };
@@ -439,7 +446,8 @@ impl Node {
                 dialers.notify(hello.node, DialerEvent::Advertised(from.to_owned()));
             }
         };
-        let serving = listener.serve_with(descriptors::handshake_limits(), welcome).map_err(failed)?;
+        let serving = threads::with_signals_blocked(|| listener.serve_with(descriptors::handshake_limits(), welcome))
+            .map_err(failed)?;
         node.listener = Some(serving);
         node.start_balancer();
         node.shared.started.store(true, Ordering::Relaxed);
@@ -454,6 +462,7 @@ impl Node {
         listening: SocketAddr,
     ) -> Result<(), StartError> {
         let (io, cpus) = (self.shared.config.io, self.cpus());
+        let with_glommio = !options.without_glommio;
         let mut ready = Vec::new();
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
             let (tx, rx) = mpsc::channel();
@@ -486,7 +495,7 @@ impl Node {
                 ready: tx,
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
-            let run = move |setup| run_shard(shard, io, cpu, setup, on_fatal.as_ref());
+            let run = move |setup| run_shard(shard, || runtime::run(io, with_glommio, cpu, setup), on_fatal.as_ref());
             self.shards.push(thread_start::start(&name, setup, thread_start::STARTUP_TIMEOUT, run));
             ready.push(rx);
         }
@@ -562,7 +571,10 @@ impl Node {
     /// A group with no eligible successor keeps its leader. The call gives up after 2.5 s without progress, and after
     /// 10 s in any case. It blocks on the shards: never call it on a shard's thread.
     pub fn prepare_shutdown(&self) {
-        if self.shared.leaving.swap(true, Ordering::Relaxed) || !self.shared.started.load(Ordering::Relaxed) {
+        if !self.process.is_current()
+            || self.shared.leaving.swap(true, Ordering::Relaxed)
+            || !self.shared.started.load(Ordering::Relaxed)
+        {
             return;
         }
         // A shard whose thread is stuck does not notice its own timeout.
@@ -608,6 +620,9 @@ impl Node {
 
     fn stop(&mut self) {
         let Some(lock) = self.lock.take() else { return };
+        if !self.process.is_current() {
+            return self.abandon();
+        }
         self.prepare_shutdown();
         self.shared.stopping.store(true, Ordering::Relaxed);
         self.watch = None;
@@ -620,6 +635,14 @@ impl Node {
         self.stop_threads(lock);
         self.event_logger.stop();
         self.server = None;
+    }
+
+    /// In a forked child: leaks the parts whose drop would reach the parent's sockets or threads.
+    fn abandon(&mut self) {
+        use std::mem::{forget, take};
+        forget((self.listener.take(), self.server.take(), self.watch.take(), self.apply_threads.take()));
+        forget((take(&mut self.threads), take(&mut self.shards)));
+        self.event_logger.abandon();
     }
 
     /// Stops the threads that use the data directory. A state machine can block any of them, so a helper thread joins
@@ -819,13 +842,13 @@ impl Shared {
 }
 
 /// Binds this node's listen address. If a host name resolves to several addresses, uses the first that is local.
-fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<Listener> {
+fn listen(config: &Config, transport: Option<&dyn Transport>, dns_timeout: Duration) -> io::Result<Listener> {
     let take = |at| match transport {
         Some(transport) => Listener::over(transport, at),
         None => Listener::bind(at),
     };
     let address = config.listen_address();
-    let taken = hosts::resolve(address, DNS_TIMEOUT).and_then(|found| {
+    let taken = hosts::resolve(address, dns_timeout).and_then(|found| {
         let mut failure = None;
         for at in found.into_iter().filter(|at| config.allows(*at)) {
             match take(at) {
@@ -869,9 +892,9 @@ struct PeerHandshake<'a> {
 }
 
 /// Runs a shard on this thread until it stops.
-fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Startup<Setup>, on_fatal: Option<&OnFatal>) {
+fn run_shard(shard: usize, run: impl FnOnce() -> Result<(), String>, on_fatal: Option<&OnFatal>) {
     let ended = |reason: String| format!("shard {shard} cannot go on: {reason}");
-    let fatal = match catch_unwind(AssertUnwindSafe(|| runtime::run(io, cpu, setup))) {
+    let fatal = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => return,
         Ok(Err(reason)) => Fatal::Reason(ended(reason)),
         Err(panic) => Fatal::Bug(ended(format!("a bug: {}", panic_text(&*panic)))),
@@ -900,9 +923,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    // Boxed, so that the start of a thread is compiled once and not for each closure.
-    let run: Box<dyn FnOnce() + Send> = Box::new(run);
-    std::thread::Builder::new().name(name.into()).spawn(run).expect("the system starts a thread")
+    threads::spawn(name, run).expect("the system starts a thread")
 }
 
 /// The message of a panic.

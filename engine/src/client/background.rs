@@ -5,17 +5,20 @@ use std::pin::pin;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
+use crate::platform::process::Process;
+use crate::platform::threads;
+
 /// A runtime. Its own tasks must never own it.
 pub(crate) struct Background {
     handle: Handle,
     /// `None` if the runtime is the user's.
-    own: Option<Runtime>,
+    own: Option<(Runtime, Process)>,
 }
 
 impl Background {
     pub(crate) fn start(name: &str) -> std::io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
-        Ok(Self { handle: runtime.handle().clone(), own: Some(runtime) })
+        let runtime = threads::runtime(name, Builder::enable_all)?;
+        Ok(Self { handle: runtime.handle().clone(), own: Some((runtime, Process::current())) })
     }
 
     pub(super) fn current() -> std::io::Result<Self> {
@@ -40,6 +43,9 @@ impl Background {
 impl Drop for Background {
     /// Dropping a `Runtime` normally blocks, which panics in an async task.
     fn drop(&mut self) {
-        self.own.take().into_iter().for_each(Runtime::shutdown_background);
+        match self.own.take() {
+            Some((runtime, owner)) if owner.is_current() => runtime.shutdown_background(),
+            inherited => std::mem::forget(inherited),
+        }
     }
 }

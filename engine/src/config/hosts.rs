@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use synod_transport::net::listen::DialError;
 
 use crate::config::Member;
+use crate::platform::process::Process;
+use crate::platform::threads;
 
 /// The prefix of placeholder addresses; the low bits are the name's index in `HOSTS`.
 const PLACEHOLDER_PREFIX: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
@@ -35,8 +37,8 @@ struct Host {
 /// A host's DNS cache entry.
 #[derive(Default)]
 struct CacheEntry {
-    /// Whether a lookup is in progress.
-    busy: bool,
+    /// The process in which a lookup is in progress.
+    busy: Option<Process>,
     /// The last lookup's result and its expiry.
     last: Option<(Result<Vec<SocketAddr>, String>, Instant)>,
     /// The first address from the last successful lookup.
@@ -188,10 +190,10 @@ impl Host {
                 _ if deadline <= now => return failed(io::ErrorKind::TimedOut, "no answer in time"),
                 _ => {}
             }
-            if !known.busy {
+            if !known.busy.is_some_and(Process::is_current) {
                 let host = Arc::clone(self);
-                std::thread::Builder::new().name("synod-look-up".into()).spawn(move || host.query_resolver())?;
-                known.busy = true;
+                threads::spawn("synod-look-up", move || host.query_resolver())?;
+                known.busy = Some(Process::current());
             }
             known = self.found.wait_timeout(known, deadline - now).unwrap_or_else(PoisonError::into_inner).0;
         }
@@ -214,7 +216,7 @@ impl Host {
         if let Ok(found) = &found {
             known.at = found.first().copied();
         }
-        known.busy = false;
+        known.busy = None;
         // Cache a slow result for longer, so that a caller that timed out still finds it on retry.
         known.last = Some((found, Instant::now() + begin.elapsed().max(CACHE_TTL_MIN)));
         self.found.notify_all();

@@ -48,9 +48,13 @@ impl TlsConfig {
         Self::new(&certificate, certificate.with_extension("key"), dir.join("ca.pem"))
     }
 
+    pub(super) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        [&mut self.certificate, &mut self.key, &mut self.ca].into_iter().chain(&mut self.revoked)
+    }
+
     /// Resolves relative paths against the directory of the config file.
     pub(super) fn beside(&mut self, file: &Path) {
-        for path in [&mut self.certificate, &mut self.key, &mut self.ca].into_iter().chain(&mut self.revoked) {
+        for path in self.paths() {
             *path = file.with_file_name("").join(&path);
         }
     }

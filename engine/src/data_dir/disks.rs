@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::error::{DataDirError, io_error};
-use super::meta::{era_of, wait_for_lock};
+use super::file_lock::{FileLock, LOCK_TIMEOUT};
+use super::meta::era_of;
 use super::sealed::sync_dir;
 use crate::config::Config;
 use crate::platform::exchange;
@@ -49,7 +50,7 @@ pub(crate) fn check_mounts(log: &Path) -> Result<(), DataDirError> {
 
 /// Finds a shard's files, also on a disk with a new mount point, and locks those outside the data directory: a copy of
 /// the data directory has the same links.
-pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<File>, DataDirError> {
+pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<FileLock>, DataDirError> {
     let mut locks = Vec::new();
     for (path, disk) in wanted(config, shard, log) {
         let Some(target) = own_target(&path) else { continue };
@@ -59,12 +60,11 @@ pub(crate) fn claim(config: &Config, shard: usize, log: &Path) -> Result<Vec<Fil
         {
             relink(&path, &found).map_err(io_error(&path))?;
         }
-        if let Ok(lock) = File::open(&path) {
+        match File::open(&path).map(|file| FileLock::acquire(file, LOCK_TIMEOUT)) {
+            Ok(Ok(lock)) => locks.push(lock),
+            Ok(Err(Errno::WOULDBLOCK)) => return Err(DataDirError::InUse(target)),
             // Some network file systems cannot lock a directory.
-            if wait_for_lock(&lock) == Err(Errno::WOULDBLOCK) {
-                return Err(DataDirError::InUse(target));
-            }
-            locks.push(lock);
+            _ => {}
         }
     }
     check_mounts(log).map(|()| locks)

@@ -18,12 +18,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 
 use synod_core::{ReplicaId, Slot};
 use synod_transport::hello::ReplicaRule;
@@ -35,6 +33,7 @@ use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
 use crate::data_dir::disks;
 use crate::data_dir::error::{DataDirError, io_error};
+use crate::data_dir::file_lock::{FileLock, LOCK_TIMEOUT};
 use crate::data_dir::peers;
 use crate::data_dir::sealed::{self, Broken};
 use crate::random::random_u128;
@@ -51,8 +50,6 @@ const LOCK: &str = "lock";
 const START_BYTES: u64 = 256 << 10;
 const REPAIRED: &str = "repaired";
 const ERA: &str = "era-";
-/// How long to wait for the data directory's lock.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many WALs from before reshardings are remembered; the oldest are evicted first.
 const PAST_LOGS_MAX: usize = 1 << 14;
@@ -396,9 +393,9 @@ fn random_replica_id(witness: bool) -> u128 {
 /// The exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
 pub(crate) struct DataDirLock {
-    _file: File,
+    _file: FileLock,
     /// The locks of the node's directories on other disks.
-    disks: Vec<File>,
+    disks: Vec<FileLock>,
 }
 
 impl DataDirLock {
@@ -639,21 +636,8 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
 }
 
 fn take_lock(path: &Path, file: File) -> Result<DataDirLock, DataDirError> {
-    wait_for_lock(&file).map_err(|_| DataDirError::InUse(path.to_owned()))?;
+    let file = FileLock::acquire(file, LOCK_TIMEOUT).map_err(|_| DataDirError::InUse(path.to_owned()))?;
     Ok(DataDirLock { _file: file, disks: Vec::new() })
-}
-
-/// Locks a file, with retries: a process that was just killed holds the lock until its last write ends.
-pub(super) fn wait_for_lock(file: &File) -> Result<(), Errno> {
-    let end = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK | Errno::INTR) if Instant::now() < end => {
-                std::thread::sleep(Duration::from_millis(20))
-            }
-            result => return result,
-        }
-    }
 }
 
 /// Locks a stopped node's data directory and reads its `meta`, without changing anything. It may belong to any node of

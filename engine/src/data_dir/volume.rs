@@ -4,17 +4,18 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::error::{DataDirError, io_error};
+use super::file_lock::FileLock;
 use super::meta::{META, is_of_volume};
 use super::peers::PEERS;
 
 /// A lock that keeps other processes from bootstrapping on the same volume, released on drop.
 pub(crate) struct EmptyVolume {
-    _lock: File,
+    _lock: Option<FileLock>,
 }
 
 impl EmptyVolume {
@@ -24,9 +25,9 @@ impl EmptyVolume {
         if has_node()? {
             return Ok(None);
         }
-        let lock = open_mounted(dir, allow_root_disk).map_err(io_error(dir))?;
+        let lock = FileLock::acquire(open_mounted(dir, allow_root_disk).map_err(io_error(dir))?, Duration::ZERO);
         // Some network file systems cannot lock a directory. The node's own lock still lets only one process start.
-        if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+        if matches!(lock, Err(Errno::WOULDBLOCK)) {
             return Err(DataDirError::InUse(dir.to_owned()));
         }
         if has_node()? {
@@ -45,7 +46,7 @@ impl EmptyVolume {
         for file in &leftovers {
             File::create(file).and_then(|_| fs::remove_file(file)).map_err(io_error(dir))?;
         }
-        Ok(Some(Self { _lock: lock }))
+        Ok(Some(Self { _lock: lock.ok() }))
     }
 }
 

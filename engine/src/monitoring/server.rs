@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::history::{History, STEP};
 use super::{Metrics, exposition, page, process};
 use crate::config::hosts;
+use crate::platform::threads;
 
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -57,8 +58,7 @@ impl Server {
             site.accept(listener, connections_max).await;
         });
         let (stop, stopped) = oneshot::channel();
-        let thread =
-            std::thread::Builder::new().name("synod-metrics".into()).spawn(move || drop(runtime.block_on(stopped)))?;
+        let thread = threads::spawn("synod-metrics", move || drop(runtime.block_on(stopped)))?;
         Ok(Self(Some((stop, thread))))
     }
 }

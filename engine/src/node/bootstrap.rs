@@ -2,18 +2,20 @@
 //! `data_dir::bootstrap`.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synod_transport::hello::{Extension, HelloReply, HelloStatus};
 use synod_transport::net::listen::{DialError, ServingListener, dial_from, dial_tls, reply};
 use synod_transport::tls::Tls;
 
-use super::{Node, StartError, descriptors, listen};
+use super::{DNS_TIMEOUT, Node, StartError, descriptors, listen};
+use crate::api::error::{Error, ErrorKind};
 use crate::config::{Config, ConfigError, Member, hosts};
 use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide, registrations_in};
 use crate::data_dir::volume::EmptyVolume;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, Report};
+use crate::platform::threads::with_signals_blocked;
 
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -56,10 +58,34 @@ impl Bootstrap {
     ///
     /// # Errors
     /// When the config is invalid, the port is in use, or `dir` is missing, read-only, or holds other files.
-    pub fn run(self, config: &Config, mut on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
+    pub fn run(self, config: &Config, on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
+        self.run_until(config, Deadline(None), on_wait).map(|outcome| outcome.expect("there is no deadline"))
+    }
+
+    /// Like [`run`](Self::run), with a timeout for the peers' responses.
+    ///
+    /// # Errors
+    /// Also [`ErrorKind::Unavailable`] after the timeout, with the last reason to wait. `dir` is then still empty.
+    pub fn run_timeout(
+        self,
+        config: &Config,
+        timeout: Duration,
+        on_wait: impl FnMut(&str),
+    ) -> Result<Option<Origin>, Error> {
+        let outcome = self.run_until(config, Deadline(Instant::now().checked_add(timeout)), on_wait)?;
+        outcome.map_err(|why| Error::new(ErrorKind::Unavailable, format!("not initialized after {timeout:?}: {why}")))
+    }
+
+    /// The inner error is the last reason to wait before the deadline.
+    fn run_until(
+        self,
+        config: &Config,
+        deadline: Deadline,
+        mut on_wait: impl FnMut(&str),
+    ) -> Result<Result<Option<Origin>, String>, StartError> {
         config.validate()?;
-        let Some(_volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(None) };
-        let survey = Survey::start(config)?;
+        let Some(_volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(Ok(None)) };
+        let survey = Survey::start(config, deadline)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));
         let (origin, first_shards) = loop {
@@ -68,12 +94,17 @@ impl Bootstrap {
                     "the cluster is declared to exist, but no member has its data: check that the volumes are mounted"
                         .into()
                 }
+                // An inquiry that was cut short may have missed a process that still runs as this node.
+                Ok(_) if deadline.has_passed() => "not all members have responded".into(),
                 Ok(decision) => break decision,
                 Err(why) => why,
             };
             on_wait(&why);
-            *reason.lock().expect("no holder panics") = why;
-            std::thread::sleep(RETRY_INTERVAL);
+            *reason.lock().expect("no holder panics") = why.clone();
+            std::thread::sleep(deadline.limit(RETRY_INTERVAL));
+            if deadline.has_passed() {
+                return Ok(Err(why));
+            }
         };
         if let Some(theirs) = first_shards.filter(|theirs| config.first_shards.is_some_and(|own| own != *theirs)) {
             let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
@@ -83,7 +114,20 @@ impl Bootstrap {
             &Config { first_shards: first_shards.or(config.first_shards), ..config.clone() },
             origin,
         )?;
-        Ok(Some(origin))
+        Ok(Ok(Some(origin)))
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Deadline(Option<Instant>);
+
+impl Deadline {
+    fn limit(self, wait: Duration) -> Duration {
+        self.0.map_or(wait, |end| wait.min(end.saturating_duration_since(Instant::now())))
+    }
+
+    fn has_passed(self) -> bool {
+        self.0.is_some_and(|end| end <= Instant::now())
     }
 }
 
@@ -102,34 +146,39 @@ fn serve_health(config: &Config, reason: Arc<Mutex<String>>) -> Option<Server> {
 /// Queries the other members, and responds to their queries meanwhile.
 struct Survey<'a> {
     config: &'a Config,
+    deadline: Deadline,
     inquirer: Inquirer,
     tls: Option<Arc<Tls>>,
     _listener: ServingListener,
 }
 
 impl<'a> Survey<'a> {
-    fn start(config: &'a Config) -> Result<Self, StartError> {
+    fn start(config: &'a Config, deadline: Deadline) -> Result<Self, StartError> {
         let cluster = config.cluster_id().expect("validated");
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
         let failed = |error| StartError::Listen { address: config.listen_address(), error };
         let inquirer = Inquirer::new(config);
         let responder = inquirer.clone();
-        let listener = listen(config, None)
+        let listener = listen(config, None, deadline.limit(DNS_TIMEOUT))
             .map_err(failed)?
-            .guarded(tls.clone(), |from, reason| tracing::debug!(from, reason, "a connection is refused"))
-            .serve_with(descriptors::handshake_limits(), move |hello, _, socket| {
+            .guarded(tls.clone(), |from, reason| tracing::debug!(from, reason, "a connection is refused"));
+        let serve = || {
+            listener.serve_with(descriptors::handshake_limits(), move |hello, _, socket| {
                 drop(reply(&socket, &responder.reply_to(&hello)))
             })
-            .map_err(failed)?;
-        Ok(Self { config, inquirer, tls, _listener: listener })
+        };
+        let listener = with_signals_blocked(serve).map_err(failed)?;
+        Ok(Self { config, deadline, inquirer, tls, _listener: listener })
     }
 
     fn inquire(&self, member: &Member) -> Result<HelloReply, String> {
         let hello = self.inquirer.inquiry(member.node);
         let dial = |at, timeout| match &self.tls {
-            Some(tls) => dial_tls(tls, at, &hello, Extension::default(), timeout),
-            None => dial_from(None, at, &hello, Extension::default(), timeout),
+            Some(tls) => dial_tls(tls, at, &hello, Extension::default(), self.deadline.limit(timeout)),
+            None => dial_from(None, at, &hello, Extension::default(), self.deadline.limit(timeout)),
         };
+        // The lookup is cached, so each address then gets its usual share of the timeout.
+        hosts::resolve(member.address, self.deadline.limit(INQUIRY_TIMEOUT)).map_err(|error| error.to_string())?;
         match hosts::dial_each(member.address, INQUIRY_TIMEOUT, |at| self.config.allows(at), dial) {
             Ok(Ok((reply, _))) => Ok(reply),
             Ok(Err(DialError::Refused { reply, .. })) => Ok(*reply),
@@ -140,8 +189,9 @@ impl<'a> Survey<'a> {
 
     fn inquire_all(&self, members: impl Iterator<Item = Member>) -> Vec<(Member, Result<HelloReply, String>)> {
         std::thread::scope(|scope| {
-            let inquiries: Vec<_> =
-                members.map(|member| scope.spawn(move || (member, self.inquire(&member)))).collect();
+            let inquiries: Vec<_> = with_signals_blocked(|| {
+                members.map(|member| scope.spawn(move || (member, self.inquire(&member)))).collect()
+            });
             inquiries.into_iter().map(|inquiry| inquiry.join().expect("an inquiry does not panic")).collect()
         })
     }

@@ -21,6 +21,7 @@ use synod_transport::tls::Proof;
 use crate::api::calls::{Call, RpcError};
 use crate::api::oneshot::Completer;
 use crate::api::outcome::NodeId;
+use crate::platform::threads;
 pub(crate) use in_flight::CallOutcome;
 use in_flight::InFlight;
 use outbox::Outbox;
@@ -74,8 +75,7 @@ enum Outgoing {
 }
 
 fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), RpcError> {
-    let spawned = thread::Builder::new().name("synod-calls".into()).spawn(run);
-    spawned
+    threads::spawn("synod-calls", run)
         .map(drop)
         .map_err(|error| RpcError::Unreachable(format!("cannot start a thread for the connection: {error}")))
 }
@@ -221,8 +221,9 @@ impl Calls {
             std::iter::from_fn(|| reader.receive().ok()).for_each(on_message);
         };
         thread::scope(|scope| {
-            let builder = thread::Builder::new().name("synod-calls".into());
-            let Ok(receiver) = builder.spawn_scoped(scope, move || receive(reader)) else { return };
+            let spawned =
+                threads::spawn_with("synod-calls", |builder| builder.spawn_scoped(scope, move || receive(reader)));
+            let Ok(receiver) = spawned else { return };
             while let Some(mut messages) = outbox.take(PING_PERIOD) {
                 messages.extend(messages.is_empty().then(|| Message { kind: KIND_PING, tag: 0, body: Vec::new() }));
                 if !is_admitted() || stream.send(messages).is_err() {

@@ -9,12 +9,13 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreOp, WRITES_MAX};
 use crate::node::mailbox::{Mail, MailSender};
 use crate::node::panic_text;
+use crate::platform::threads;
 
 /// `None` ends the thread.
 type Sender = mpsc::Sender<Option<StoreOp>>;
@@ -82,7 +83,8 @@ fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sen
                     Some(ControlFlow::Continue(op)) => short.push(op),
                     Some(ControlFlow::Break(work)) => {
                         let run = move || report_panic(sender, || drop(results.send(Some(work()))));
-                        Builder::new().name(name.into()).spawn_scoped(scope, run).expect("the system starts a thread");
+                        threads::spawn_with(name, |builder| builder.spawn_scoped(scope, run))
+                            .expect("the system starts a thread");
                     }
                     None => is_last = true,
                 }

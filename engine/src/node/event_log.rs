@@ -48,6 +48,11 @@ impl EventLogger {
         })
     }
 
+    /// For a forked child, which lacks the thread.
+    pub(super) fn abandon(&mut self) {
+        std::mem::forget(self.thread.take());
+    }
+
     pub(super) fn stop(&mut self) {
         let _ = self.tx.send(Message::Stop);
         self.thread.take().into_iter().for_each(|thread| drop(thread.join()));

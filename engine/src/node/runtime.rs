@@ -90,14 +90,13 @@ pub(crate) struct Setup {
 }
 
 /// Runs a shard until it is stopped, pinned to `cpu` if one is given. An error is fatal.
-pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Startup<Setup>) -> Result<(), String> {
+pub(crate) fn run(io: IoDriver, with_glommio: bool, cpu: Option<usize>, setup: Startup<Setup>) -> Result<(), String> {
     if let Some(Err(error)) = cpu.map(pin_thread) {
         tracing::warn!(cpu, %error, "cannot pin the shard to its CPU: it runs unpinned");
     }
-    if io == IoDriver::Portable {
-        return serve(setup, Reactor::install_portable, None)
-            .now_or_never()
-            .expect("the loop yields only to embedder tasks");
+    if io == IoDriver::Portable || !with_glommio {
+        let install_reactor = if io == IoDriver::Portable { Reactor::install_portable } else { Reactor::install };
+        return serve(setup, install_reactor, None).now_or_never().expect("the loop yields only to embedder tasks");
     }
     match Executor::new() {
         Ok(executor) => executor.run(serve(setup, Reactor::install, Some(EmbedderTasks::default()))),

@@ -4,7 +4,7 @@
 //! uncontended lock. One thread per process scans the alarms, and is parked while there are none.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::thread::{self, Thread};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 
 use crate::clock::now_ns;
+use crate::platform::process::PerProcess;
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 const STRIPES: usize = 32;
@@ -27,36 +28,47 @@ struct Alarms {
 #[repr(align(128))]
 struct Stripe(Mutex<Alarms>);
 
-static ALARMS: LazyLock<[Stripe; STRIPES]> = LazyLock::new(Default::default);
+impl Stripe {
+    fn lock(&self) -> MutexGuard<'_, Alarms> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Scanner {
+    stripes: [Stripe; STRIPES],
+    /// Cleared before each scan, so that an alarm which the scan misses unparks the thread.
+    is_notified: AtomicBool,
+    thread: Thread,
+}
+
+static SCANNER: PerProcess<Scanner> = PerProcess::new(|| Scanner {
+    stripes: Default::default(),
+    is_notified: false.into(),
+    thread: crate::node::spawn("synod-alarms", scan).thread().clone(),
+});
 static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
-/// Cleared before each scan, so that an alarm which the scan misses unparks the scanner.
-static IS_NOTIFIED: AtomicBool = AtomicBool::new(false);
-static SCANNER: LazyLock<Thread> = LazyLock::new(|| crate::node::spawn("synod-alarms", scan).thread().clone());
 
 thread_local! {
     static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
 }
 
-fn lock(stripe: usize) -> MutexGuard<'static, Alarms> {
-    ALARMS[stripe].0.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A wake-up soon after a deadline. Dropping the alarm cancels it.
 pub(in crate::node) struct Alarm {
-    stripe: usize,
+    stripe: &'static Stripe,
     key: u64,
 }
 
 impl Alarm {
     pub(in crate::node) fn set(deadline_ns: u64, waker: Waker) -> Self {
-        let stripe = STRIPE.with(|stripe| *stripe);
-        let mut alarms = lock(stripe);
+        let Scanner { stripes, is_notified, thread } = SCANNER.get();
+        let stripe = &stripes[STRIPE.with(|stripe| *stripe)];
+        let mut alarms = stripe.lock();
         alarms.last_key += 1;
         let key = alarms.last_key;
         alarms.pending.insert(key, (deadline_ns, waker));
         drop(alarms);
-        if !IS_NOTIFIED.load(Ordering::SeqCst) && !IS_NOTIFIED.swap(true, Ordering::SeqCst) {
-            SCANNER.unpark();
+        if !is_notified.load(Ordering::SeqCst) && !is_notified.swap(true, Ordering::SeqCst) {
+            thread.unpark();
         }
         Self { stripe, key }
     }
@@ -65,16 +77,17 @@ impl Alarm {
 impl Drop for Alarm {
     fn drop(&mut self) {
         // Dropped after the lock is released: a waker may own a task that has alarms.
-        let _alarm = lock(self.stripe).pending.remove(&self.key);
+        let _alarm = self.stripe.lock().pending.remove(&self.key);
     }
 }
 
 fn scan() {
+    let Scanner { stripes, is_notified, .. } = SCANNER.get();
     loop {
         thread::sleep(SCAN_INTERVAL);
-        IS_NOTIFIED.store(false, Ordering::SeqCst);
+        is_notified.store(false, Ordering::SeqCst);
         let (now_ns, mut due, mut is_idle) = (now_ns(), Vec::new(), true);
-        for mut alarms in (0..STRIPES).map(lock) {
+        for mut alarms in stripes.iter().map(Stripe::lock) {
             due.extend(alarms.pending.extract_if(|_, (at_ns, _)| *at_ns <= now_ns).map(|(_, (_, waker))| waker));
             is_idle &= alarms.pending.is_empty();
         }

@@ -1,6 +1,6 @@
 //! A group's writers and log commands, at any node.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
@@ -16,12 +16,13 @@ use crate::client::log::{Link, Log};
 use crate::clock::now_ns;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome};
 use crate::node::mailbox::Mail;
+use crate::platform::process::PerProcess;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 
 /// Not a shard's thread, so that timeouts hold while a shard is blocked.
-static WRITERS: LazyLock<Arc<Background>> =
-    LazyLock::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
+static WRITERS: PerProcess<Arc<Background>> =
+    PerProcess::new(|| Background::start("synod-writers").expect("the system starts a thread").into());
 
 /// # A database's write-ahead log
 impl Handle {
@@ -30,7 +31,7 @@ impl Handle {
     /// A writer that is opened [on a shard](Handle::serve_on_shard) runs there instead, and so neither commits nor
     /// times out while that thread is blocked.
     pub fn open_log(&self, group: GroupId) -> Log {
-        Log::new(HandleLink { handle: self.clone(), group }, Arc::clone(&WRITERS), DEFAULT_TIMEOUT)
+        Log::new(HandleLink { handle: self.clone(), group }, Arc::clone(WRITERS.get()), DEFAULT_TIMEOUT)
     }
 }
 
@@ -48,7 +49,7 @@ impl Link for HandleLink {
         let Some(shard) = self.handle.senders.iter().find(|sender| sender.shard().is_own_thread()) else {
             return background.spawn(task);
         };
-        if let Err(refused) = shard.send(Mail::Spawn(Box::pin(WRITERS.enter(task))))
+        if let Err(refused) = shard.send(Mail::Spawn(Box::pin(WRITERS.get().enter(task))))
             && let Mail::Spawn(task) = *refused
         {
             background.spawn(task);

@@ -13,7 +13,7 @@ use crate::api::outcome::Overload;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::client::protocol::{GroupInfoV1, SHARDS};
-use crate::monitoring::{FaultTolerance, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
+use crate::monitoring::{FaultTolerance, FollowerMetrics, GroupMetrics, GroupState, ReplicaHealth, ShardMetrics};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::apply::Applier;
@@ -192,6 +192,22 @@ impl Shard {
         }
     }
 
+    /// The lag follows each voter's persisted commit index. Acknowledgements would hide a dead voter's lag: a new leader
+    /// counts all earlier slots as acknowledged.
+    fn followers(&self, group: &Group) -> Vec<FollowerMetrics> {
+        let (replica, indexes) = (&group.replica, &group.indexes);
+        let followers = replica.members().iter().zip(replica.progress()).filter_map(|(member, (_, persisted))| {
+            let node = replica.voter(*member).filter(|voter| voter.node != self.cx.node)?.node;
+            let missing = indexes.get(indexes.partition_point(|(slot, _)| *slot <= persisted.max(replica.low())));
+            Some(FollowerMetrics {
+                node,
+                lag: missing.map_or(0, |(_, index)| group.apply.next_index.saturating_sub(*index)),
+                is_reachable: self.peers.peer_on(group, node).is_some_and(|peer| self.peers[peer].responds(&self.cx)),
+            })
+        });
+        followers.collect()
+    }
+
     /// Takes a snapshot of the metrics. Bucketing and formatting happen on the caller's thread.
     pub(crate) fn metrics(&self, each_group: bool) -> ShardMetrics {
         let connected =
@@ -212,6 +228,7 @@ impl Shard {
             states: GroupState::ALL.iter().map(|state| (*state, 0)).collect(),
             leaders: BTreeMap::new(),
             groups: Vec::new(),
+            followers: BTreeMap::new(),
             log_bytes: self.storage.writer().bytes_live(),
             log_bytes_max: self.storage.writer().bytes_max(),
             log_live_bytes: self.storage.live_bytes(&self.cx, &self.groups),
@@ -271,6 +288,7 @@ impl Shard {
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
             }
             if each_group || state.is_trouble() && metrics.groups.len() < UNHEALTHY_GROUPS_MAX {
+                let applied_next = if group.has_machine() { group.applied_next() } else { group.apply.next_index };
                 metrics.groups.push(GroupMetrics {
                     group: group.ids.id,
                     state,
@@ -278,8 +296,12 @@ impl Shard {
                     lag,
                     first_index: group.visible_first_index(),
                     next_index: group.apply.next_index,
+                    applied_index: applied_next.saturating_sub(1),
                     log_bytes: group.retained_bytes(),
                 });
+            }
+            if each_group && group.replica.epoch().is_some() {
+                metrics.followers.insert(group.ids.id, self.followers(group));
             }
         }
         let limit = metrics.lacks_room.or(self.storage.shares_full_disk().then_some(Overload::Disk));
