@@ -8,6 +8,7 @@
 // - Any thread may call any function at any time, except while another thread frees the object.
 // - A callback's arguments are valid until it returns. It must not throw or longjmp. In a callback, a function that
 //   blocks fails with SYNOD_ERROR_IN_CALLBACK.
+// - In a forked child, calls on the parent's objects fail with SYNOD_ERROR_STOPPED; stopping or freeing them does nothing.
 // - A `timeout_ms` of 0 means 30 s.
 // - Later releases add fields at the ends of structs, and values to enums. Zero a struct that has a `struct_size`, and
 //   set that to its sizeof.
@@ -139,6 +140,20 @@ typedef enum synod_level {
     SYNOD_LOG_DEBUG = 4,
 } synod_level;
 
+// A node's state in a group.
+typedef enum synod_group_state {
+    // The node knows no leader, or cannot reach it.
+    SYNOD_GROUP_NO_LEADER = 0,
+    // The node leads the group.
+    SYNOD_GROUP_LEADER = 1,
+    // The node votes, and another one leads.
+    SYNOD_GROUP_FOLLOWER = 2,
+    // The node receives entries, but does not vote.
+    SYNOD_GROUP_LEARNER = 3,
+    // The node fetches or replays entries, or has yet to regain its vote.
+    SYNOD_GROUP_CATCHING_UP = 4,
+} synod_group_state;
+
 // The settings of a node or a client. They are read and checked when they are used.
 typedef struct synod_config synod_config;
 
@@ -171,6 +186,34 @@ typedef struct synod_bytes {
     size_t size;
 } synod_bytes;
 
+// A leader's view of another voter.
+typedef struct synod_follower_status {
+    uint64_t node;
+    // How many of the committed entries in the leader's log the voter has yet to confirm as committed and durable.
+    uint64_t lag;
+    // Whether the voter responds to heartbeats.
+    bool is_reachable;
+} synod_follower_status;
+
+// A node's view of a group.
+typedef struct synod_group_status {
+    uint64_t group;
+    // A synod_group_state.
+    uint32_t state;
+    // 0 if no leader is known.
+    uint64_t leader;
+    // The first index that can be read.
+    uint64_t first_index;
+    // The last committed entry in this node's log, and the last that its state machine has applied.
+    uint64_t commit_index;
+    uint64_t applied_index;
+    // The group's share of the WAL.
+    uint64_t log_bytes;
+    // The other voters, if this node leads.
+    const struct synod_follower_status *const *followers;
+    size_t follower_count;
+} synod_group_status;
+
 // The result of a call. Each function names the fields that it sets; the others are zero or empty. Only the library
 // allocates a result, and its pointers live as long as it does.
 typedef struct synod_result {
@@ -196,6 +239,9 @@ typedef struct synod_result {
     uint64_t version;
     // A string, or NULL.
     const char *text;
+    // A node's groups.
+    const struct synod_group_status *const *groups;
+    size_t group_count;
 } synod_result;
 
 // Receives the outcome of a call: either `error` or `result` is NULL. The library frees them.
@@ -325,6 +371,10 @@ void synod_config_free(struct synod_config *config);
 
 // Initializes a node's data directory, with a synod_origin. Blocks.
 struct synod_error *synod_node_init(const struct synod_config *config, uint32_t origin);
+
+// Like synod_node_init with SYNOD_ORIGIN_AUTO, which waits without a limit. After the timeout it fails with
+// SYNOD_ERROR_UNAVAILABLE, names the members that it waited for, and leaves "dir" empty.
+struct synod_error *synod_node_init_auto(const struct synod_config *config, uint32_t timeout_ms);
 
 // Starts a node from its data directory, and blocks until it has recovered. `options` may be NULL: the groups are then
 // logs without state machines. Callbacks may run before this function returns.
@@ -519,6 +569,10 @@ struct synod_error *synod_change_members(const struct synod_handle *handle,
 struct synod_error *synod_set_logger(uint32_t level,
                                      void (*log)(void *context, uint32_t level, const char *message),
                                      void *context);
+
+// Sets `groups` to those with a replica on this node, sorted by id. It asks no other node, and blocks for up to half a
+// second. Not for clients.
+struct synod_error *synod_status(const struct synod_handle *handle, struct synod_result **out);
 
 #ifdef __cplusplus
 }  // extern "C"

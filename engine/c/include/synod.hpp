@@ -308,10 +308,27 @@ private:
     detail::Owned<synod_subscription, synod_subscription_free> raw_;
 };
 
+// A copy of a synod_group_status.
+struct GroupStatus {
+    explicit GroupStatus(const synod_group_status &of)
+        : group(of.group), leader(of.leader), first_index(of.first_index), commit_index(of.commit_index),
+          applied_index(of.applied_index), log_bytes(of.log_bytes), state(of.state) {
+        for (size_t i = 0; i < of.follower_count; i++) followers.push_back(*of.followers[i]);
+    }
+
+    uint64_t group, leader, first_index, commit_index, applied_index, log_bytes;
+    uint32_t state;  // A synod_group_state.
+    std::vector<synod_follower_status> followers;
+};
+
 // A node or a client. The destructor stops it; inside a callback, on another thread.
 class Handle {
 public:
     static void init_node(const Config &config, synod_origin origin) { check(synod_node_init(config.raw(), origin)); }
+
+    static void init_node_auto(const Config &config, Timeout timeout = {}) {
+        check(synod_node_init_auto(config.raw(), timeout.ms));
+    }
 
     static Handle start_node(const Config &config, Options options = {}) {
         Handle handle;
@@ -368,6 +385,15 @@ public:
         synod_subscription *subscription;
         check(synod_subscribe(raw(), group, from_index, &subscription));
         return Subscription(subscription);
+    }
+
+    std::vector<GroupStatus> status() const {
+        synod_result *result;
+        check(synod_status(raw(), &result));
+        detail::Owned<synod_result, synod_result_free> owned(result);
+        std::vector<GroupStatus> groups;
+        for (size_t i = 0; i < result->group_count; i++) groups.emplace_back(*result->groups[i]);
+        return groups;
     }
 
     void stop() const { check(synod_stop(raw())); }

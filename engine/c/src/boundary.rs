@@ -12,6 +12,7 @@ use crate::error::synod_code::{
     SYNOD_ERROR_IN_CALLBACK, SYNOD_ERROR_INTERNAL, SYNOD_ERROR_NEEDS_UPGRADE, SYNOD_ERROR_TOO_LARGE,
 };
 use crate::error::{Fallible, invalid, io_error, synod_error};
+use crate::{thread_exit, threads};
 
 /// A larger `struct_size` is garbage.
 const STRUCT_BYTES_MAX: usize = 1024;
@@ -22,8 +23,26 @@ thread_local! {
 
 /// Runs the body of an exported function.
 pub(crate) fn enter(body: impl FnOnce() -> Fallible<()>) -> *mut synod_error {
+    let body = || if thread_exit::is_exiting() { on_other_thread(body) } else { body() };
     let result = catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|_| Err(panicked()));
     result.err().map_or(ptr::null_mut(), |error| Box::into_raw(Box::new(error)))
+}
+
+/// Runs the body of an exported function for a thread that cannot, and waits for it.
+#[cold]
+fn on_other_thread(body: impl FnOnce() -> Fallible<()>) -> Fallible<()> {
+    struct Body<'a>(Box<dyn FnOnce() -> Fallible<()> + 'a>);
+    // SAFETY: a body captures only its function's arguments, and their thread waits while the other one uses them.
+    unsafe impl Send for Body<'_> {}
+    // Not generic, so that it is compiled once.
+    fn run(body: Body<'_>) -> Fallible<()> {
+        let is_in_callback = IS_IN_CALLBACK.get();
+        on_new_thread(move || {
+            IS_IN_CALLBACK.set(is_in_callback);
+            { body }.0()
+        })
+    }
+    run(Body(Box::new(body)))
 }
 
 /// Like [`enter`], for a function that returns an object.
@@ -56,9 +75,10 @@ pub(crate) unsafe fn retain<T>(object: *const T, name: &str) -> Fallible<Arc<T>>
     }
 }
 
-/// The contract is that of [`retain`]. Only the panic hook reports a panic.
-pub(crate) unsafe fn release<T>(object: *mut T) {
-    if !object.is_null() {
+/// The contract is that of [`retain`]. Only the panic hook reports a panic. A forked child leaks its parent's object.
+pub(crate) unsafe fn release<T>(object: *mut T, is_inherited: fn(&T) -> bool) {
+    // SAFETY: see above.
+    if unsafe { object.as_ref() }.is_some_and(|object| !is_inherited(object)) {
         // SAFETY: the caller gives up its reference.
         let _ = catch_unwind(AssertUnwindSafe(|| unsafe { Arc::decrement_strong_count(object) }));
     }
@@ -71,7 +91,7 @@ pub(crate) fn panicked() -> synod_error {
 /// Runs the user's code.
 pub(crate) fn call_back<T>(callback: impl FnOnce() -> T) -> T {
     let before = IS_IN_CALLBACK.replace(true);
-    let value = callback();
+    let value = thread_exit::intercept(callback);
     IS_IN_CALLBACK.set(before);
     value
 }
@@ -86,18 +106,13 @@ pub(crate) fn may_block() -> Fallible<()> {
 /// programs die of that signal by default.
 pub(crate) fn without_sigpipe<T: Send>(work: impl FnOnce() -> Fallible<T> + Send) -> Fallible<T> {
     may_block()?;
-    let run = || {
-        let mut set = MaybeUninit::uninit();
-        // SAFETY: the first call initializes the set.
-        unsafe {
-            libc::sigemptyset(set.as_mut_ptr());
-            libc::sigaddset(set.as_mut_ptr(), libc::SIGPIPE);
-            libc::pthread_sigmask(libc::SIG_BLOCK, set.as_ptr(), ptr::null_mut());
-        }
-        work()
-    };
+    on_new_thread(work)
+}
+
+fn on_new_thread<T: Send>(work: impl FnOnce() -> Fallible<T> + Send) -> Fallible<T> {
     thread::scope(|scope| {
-        let thread = thread::Builder::new().name("synod-admin".into()).spawn_scoped(scope, run).map_err(io_error)?;
+        let thread =
+            threads::spawn_with("synod-admin", |builder| builder.spawn_scoped(scope, work)).map_err(io_error)?;
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }

@@ -9,7 +9,7 @@ use crate::result::{OwnedResult, Value, synod_result};
 
 /// Receives the outcome of a call: either `error` or `result` is NULL. The library frees them.
 pub type synod_callback =
-    Option<unsafe extern "C" fn(context: *mut c_void, error: *const synod_error, result: *const synod_result)>;
+    Option<unsafe extern "C-unwind" fn(context: *mut c_void, error: *const synod_error, result: *const synod_result)>;
 
 /// How a call completes: made by synod_then or synod_wait. This struct never grows.
 #[repr(C)]
@@ -25,7 +25,7 @@ pub struct synod_completion {
 /// `callback`, the outcome is discarded.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_then(callback: synod_callback, context: *mut c_void) -> synod_completion {
-    extern "C" fn discard(_: *mut c_void, _: *const synod_error, _: *const synod_result) {}
+    extern "C-unwind" fn discard(_: *mut c_void, _: *const synod_error, _: *const synod_result) {}
     synod_completion { callback: callback.or(Some(discard)), context }
 }
 

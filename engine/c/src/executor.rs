@@ -3,8 +3,9 @@
 //! Invariant: a call is accepted only under a [`Permit`], so its callback runs before [`Executor::stop`] returns.
 
 use std::pin::pin;
-use std::sync::{LazyLock, Mutex, PoisonError, RwLock, RwLockReadGuard};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
@@ -14,18 +15,19 @@ use tokio::sync::watch;
 
 use crate::boundary::lock;
 use crate::completion::{Callback, synod_completion};
-use crate::error::{Fallible, io_error, stopped};
+use crate::error::synod_code::SYNOD_ERROR_STOPPED;
+use crate::error::{Fallible, io_error, stopped, synod_error};
+use crate::process::{PerProcess, Process};
 use crate::result::Value;
 use crate::submissions::{Inbox, Submissions, Submitted};
+use crate::threads;
 
 /// The time for delivering outcomes that are known when the handle stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The timers of callers that block. A callback thread may itself be waiting for such a caller.
-static TIMERS: LazyLock<Runtime> = LazyLock::new(|| {
-    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("synod-timers").enable_time().build();
-    runtime.expect("the system starts a thread")
-});
+static TIMERS: PerProcess<Runtime> =
+    PerProcess::new(|| threads::runtime("synod-timers", Builder::enable_time).expect("the system starts a thread"));
 
 pub(crate) struct Executor {
     runtime: Handle,
@@ -34,6 +36,7 @@ pub(crate) struct Executor {
     /// Each blocked caller has a receiver.
     cancel: watch::Sender<()>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    process: Process,
 }
 
 /// The right to start a call. Its holder must not block.
@@ -59,11 +62,29 @@ impl Executor {
                 }
             });
         };
-        let thread = thread::Builder::new().name("synod-callbacks".into()).spawn(run).map_err(io_error)?;
-        Ok(Self { runtime: handle, submissions, is_open: true.into(), cancel, thread: Some(thread).into() })
+        let thread = threads::spawn("synod-callbacks", run).map_err(io_error)?;
+        Ok(Self {
+            runtime: handle,
+            submissions,
+            is_open: true.into(),
+            cancel,
+            thread: Some(thread).into(),
+            process: Process::current(),
+        })
+    }
+
+    /// Whether this is a forked child's copy, whose locks may be held forever.
+    pub(crate) fn is_inherited(&self) -> bool {
+        !self.process.is_current()
+    }
+
+    pub(crate) fn check_process(&self) -> Fallible<()> {
+        let text = "the handle belongs to the parent process: open a new one after fork";
+        if self.is_inherited() { Err(synod_error::new(SYNOD_ERROR_STOPPED, text)) } else { Ok(()) }
     }
 
     pub(crate) fn permit(&self) -> Fallible<Permit<'_>> {
+        self.check_process()?;
         let is_open = self.is_open.read().unwrap_or_else(PoisonError::into_inner);
         if *is_open { Ok(Permit { executor: self, _is_open: is_open }) } else { Err(stopped()) }
     }
@@ -116,9 +137,27 @@ impl Permit<'_> {
     pub(crate) fn block_on<T>(self, call: impl Future<Output = Fallible<T>>) -> Fallible<T> {
         let mut cancelled = self.executor.cancel.subscribe();
         drop(self);
-        match TIMERS.block_on(select(pin!(call), pin!(cancelled.changed()))) {
+        match block_on(select(pin!(call), pin!(cancelled.changed()))) {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => Err(stopped().with_effect(true)),
+        }
+    }
+}
+
+/// tokio's own `block_on` has a second thread-local, whose end `thread_exit::is_exiting` would not notice.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let (_timers, waker) = (TIMERS.get().enter(), Waker::from(Arc::new(Unpark(thread::current()))));
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(value) => return value,
+            Poll::Pending => thread::park(),
         }
     }
 }

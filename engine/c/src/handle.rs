@@ -1,26 +1,37 @@
 //! Starting and stopping nodes and clients.
 
 use std::mem::MaybeUninit;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use synod::client::{AsyncClient, Connector};
 use synod::config::{Bootstrap, ClusterConfig};
-use synod::{Config, Handle, Node, StartError};
+use synod::{Config, Handle, Node};
 
 use self::synod_origin::*;
-use crate::boundary::{boxed, c_string, choose, create, enter, lock, may_block, required, without_sigpipe};
+use crate::boundary::{
+    boxed, c_string, choose, create, enter, lock, may_block, panicked, required, timeout, without_sigpipe,
+};
 use crate::config::synod_config;
+use crate::error::synod_code::SYNOD_ERROR_OTHER;
 use crate::error::{Fallible, invalid, io_error, stopped, synod_error};
 use crate::executor::Executor;
 use crate::logging::log_by_default;
 use crate::options::{Hooks, synod_options};
 use crate::result::{Value, synod_result};
+use crate::{stderr, thread_exit, threads};
+
+/// How often a stop checks whether it waits in vain.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+type RunningNode = Option<(Node, Arc<Hooks>)>;
 
 /// A node in this process, or a client of nodes in other processes. Calls work with both, unless they say otherwise.
 pub struct synod_handle {
     pub(crate) target: Target,
     pub(crate) executor: Arc<Executor>,
-    node: Mutex<Option<(Node, Arc<Hooks>)>>,
+    node: Arc<Mutex<RunningNode>>,
 }
 
 pub(crate) enum Target {
@@ -51,42 +62,73 @@ impl synod_handle {
         }
     }
 
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Node) -> T) -> Fallible<T> {
+        self.node().and_then(|_| may_block())?;
+        drop(self.executor.permit()?);
+        Ok(inspect(&lock(&self.node).as_ref().ok_or_else(stopped)?.0))
+    }
+
     fn stop(&self) -> Fallible<()> {
-        without_sigpipe(|| {
-            self.executor.stop(|| {
-                let Some((node, hooks)) = lock(&self.node).take() else { return };
+        if self.executor.is_inherited() {
+            return Ok(());
+        }
+        may_block()?;
+        let (executor, node, (running, ended)) =
+            (Arc::clone(&self.executor), Arc::clone(&self.node), mpsc::channel::<()>());
+        let stop = move || {
+            executor.stop(|| {
+                let Some((node, hooks)) = lock(&node).take() else { return };
                 node.shutdown();
                 hooks.close();
+                // A static destructor runs after the exit handler.
+                stderr::flush();
             });
-            Ok(())
-        })
+            drop(running);
+        };
+        let thread = threads::spawn("synod-stop", stop).map_err(io_error)?;
+        while ended.recv_timeout(STOP_CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if thread_exit::has_lost_a_thread() {
+                let text = "a callback has ended its thread: stop handles before their callbacks' interpreter";
+                return Err(synod_error::new(SYNOD_ERROR_OTHER, text));
+            }
+        }
+        thread.join().map_err(|_| panicked())
     }
 }
 
-fn bootstrap(config: &Config) -> Result<(), StartError> {
+fn bootstrap(config: &Config, timeout: Duration) -> Fallible<()> {
     let mut last = String::new();
     let report = |why: &str| {
         if std::mem::replace(&mut last, why.into()) != why {
             tracing::warn!("{why}");
         }
     };
-    Bootstrap::default().allow_root_disk(true).run(config, report).map(drop)
+    Ok(Bootstrap::default().allow_root_disk(true).run_timeout(config, timeout, report).map(drop)?)
+}
+
+fn init(config: Option<&synod_config>, init: impl FnOnce(&Config) -> Fallible<()> + Send) -> Fallible<()> {
+    let config = required(config, "config")?;
+    log_by_default();
+    without_sigpipe(|| init(&config.build(Config::from_settings)?))
 }
 
 /// Initializes a node's data directory, with a synod_origin. Blocks.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_node_init(config: Option<&synod_config>, origin: u32) -> *mut synod_error {
     let ways = [
-        (SYNOD_ORIGIN_AUTO as u32, bootstrap as fn(&Config) -> _),
-        (SYNOD_ORIGIN_NEW as u32, Node::init),
-        (SYNOD_ORIGIN_JOIN as u32, Node::init_joining),
-        (SYNOD_ORIGIN_REPLACE as u32, Node::init_replacement),
+        (SYNOD_ORIGIN_AUTO as u32, (|config| bootstrap(config, Duration::MAX)) as fn(&Config) -> _),
+        (SYNOD_ORIGIN_NEW as u32, |config| Ok(Node::init(config)?)),
+        (SYNOD_ORIGIN_JOIN as u32, |config| Ok(Node::init_joining(config)?)),
+        (SYNOD_ORIGIN_REPLACE as u32, |config| Ok(Node::init_replacement(config)?)),
     ];
-    enter(|| {
-        let (config, init) = (required(config, "config")?, choose(origin, "synod_origin", ways)?);
-        log_by_default();
-        without_sigpipe(|| Ok(init(&config.build(Config::from_settings)?)?))
-    })
+    enter(|| init(config, choose(origin, "synod_origin", ways)?))
+}
+
+/// Like synod_node_init with SYNOD_ORIGIN_AUTO, which waits without a limit. After the timeout it fails with
+/// SYNOD_ERROR_UNAVAILABLE, names the members that it waited for, and leaves "dir" empty.
+#[unsafe(no_mangle)]
+pub extern "C" fn synod_node_init_auto(config: Option<&synod_config>, timeout_ms: u32) -> *mut synod_error {
+    enter(|| init(config, |config| bootstrap(config, timeout(timeout_ms))))
 }
 
 /// Starts a node from its data directory, and blocks until it has recovered. `options` may be NULL: the groups are then
@@ -105,7 +147,11 @@ pub unsafe extern "C" fn synod_node_start(
         let start = || {
             let executor = Executor::start()?.into();
             let node = Node::start(config, hooks.options()).inspect_err(|_| hooks.close())?;
-            Ok(synod_handle { target: Target::Node(node.handle()), executor, node: Some((node, hooks)).into() })
+            Ok(synod_handle {
+                target: Target::Node(node.handle()),
+                executor,
+                node: Arc::new(Some((node, hooks)).into()),
+            })
         };
         without_sigpipe(start).map(boxed)
     })
@@ -121,7 +167,7 @@ pub extern "C" fn synod_client_open(
         log_by_default();
         let connector = Connector::new(required(config, "config")?.build(ClusterConfig::from_settings)?)?;
         let target = Target::Client(AsyncClient::new(connector.clone()).map_err(io_error)?, connector);
-        Ok(synod_handle { target, executor: Executor::start()?.into(), node: None.into() })
+        Ok(synod_handle { target, executor: Executor::start()?.into(), node: Arc::default() })
     };
     create(out, || without_sigpipe(open).map(boxed))
 }
@@ -142,7 +188,9 @@ pub extern "C" fn synod_stop(handle: Option<&synod_handle>) -> *mut synod_error 
 pub unsafe extern "C" fn synod_handle_free(handle: *mut synod_handle) -> *mut synod_error {
     enter(|| {
         // SAFETY: the handle is valid. It is only borrowed here, because callbacks may use it until it has stopped.
-        let Some(shared) = (unsafe { handle.as_ref() }) else { return Ok(()) };
+        let Some(shared) = unsafe { handle.as_ref() }.filter(|handle| !handle.executor.is_inherited()) else {
+            return Ok(());
+        };
         shared.stop()?;
         // SAFETY: the handle is from `boxed`, and the caller gives it up.
         drop(unsafe { Box::from_raw(handle) });
@@ -157,9 +205,7 @@ pub extern "C" fn synod_metrics(
     out: Option<&mut MaybeUninit<*mut synod_result>>,
 ) -> *mut synod_error {
     create(out, || {
-        let handle = required(handle, "handle")?;
-        handle.node().and_then(|_| may_block())?;
-        let metrics = lock(&handle.node).as_ref().ok_or_else(stopped)?.0.metrics();
+        let metrics = required(handle, "handle")?.inspect(Node::metrics)?;
         Ok(Value::Text(c_string(metrics.to_prometheus())).into_raw())
     })
 }

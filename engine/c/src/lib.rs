@@ -21,10 +21,19 @@ pub mod subscription;
 
 pub mod admin;
 pub mod logging;
+pub mod status;
 
 mod boundary;
 mod executor;
+mod stderr;
 mod submissions;
+mod thread_exit;
+
+// Shared as source, because they are no part of the engine's interface.
+#[path = "../../src/platform/process.rs"]
+mod process;
+#[path = "../../src/platform/threads.rs"]
+mod threads;
 
 #[cfg(feature = "mimalloc")]
 #[global_allocator]

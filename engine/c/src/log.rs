@@ -127,7 +127,11 @@ pub extern "C" fn synod_writer_opened_at(
     writer: Option<&synod_writer>,
     out: Option<&mut MaybeUninit<*mut synod_result>>,
 ) -> *mut synod_error {
-    create(out, || Ok(Value::Bounds(lock(&required(writer, "writer")?.writer).opened_at().into()).into_raw()))
+    create(out, || {
+        let writer = required(writer, "writer")?;
+        writer.executor.check_process()?;
+        Ok(Value::Bounds(lock(&writer.writer).opened_at().into()).into_raw())
+    })
 }
 
 /// Appends an entry; sets `index` once this and all earlier appends are committed. A writer's callbacks run in order.
@@ -171,8 +175,9 @@ pub unsafe extern "C" fn synod_writer_truncate(
     completion.enter(|| {
         // SAFETY: the caller lends its writer.
         let writer = unsafe { retain(writer, "writer") }?;
+        let permit = writer.executor.permit()?;
         let truncated = lock(&writer.writer).truncate(before);
-        writer.executor.permit()?.run(completion, async { Ok(truncated.await.map(|()| Value::Index(0))?) })
+        permit.run(completion, async { Ok(truncated.await.map(|()| Value::Index(0))?) })
     })
 }
 
@@ -180,7 +185,7 @@ pub unsafe extern "C" fn synod_writer_truncate(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_writer_free(writer: *mut synod_writer) {
     // SAFETY: the caller gives up its writer.
-    unsafe { release(writer) }
+    unsafe { release(writer, |writer| writer.executor.is_inherited()) }
 }
 
 fn call_log<F: Future<Output = Result<Value, LogError>> + Send + 'static>(

@@ -3,12 +3,14 @@
 use std::ffi::{c_char, c_void};
 use std::io;
 
+use tracing::subscriber::NoSubscriber;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
 use self::synod_level::*;
 use crate::boundary::{c_string, call_back, choose, enter, required};
 use crate::error::{invalid, synod_error};
+use crate::stderr::{self, Stderr};
 
 /// The severity of a log message.
 #[repr(C)]
@@ -32,7 +34,7 @@ const LEVELS: [(u32, Level); 4] = [
 
 #[derive(Clone, Copy)]
 struct Logger {
-    log: unsafe extern "C" fn(*mut c_void, u32, *const c_char),
+    log: unsafe extern "C-unwind" fn(*mut c_void, u32, *const c_char),
     context: *mut c_void,
     level: u32,
 }
@@ -69,10 +71,18 @@ impl io::Write for Logger {
     }
 }
 
-/// Has no effect if the process has a logger.
+/// Makes standard error safe to write to, and logs there unless the process has a logger.
 pub(crate) fn log_by_default() {
+    stderr::occupy_closed_streams();
+    // Even a failed attempt would take the locks of `tracing`, which a forked child may find held.
+    if tracing::dispatcher::get_default(|current| !current.is::<NoSubscriber>()) {
+        return;
+    }
     let builder = tracing_subscriber::fmt().with_ansi(false).log_internal_errors(false);
-    let _ = builder.with_max_level(Level::WARN).with_writer(io::stderr).try_init();
+    if builder.with_max_level(Level::WARN).with_writer(Stderr::default()).try_init().is_ok() {
+        // SAFETY: the handler may run on any thread, at any time.
+        unsafe { libc::atexit(stderr::flush) };
+    }
 }
 
 /// Sends messages up to a synod_level to `log`, for the life of the process. Call it once, before the first node or
@@ -81,7 +91,7 @@ pub(crate) fn log_by_default() {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_set_logger(
     level: u32,
-    log: Option<unsafe extern "C" fn(context: *mut c_void, level: u32, message: *const c_char)>,
+    log: Option<unsafe extern "C-unwind" fn(context: *mut c_void, level: u32, message: *const c_char)>,
     context: *mut c_void,
 ) -> *mut synod_error {
     enter(|| {

@@ -26,7 +26,7 @@ pub struct synod_machine {
     /// Applies committed entries, deterministically. An error is fatal to the node, so return one only for a local fault,
     /// and skip an invalid entry.
     apply: Option<
-        unsafe extern "C" fn(
+        unsafe extern "C-unwind" fn(
             state: *mut c_void,
             first_index: u64,
             entries: *const synod_bytes,
@@ -36,31 +36,33 @@ pub struct synod_machine {
     >,
     /// Serves synod_query, and changes nothing. An error goes to the caller.
     query: Option<
-        unsafe extern "C" fn(
+        unsafe extern "C-unwind" fn(
             state: *mut c_void,
             request: synod_bytes,
             responder: *mut synod_responder,
         ) -> *mut synod_error,
     >,
     /// Frees `state`, as the last callback, on any thread; after a fatal error, even inside one of your calls.
-    destroy: Option<unsafe extern "C" fn(state: *mut c_void)>,
+    destroy: Option<unsafe extern "C-unwind" fn(state: *mut c_void)>,
     /// For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
     /// the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.
     /// NULL for a state in memory, which restarts from periodic checkpoints.
-    durable_index: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
+    durable_index: Option<unsafe extern "C-unwind" fn(state: *mut c_void) -> u64>,
     /// Creates `directory` with files that hold the whole state and never change, such as hard links. The library syncs
     /// and owns the files. After an error it tries again later.
-    checkpoint: Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> *mut synod_error>,
+    checkpoint: Option<unsafe extern "C-unwind" fn(state: *mut c_void, directory: *const c_char) -> *mut synod_error>,
     /// Replaces the state with the checkpoint up to `index`; on disk, atomically and durably. Read the files or rename
     /// `directory`, but do not write to the files. The library deletes the rest. An error is fatal to the node.
-    restore: Option<unsafe extern "C" fn(state: *mut c_void, index: u64, directory: *const c_char) -> *mut synod_error>,
+    restore: Option<
+        unsafe extern "C-unwind" fn(state: *mut c_void, index: u64, directory: *const c_char) -> *mut synod_error,
+    >,
     /// Durably deletes the data on disk, because the group was dropped or has left this node. Also called on a new
     /// group's first state machine, which is then replaced.
-    dropped: Option<unsafe extern "C" fn(state: *mut c_void)>,
+    dropped: Option<unsafe extern "C-unwind" fn(state: *mut c_void)>,
     /// Runs on the leader before an entry is proposed, and changes nothing. A response replaces the entry, for example
     /// with one that has a timestamp. An error refuses the entry.
     before_propose: Option<
-        unsafe extern "C" fn(
+        unsafe extern "C-unwind" fn(
             state: *mut c_void,
             entry: synod_bytes,
             responder: *mut synod_responder,
@@ -152,7 +154,7 @@ impl Machine {
 
     fn request(
         &self,
-        callback: unsafe extern "C" fn(*mut c_void, synod_bytes, *mut synod_responder) -> *mut synod_error,
+        callback: unsafe extern "C-unwind" fn(*mut c_void, synod_bytes, *mut synod_responder) -> *mut synod_error,
         request: &[u8],
     ) -> Fallible<Option<Vec<u8>>> {
         let mut response = None;
@@ -162,7 +164,7 @@ impl Machine {
         Ok(response)
     }
 
-    fn notify(&self, callback: Option<unsafe extern "C" fn(*mut c_void)>) {
+    fn notify(&self, callback: Option<unsafe extern "C-unwind" fn(*mut c_void)>) {
         // SAFETY: see the invariant.
         call_back(|| callback.map(|callback| unsafe { callback(self.table.state) }));
     }

@@ -58,15 +58,19 @@ pub struct synod_options {
     /// Opens a group's state machine, or leaves `*machine` NULL for a group without one. The table is copied after this
     /// callback has returned, so keep it in your state and not on the stack. An error is fatal to the node.
     open_machine: Option<
-        unsafe extern "C" fn(context: *mut c_void, group: u64, machine: *mut *const synod_machine) -> *mut synod_error,
+        unsafe extern "C-unwind" fn(
+            context: *mut c_void,
+            group: u64,
+            machine: *mut *const synod_machine,
+        ) -> *mut synod_error,
     >,
     /// The number of threads for state machines that block. With 0 they run on their shards, which is faster.
     apply_threads: usize,
     /// Receives events, in order for each group. It must return quickly.
-    on_event: Option<unsafe extern "C" fn(context: *mut c_void, event: *const synod_event)>,
+    on_event: Option<unsafe extern "C-unwind" fn(context: *mut c_void, event: *const synod_event)>,
     /// The node has failed: exit, or have another thread stop the node, without waiting for that. It runs at most
     /// once. Without this callback, the process exits.
-    on_fatal: Option<unsafe extern "C" fn(context: *mut c_void, reason: *const c_char)>,
+    on_fatal: Option<unsafe extern "C-unwind" fn(context: *mut c_void, reason: *const c_char)>,
     /// An existing directory on the state machines' file system, below which `checkpoint` and `restore` get their
     /// directories. NULL means the node's "dir".
     staging_dir: *const c_char,
@@ -92,6 +96,8 @@ impl Hooks {
         let options = if options.is_null() { Default::default() } else { unsafe { versioned(options, "options") }? };
         // SAFETY: the caller lends a string.
         let parent = unsafe { optional_text(options.staging_dir, "staging_dir") }?.map_or(&*config.dir, Path::new);
+        // The program may change its working directory.
+        let parent = std::path::absolute(parent).unwrap_or_else(|_| parent.into());
         let staging = Staging::new(parent.join(format!("staging-{}-{}", config.cluster, config.node))).into();
         Ok(Self { options, is_open: true.into(), fatal: Once::new(), staging })
     }
@@ -105,6 +111,7 @@ impl Hooks {
                 .on_fatal
                 .map(|_| Arc::new(move |reason: &str| hooks.fatal.call_once(|| hooks.on_fatal(reason))) as _),
             apply_threads: set.apply_threads,
+            without_glommio: true,
             ..Options::default()
         }
     }

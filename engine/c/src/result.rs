@@ -7,6 +7,7 @@ use synod::log::Bounds;
 use synod::{CommittedEntries, Executed};
 
 use crate::boundary::boxed;
+use crate::status::{Groups, synod_group_status};
 
 /// Borrowed bytes, without a NUL at their end. `data` is never NULL. This struct never grows.
 #[repr(C)]
@@ -56,6 +57,9 @@ pub struct synod_result {
     version: u64,
     /// A string, or NULL.
     text: *const c_char,
+    /// A node's groups.
+    groups: *const *const synod_group_status,
+    group_count: usize,
 }
 
 /// The value of a successful call.
@@ -69,6 +73,7 @@ pub(crate) enum Value {
     Bounds(Box<Bounds>),
     Members(Box<Membership>),
     Text(CString),
+    Groups(Box<Groups>),
 }
 
 /// A result, with the heap memory that it points to.
@@ -106,6 +111,7 @@ impl OwnedResult {
                 (view.version, (view.voters, view.voter_count)) = (members.version, array(&members.voters))
             }
             Value::Text(text) => view.text = text.as_ptr(),
+            Value::Groups(groups) => (view.groups, view.group_count) = groups.view(),
         }
         Self { view, entries, value }
     }

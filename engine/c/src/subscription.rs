@@ -84,5 +84,5 @@ pub unsafe extern "C" fn synod_subscription_next(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_subscription_free(subscription: *mut synod_subscription) {
     // SAFETY: the caller gives up its subscription.
-    unsafe { release(subscription) }
+    unsafe { release(subscription, |subscription| subscription.executor.is_inherited()) }
 }

@@ -1,4 +1,4 @@
-// Calls every function of synod.h, rightly and wrongly. The argument is a loopback address to listen on.
+// Calls the functions of synod.h, rightly and wrongly. The argument is a loopback address to listen on.
 #define _GNU_SOURCE
 #include <assert.h>
 #include <pthread.h>

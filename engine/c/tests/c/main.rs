@@ -1,5 +1,6 @@
 //! Uses libsynod as its users do: installed under a prefix, from programs outside the checkout.
 
+mod guest;
 mod package;
 mod released;
 mod service;
