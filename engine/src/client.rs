@@ -15,6 +15,7 @@ mod error;
 pub(crate) mod flow;
 mod incarnation;
 mod leaders;
+mod listing;
 pub(crate) mod log;
 pub mod log_requests;
 mod logs;
@@ -227,16 +228,6 @@ fn milliseconds(of: Duration) -> u32 {
 fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {
     let member = cluster.members.iter().find(|member| member.node == node).copied();
     member.ok_or_else(|| ClientError::Unknown(format!("node {node}")))
-}
-
-/// The cursor for the next page of a listing, given that the page after `behind` ended with `last`; `None` at the end.
-fn next_page(node: NodeId, behind: GroupId, last: Option<GroupId>) -> Result<Option<GroupId>, ClientError> {
-    match last {
-        Some(last) if last <= behind => {
-            Err(ClientError::Failed(format!("node {node} sent an invalid page for the groups after {behind}")))
-        }
-        last => Ok(last),
-    }
 }
 
 #[cfg(test)]

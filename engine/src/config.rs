@@ -10,6 +10,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
 
 mod as_text;
+mod budgets;
 mod cluster_file;
 mod defaults;
 mod environment;

@@ -62,6 +62,7 @@ mod fatal;
 pub(crate) mod handle;
 mod leader_changes;
 pub(crate) mod mailbox;
+mod memory_limit;
 mod monitor;
 mod peer_watch;
 pub(crate) mod registration;
@@ -384,7 +385,8 @@ impl Node {
         let failed = |error| StartError::Listen { address, error };
         let listener = listen(config, shared.transport.as_deref(), DNS_TIMEOUT).map_err(failed)?;
 
-        let large = LargeBudget::default();
+        memory_limit::check(config);
+        let large = LargeBudget::new(config.large_bytes());
         let (registrar, registrar_queue) = Registrar::new();
         let mut node = Self {
             handle: Handle::new(

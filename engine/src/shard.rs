@@ -158,7 +158,7 @@ impl Shard {
         let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         Self {
             groups: Groups::new(parts.groups, cx.shard_map, cx.shard),
-            clients: Clients::default(),
+            clients: Clients::new(cx.config.connection_bytes()),
             peers: Peers::new(&parts.peers, parts.seen, parts.seed, &cx),
             storage: Storage::new(parts.writer, parts.index, parts.memory, retention),
             applier: Applier::default(),
@@ -226,6 +226,7 @@ impl Shard {
         self.deliver_completions();
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
+        self.resume_postponed_reads();
         self.serve_streams();
         self.serve_index_reads();
         self.resume_lookups();
@@ -312,7 +313,7 @@ impl Shard {
         self.expire_reads();
         self.expire_relayed();
         self.reads.expire_hint_subscriptions(self.cx.now_ns);
-        self.clients.expire_uploads(&self.cx);
+        self.clients.check_stalls(&mut self.cx);
         self.step_membership_changes();
         self.step_drops();
         self.catalog.complete_group_commands(&mut self.cx, &self.groups, &mut self.clients);

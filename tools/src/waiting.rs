@@ -11,8 +11,8 @@ use synod::{GroupId, Member, NodeId};
 
 /// Shorter waits are not reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// The timeout for probing whether a node is up.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for probing whether a node is up. A probe takes up to five round trips, possibly between continents.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the reason for a wait on stderr, with a prefix that differs from that of errors.
 pub(crate) fn report_wait(text: impl std::fmt::Display) {

@@ -24,7 +24,7 @@ pub const PARTS_IN_FLIGHT_MAX: usize = 4;
 pub const PARTS_PER_FRAME_MAX: usize = 2;
 /// Maximum large entries per shard that are not yet fully proposed.
 pub const LARGE_ENTRIES_MAX: usize = 16;
-/// Maximum bytes per node of large entries that are not yet fully proposed.
+/// Maximum bytes per node of large entries that are not yet fully proposed. A low `buffer_mib` allows fewer.
 pub const LARGE_BYTES_MAX: usize = 256 << 20;
 /// Maximum large entries that a shard reassembles concurrently, for state machines and readers.
 #[doc(alias = "REASSEMBLIES_MAX")]

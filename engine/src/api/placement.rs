@@ -261,7 +261,8 @@ impl Layout {
         let mut all = Self { directories: 1, ..Self::default() };
         let (mut directory, mut from) = (0, 0);
         while directory < all.directories {
-            let Self { directories, mut nodes, groups } = part(directory, from)?;
+            let page = part(directory, from)?;
+            let (next, Self { directories, mut nodes, groups }) = (page.next_page(from), page);
             for node in &mut nodes {
                 let Some(known) = all.node(node.node) else { continue };
                 // A drain may not have reached all catalogs, and some may not know the zone of an unreachable node.
@@ -269,12 +270,16 @@ impl Layout {
                 node.capacity = node.capacity.max(known.capacity);
                 node.zone = node.zone.take().or_else(|| known.zone.clone());
             }
-            let next = groups.last().and_then(|last| last.group.checked_add(1)).filter(|next| *next > from);
             (directory, from) = next.map_or((directory + 1, 0), |next| (directory, next));
             (all.directories, all.nodes) = (directories, nodes);
             all.groups.extend(groups);
         }
         all.groups.sort_unstable_by_key(|of| of.group);
         Ok(all)
+    }
+
+    /// Where a catalog's listing continues after this page, which started at group `from`.
+    pub(crate) fn next_page(&self, from: GroupId) -> Option<GroupId> {
+        self.groups.last().and_then(|last| last.group.checked_add(1)).filter(|next| *next > from)
     }
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use synod_transport::Socket;
-use synod_transport::hello::{Extension, HelloStatus};
+use synod_transport::hello::{Extension, HelloReply, HelloStatus};
 use synod_transport::net::encrypted::TlsStream;
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
 
 use super::error::lost;
+use super::listing::Shape;
 use super::retry::Deadline;
 use super::{CONNECT_TIMEOUT, Client, ClientError, NodeClient, client_hello, member};
 use crate::api::outcome::{GroupId, NodeId};
@@ -110,12 +111,13 @@ impl Connector {
     /// # Errors
     /// If the node does not respond or rejects the connection.
     pub fn connect(&self, member: Member, group: GroupId, timeout: Duration) -> Result<NodeClient, ClientError> {
-        let stream = match self.dial(member, group, timeout)?.map_err(|error| lost(member, error))? {
+        let (welcome, socket) = self.shake_hands(member, group, timeout)?.map_err(|error| lost(member, error))?;
+        let stream = match socket {
             Socket::Tcp(stream) => Stream::Plain(stream.into()),
             Socket::Tls(stream) => Stream::Tls(stream.into()),
             Socket::Own(_) => unreachable!("clients have no other transport"),
         };
-        Ok(NodeClient::new(member, stream))
+        Ok(NodeClient::new(member, stream, Shape::of(&welcome)))
     }
 
     /// Dials the shard of `group` on a node.
@@ -125,6 +127,15 @@ impl Connector {
         group: GroupId,
         timeout: Duration,
     ) -> Result<Result<Socket, DialError>, ClientError> {
+        Ok(self.shake_hands(member, group, timeout)?.map(|(_, socket)| socket))
+    }
+
+    fn shake_hands(
+        &self,
+        member: Member,
+        group: GroupId,
+        timeout: Duration,
+    ) -> Result<Result<(HelloReply, Socket), DialError>, ClientError> {
         let id = self.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
         let hello = client_hello(id, member.node, group, self.shards);
         let dial = |at, timeout| match &self.tls {
@@ -134,8 +145,7 @@ impl Connector {
             }
             None => dial_from(None, at, &hello, Extension::default(), timeout),
         };
-        let dialled = hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))?;
-        Ok(dialled.map(|(_, socket)| socket))
+        hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))
     }
 }
 

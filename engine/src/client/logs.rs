@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use super::error::unexpected;
 use super::incarnation::check_uid;
+use super::listing::PAGES_IN_FLIGHT;
 use super::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
 use super::message::Response;
-use super::protocol::{ReplyV1, Request, SHARDS};
+use super::nodes::take_logs;
+use super::protocol::{ReplyV1, Request};
 use super::read_ahead::ReadStart;
 use super::retry::GRACE;
-use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
+use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::batch::Entries;
 use crate::api::groups::{catalog_number, name_of};
 use crate::api::keep::Retention;
@@ -115,13 +117,8 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn logs(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<LogInfo>, ClientError> {
-        let make_request = |group, after| LogRequest::Logs { group, after };
-        let mut all = self.collect_pages(node, timeout, make_request, |reply| match reply {
-            LogReply::Logs { logs } => Some((logs.last().map(|log| log.group), logs)),
-            _ => None,
-        })?;
-        all.sort_unstable_by_key(|log| log.group);
-        Ok(all)
+        let request = |group, after| LogRequest::Logs { group, after }.encode();
+        self.list_shards(node, PAGES_IN_FLIGHT, timeout, request, |log: &LogInfo| log.group, take_logs)
     }
 
     /// The status of one group's log on a node; `None` if the node has no such group.
@@ -168,17 +165,17 @@ impl Client {
         group: Option<GroupId>,
         timeout: Duration,
     ) -> Result<Vec<Cursor>, ClientError> {
-        let make_request = |group, after| LogRequest::Readers { group, after };
-        let take = |reply| match reply {
-            LogReply::Readers { readers } => Some((readers.last().map(|reader: &Cursor| reader.group), readers)),
+        let request = |group, after| LogRequest::Readers { group, after }.encode();
+        let take = |response: &mut Response| match response {
+            Response::Log(LogReply::Readers { readers }) => Some(std::mem::take(readers)),
             _ => None,
         };
         let mut all = match group {
-            None => self.collect_pages(node, timeout, make_request, take)?,
-            Some(group) => {
-                let reply = self.call_log(node, &make_request(group, 0), timeout)?;
-                take(reply).ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?.1
+            // Names make these pages longer.
+            None => {
+                self.list_shards(node, PAGES_IN_FLIGHT / 2, timeout, request, |cursor: &Cursor| cursor.group, take)?
             }
+            Some(group) => self.query_all(node, std::iter::once(request(group, 0)), 1, timeout, take)?.concat(),
         };
         all.sort_by(|a, b| (a.group, &a.name).cmp(&(b.group, &b.name)));
         Ok(all)
@@ -278,27 +275,5 @@ impl Client {
     /// How long a node may be silent after the wait that a request allows it.
     fn response_timeout(&self) -> Duration {
         self.timeout.clamp(GRACE, RESPONSE_TIMEOUT)
-    }
-
-    /// Collects a paginated listing from all shards of a node. `take` returns a page's last group and its items.
-    fn collect_pages<T>(
-        &mut self,
-        node: NodeId,
-        timeout: Duration,
-        make_request: impl Fn(GroupId, GroupId) -> LogRequest,
-        take: impl Fn(LogReply) -> Option<(Option<GroupId>, Vec<T>)>,
-    ) -> Result<Vec<T>, ClientError> {
-        let mut all = Vec::new();
-        for shard in 0..self.shards(node, timeout)? {
-            let mut next = Some(0);
-            while let Some(after) = next {
-                let reply = self.call_log(node, &make_request(SHARDS + shard, after), timeout)?;
-                let (last, part) = take(reply)
-                    .ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?;
-                next = next_page(node, after, last)?;
-                all.extend(part);
-            }
-        }
-        Ok(all)
     }
 }

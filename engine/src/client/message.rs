@@ -30,6 +30,11 @@ impl ClientRequest {
         Request::decode(body).ok().map(Self::V1).or_else(later)
     }
 
+    /// Whether the response may have log entries.
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(self, Self::V1(Request::Read { .. } | Request::ReadPart { .. }) | Self::BoundRead { .. })
+    }
+
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::V1(request) => request.needs(),
@@ -48,6 +53,15 @@ pub(crate) enum Response {
 }
 
 impl Response {
+    /// The size of the log entries in the response to a read.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        match self {
+            Self::V1(ReplyV1::Entries { ends, bytes, .. }) => size_of_val(&ends[..]) + bytes.len(),
+            Self::V1(ReplyV1::Part { bytes, .. }) => bytes.len(),
+            _ => 0,
+        }
+    }
+
     /// Normalizes [`LogReply::Failed`] to [`ReplyV1::Failed`].
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         match LogReply::decode(body) {

@@ -11,6 +11,7 @@ use super::connector::Stream;
 use super::error::{lost, older_release};
 use super::flow::{Depth, PROBE_INTERVAL};
 use super::leaders::LeaderWatch;
+use super::listing::Shape;
 use super::log_requests::LogRequest;
 use super::message::Response;
 use super::protocol::{ReplyV1, Request};
@@ -38,10 +39,11 @@ pub struct NodeClient {
     pub(super) watch: Option<Box<LeaderWatch>>,
     deadline: Deadline,
     parts: Depth,
+    shape: Shape,
 }
 
 impl NodeClient {
-    pub(super) fn new(member: Member, stream: Stream) -> Self {
+    pub(super) fn new(member: Member, stream: Stream, shape: Shape) -> Self {
         Self {
             member,
             stream,
@@ -50,6 +52,7 @@ impl NodeClient {
             watch: None,
             deadline: Deadline::never(),
             parts: Depth::new(PARTS_IN_FLIGHT),
+            shape,
         }
     }
 
@@ -92,7 +95,7 @@ impl NodeClient {
     /// If the socket cannot be duplicated.
     pub fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.clone();
-        Ok(Self { next_request: self.next_request, ..Self::new(self.member, stream) })
+        Ok(Self { next_request: self.next_request, ..Self::new(self.member, stream, self.shape) })
     }
 
     /// Sends requests in one write. They get consecutive ids; returns the first.
@@ -211,6 +214,25 @@ impl NodeClient {
             return Err(older_release(self.member.node));
         }
         Ok(response)
+    }
+
+    pub(super) fn shape(&self) -> Shape {
+        self.shape
+    }
+
+    /// Sends encoded requests in one write, and returns their responses in the same order. `timeout` applies to each
+    /// response.
+    pub(super) fn call_all(&mut self, requests: &[Vec<u8>], timeout: Duration) -> Result<Vec<Response>, ClientError> {
+        let first = self.send_bodies(requests.iter().cloned(), Deadline::after(timeout))?;
+        let mut responses = BTreeMap::new();
+        while responses.len() < requests.len() {
+            match self.receive_as(timeout, Response::decode)? {
+                None => return Err(self.failed("does not answer")),
+                Some((_, response)) if response.is_from_older_release() => return Err(older_release(self.member.node)),
+                Some((id, response)) => responses.extend((id >= first).then_some((id, response))),
+            }
+        }
+        Ok(responses.into_values().collect())
     }
 
     fn round_trip<R>(

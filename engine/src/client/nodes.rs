@@ -1,11 +1,14 @@
 //! [`Client`] methods that query a node's status, groups and peers, or register a new node.
 
+use std::mem::take;
 use std::time::Duration;
 
 use super::error::unexpected;
-use super::log_requests::{LogReply, LogRequest, NodeHealth, PeerInfo, ShardStatistics};
+use super::listing::{GROUPS_IN_FLIGHT, PAGES_IN_FLIGHT};
+use super::log_requests::{LogInfo, LogReply, LogRequest, NodeHealth, PeerInfo, ShardStatistics};
+use super::message::Response;
 use super::protocol::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request, SHARDS};
-use super::{CONNECT_TIMEOUT, Client, ClientError, next_page};
+use super::{CONNECT_TIMEOUT, Client, ClientError};
 use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::introductions::NodeRegistration;
@@ -28,26 +31,16 @@ impl Client {
     /// # Errors
     /// If the node does not respond.
     pub fn info(&mut self, node: NodeId, timeout: Duration) -> Result<NodeInfo, ClientError> {
-        let mut info = NodeInfo { node, process: 0, groups: Vec::new() };
-        let mut shards = 1;
-        let mut shard = 0;
-        while shard < shards {
-            let mut next = Some(0);
-            while let Some(behind) = next {
-                match self.call(node, &Request::Info { group: SHARDS + shard, behind }, timeout)? {
-                    ReplyV1::Info { process, shards: all, groups, .. } => {
-                        info.process = process;
-                        shards = u64::from(all);
-                        next = next_page(node, behind, groups.last().map(|info| info.group))?;
-                        info.groups.extend(groups);
-                    }
-                    reply => return Err(unexpected(node, &reply)),
-                }
-            }
-            shard += 1;
-        }
-        info.groups.sort_by_key(|g| g.group);
-        Ok(info)
+        let mut process = 0;
+        let request = |group, behind| Request::Info { group, behind }.encode();
+        let page = |response: &mut Response| {
+            let Response::V1(ReplyV1::Info { process: id, groups, .. }) = response else { return None };
+            process = *id;
+            Some(take(groups))
+        };
+        let groups =
+            self.list_shards(node, PAGES_IN_FLIGHT, timeout, request, |info: &GroupInfoV1| info.group, page)?;
+        Ok(NodeInfo { node, process, groups })
     }
 
     /// A node's view of a group or catalog; `None` if the node has no such group.
@@ -64,6 +57,38 @@ impl Client {
             ReplyV1::Info { groups, .. } => Ok(groups.into_iter().find(|info| info.group == group)),
             reply => Err(unexpected(node, &reply)),
         }
+    }
+
+    /// Like [`Client::group_info`], for many groups or catalogs in one round trip. Omits those that the node lacks.
+    ///
+    /// # Errors
+    /// If the node does not respond.
+    pub fn info_of_groups(
+        &mut self,
+        node: NodeId,
+        groups: &[GroupId],
+        timeout: Duration,
+    ) -> Result<Vec<GroupInfoV1>, ClientError> {
+        let requests = groups.iter().map(|&group| Request::Info { group, behind: 0 }.encode());
+        let found = self.query_all(node, requests, GROUPS_IN_FLIGHT, timeout, |response| match response {
+            Response::V1(ReplyV1::Info { groups, .. }) => Some(take(groups)),
+            _ => None,
+        })?;
+        Ok(found.concat())
+    }
+
+    /// Like [`Client::log`], for many groups or catalogs in one round trip. Omits those that the node lacks.
+    ///
+    /// # Errors
+    /// If the node does not respond, or runs an older release.
+    pub fn logs_of_groups(
+        &mut self,
+        node: NodeId,
+        groups: &[GroupId],
+        timeout: Duration,
+    ) -> Result<Vec<LogInfo>, ClientError> {
+        let requests = groups.iter().map(|&group| LogRequest::Logs { group, after: 0 }.encode());
+        Ok(self.query_all(node, requests, GROUPS_IN_FLIGHT, timeout, take_logs)?.concat())
     }
 
     /// A group's membership, according to its leader.
@@ -85,21 +110,12 @@ impl Client {
     /// If the node does not respond.
     #[doc(alias = "made_groups")]
     pub fn dynamic_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
-        let mut made = Vec::new();
-        for shard in 0..self.shards(node, timeout)? {
-            let mut next = Some(0);
-            while let Some(behind) = next {
-                match self.call(node, &Request::Groups { group: SHARDS + shard, behind }, timeout)? {
-                    ReplyV1::Groups { groups } => {
-                        next = next_page(node, behind, groups.last().map(|made| made.group))?;
-                        made.extend(groups);
-                    }
-                    reply => return Err(unexpected(node, &reply)),
-                }
-            }
-        }
-        made.sort_unstable_by_key(|group: &MadeGroupV1| group.group);
-        Ok(made)
+        let request = |group, behind| Request::Groups { group, behind }.encode();
+        let page = |response: &mut Response| match response {
+            Response::V1(ReplyV1::Groups { groups }) => Some(take(groups)),
+            _ => None,
+        };
+        self.list_shards(node, PAGES_IN_FLIGHT, timeout, request, |made: &MadeGroupV1| made.group, page)
     }
 
     /// A node's current shard count, which may differ from the cluster file's.
@@ -137,12 +153,12 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn statistics(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<ShardStatistics>, ClientError> {
-        let shards = self.shards(node, timeout)?;
-        let of_shard = |shard| match self.call_log(node, &LogRequest::Statistics { group: SHARDS + shard }, timeout)? {
-            LogReply::Statistics(statistics) => Ok(statistics),
-            reply => Err(unexpected(node, &reply)),
-        };
-        (0..shards).map(of_shard).collect()
+        let shards = 0..self.shape(node, timeout)?.shards;
+        let requests = shards.map(|shard| LogRequest::Statistics { group: SHARDS + shard }.encode());
+        self.query_all(node, requests, PAGES_IN_FLIGHT, timeout, |response| match response {
+            Response::Log(LogReply::Statistics(statistics)) => Some(statistics.clone()),
+            _ => None,
+        })
     }
 
     /// Registers `member` with `node`, which propagates the registration to its peers. Returns the registration now in
@@ -188,6 +204,10 @@ impl Client {
             reply => Err(unexpected(node, &reply)),
         }
     }
+}
+
+pub(super) fn take_logs(response: &mut Response) -> Option<Vec<LogInfo>> {
+    if let Response::Log(LogReply::Logs { logs }) = response { Some(take(logs)) } else { None }
 }
 
 /// Extracts the membership from a response.

@@ -1,9 +1,11 @@
 //! [`Client`] methods for replica placement.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use super::error::unexpected;
 use super::leaders::Search;
+use super::listing::PAGES_IN_FLIGHT;
 use super::log_requests::{LogReply, LogRequest};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, rejected};
@@ -90,8 +92,24 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
-        Layout::gather(|group, from| {
-            self.fetch_layout(node, &LogRequest::Layout { group, from, count: u32::MAX }, timeout)
+        let request = |(group, from)| LogRequest::Layout { group, from, count: u32::MAX };
+        let mut starts = Vec::from_iter((0..self.shape(node, timeout)?.catalogs).map(|catalog| (catalog, 0)));
+        let mut pages = HashMap::new();
+        while !starts.is_empty() {
+            let requests = starts.iter().map(|start| request(*start).encode());
+            let fetched = self.query_all(node, requests, PAGES_IN_FLIGHT, timeout, |response| match response {
+                Response::Log(LogReply::Layout { layout }) => Some(std::mem::take(layout)),
+                _ => None,
+            })?;
+            for ((catalog, from), page) in std::mem::take(&mut starts).into_iter().zip(fetched) {
+                starts.extend(page.next_page(from).map(|next| (catalog, next)));
+                pages.insert((catalog, from), page);
+            }
+        }
+        // The handshake of an earlier release may not count the catalogs.
+        Layout::gather(|catalog, from| match pages.remove(&(catalog, from)) {
+            Some(page) => Ok(page),
+            None => self.fetch_layout(node, &request((catalog, from)), timeout),
         })
     }
 

@@ -145,6 +145,11 @@ impl SubmitRequest {
         out
     }
 
+    /// Whether the request that begins with these bytes is a [`SubmitRequest::Submit`].
+    pub(crate) fn is_submit(mut start: &[u8]) -> bool {
+        matches!(take(&mut start), Some(SUBMIT | SUBMIT_TO))
+    }
+
     pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
         let rest = &mut body;
         match (take(rest)?, take(rest)?) {

@@ -32,6 +32,7 @@ use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::shard::apply::job::ApplyDone;
 use crate::shard::catalog::migration::MigrationMessage;
+use crate::shard::clients::sending::SendCharge;
 use crate::shard::driver::ProposalsWake;
 pub(crate) use call_batches::CallKind;
 use call_batches::{CallBatch, CallBatches};
@@ -83,6 +84,11 @@ pub(crate) enum Mail {
         connection: u64,
         request: u64,
         response: Response,
+    },
+    /// A long [`Mail::Reply`], which counts against the budget for responses until it is delivered.
+    Charged {
+        reply: Box<Self>,
+        _charge: SendCharge,
     },
     /// All of the shard's initial members have been contacted.
     Genesis(usize, Genesis),

@@ -3,7 +3,10 @@
 //! Invariants:
 //! - There are at most `CLIENTS_MAX` connections, each with at most one upload of a large entry.
 //! - An upload never exceeds its declared size, and nothing is proposed before the upload is complete.
+//! - A stalled client is closed only while the budget that it occupies is exhausted.
 
+mod receiving;
+pub(crate) mod sending;
 pub(crate) mod streams;
 pub(crate) mod submissions;
 
@@ -29,14 +32,20 @@ use crate::client::read_stream::StreamRead;
 use crate::client::roles::denial;
 use crate::codec::wire::CLIENT_REPLY;
 use crate::state::large::LargePermit;
+use receiving::ReceiveBudget;
+use sending::{Backlog, SendBudget, SendCharge};
 use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;
 
 /// The upload of a large entry is dropped if no part has arrived for this long.
 const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
+/// The interval between checks for stalled clients. Counting checks, not time, blames no client for the shard's pauses.
+const CHECK_NS: u64 = 500_000_000;
+/// A client is stalled after this many intervals without progress.
+const STALLED_CHECKS: u32 = 4;
 
 /// A shard's client connections, by connection id.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Clients {
     connections: HashMap<u64, Connection>,
     /// Connections with newly queued output.
@@ -45,15 +54,24 @@ pub(crate) struct Clients {
     uploads: HashMap<u64, Upload>,
     /// Connections with queued reads of streams.
     streaming: BTreeSet<u64>,
+    receiving: ReceiveBudget,
+    sending: Arc<SendBudget>,
+    check_due_ns: u64,
 }
 
 #[derive(Debug)]
 struct Connection {
     outbox: PeerOutbox,
     /// Dropped with the connection: see [`ClientLiveness`].
-    open: Arc<()>,
+    open: Arc<OpenConnection>,
+    backlog: Backlog,
     access: Option<Access>,
     streams: Streams,
+}
+
+#[derive(Debug)]
+struct OpenConnection {
+    budget: Arc<SendBudget>,
 }
 
 impl Connection {
@@ -75,19 +93,34 @@ struct Upload {
 }
 
 impl Clients {
+    /// `budget_bytes` applies to each direction.
+    pub(crate) fn new(budget_bytes: usize) -> Self {
+        Self {
+            connections: HashMap::new(),
+            ready: Vec::new(),
+            uploads: HashMap::new(),
+            streaming: BTreeSet::new(),
+            receiving: ReceiveBudget::new(budget_bytes),
+            sending: SendBudget::new(budget_bytes),
+            check_due_ns: 0,
+        }
+    }
+
     /// Accepts a new connection. Returns false if there are too many.
     pub(crate) fn add(&mut self, connection: u64, access: Option<Access>) -> bool {
         if self.connections.len() >= CLIENTS_MAX {
             return false;
         }
         let outbox = PeerOutbox::with_limits(CLIENT_OUTBOX_BYTES_MAX, BULK_BYTES_MAX);
-        self.connections
-            .insert(connection, Connection { outbox, open: Arc::default(), access, streams: Streams::default() });
+        let open = Arc::new(OpenConnection { budget: self.send_budget() });
+        let client = Connection { outbox, open, backlog: Backlog::default(), access, streams: Streams::default() };
+        self.connections.insert(connection, client);
         true
     }
 
     /// Forgets a connection. Returns false if it is not a client.
-    pub(crate) fn remove(&mut self, connection: u64) -> bool {
+    pub(crate) fn remove(&mut self, connection: u64, cx: &mut Context) -> bool {
+        self.reserve_receive_buffer(connection, None, cx);
         self.uploads.remove(&connection);
         self.streaming.remove(&connection);
         self.connections.remove(&connection).is_some()
@@ -97,10 +130,43 @@ impl Clients {
         self.connections.get_mut(&connection).map(|client| &mut client.outbox)
     }
 
+    /// Calls `send` for each connection that may have new bytes to send.
+    pub(crate) fn flush_outboxes(&mut self, mut send: impl FnMut(u64, &mut PeerOutbox)) {
+        for connection in std::mem::take(&mut self.ready) {
+            let Some(Connection { outbox, backlog, .. }) = self.connections.get_mut(&connection) else { continue };
+            send(connection, outbox);
+            if outbox.take_sent_bytes() > 0 {
+                backlog.on_sent(outbox.queued_bytes(), &self.sending);
+            }
+        }
+    }
+
+    pub(crate) fn send_budget(&self) -> Arc<SendBudget> {
+        Arc::clone(&self.sending)
+    }
+
+    /// Returns whether the connection may read on.
+    pub(crate) fn reserve_receive_buffer(&mut self, connection: u64, bytes: Option<usize>, cx: &mut Context) -> bool {
+        let mut may_read = bytes.is_none();
+        self.receiving.request(connection, bytes, |next| {
+            if next == connection {
+                may_read = true;
+            } else {
+                cx.notices.push(Notice::Receive(next));
+            }
+        });
+        may_read
+    }
+
+    pub(crate) fn on_receive_progress(&mut self, connection: u64) {
+        self.receiving.on_progress(connection);
+    }
+
     /// A token that shows whether the connection is still open.
     pub(crate) fn liveness(&self, connection: u64) -> ClientLiveness {
         let client = self.connections.get(&connection);
-        ClientLiveness(Some(client.map_or_else(Weak::new, |client| Arc::downgrade(&client.open))))
+        let open = Some(client.map_or_else(Weak::new, |client| Arc::downgrade(&client.open)));
+        ClientLiveness { open, _charge: None }
     }
 
     /// If the client lacks the required role, sends an error and returns true.
@@ -142,9 +208,31 @@ impl Clients {
         reads
     }
 
-    /// Drops uploads that have timed out.
-    pub(crate) fn expire_uploads(&mut self, cx: &Context) {
-        self.uploads.retain(|_, upload| upload.last_part_ns + UPLOAD_TIMEOUT_NS > cx.now_ns);
+    /// Drops uploads that have timed out, and closes stalled clients whose memory others need.
+    pub(crate) fn check_stalls(&mut self, cx: &mut Context) {
+        if cx.now_ns < self.check_due_ns {
+            return;
+        }
+        self.check_due_ns = cx.now_ns + CHECK_NS;
+        self.uploads.retain(|connection, upload| {
+            if self.receiving.is_waiting(*connection) {
+                upload.last_part_ns = cx.now_ns;
+            }
+            upload.last_part_ns + UPLOAD_TIMEOUT_NS > cx.now_ns
+        });
+        let mut stalled = self.receiving.check();
+        if !self.sending.is_unused() {
+            for (connection, client) in &mut self.connections {
+                if client.backlog.check() && !self.sending.has_room() {
+                    stalled.push(*connection);
+                }
+            }
+        }
+        if !stalled.is_empty() {
+            let clients = stalled.len();
+            tracing::warn!(clients, "closing stalled clients to free their memory: a higher `buffer_mib` allows more");
+            cx.notices.extend(stalled.into_iter().map(Notice::Close));
+        }
     }
 
     pub(crate) fn reply_append(&mut self, connection: u64, request: u64, outcome: Outcome, cx: &mut Context) {
@@ -202,6 +290,7 @@ impl Clients {
     fn send_frame(&mut self, connection: u64, frame: Vec<u8>, cx: &mut Context) {
         let Some(client) = self.connections.get_mut(&connection) else { return };
         client.streams.on_queued(frame.len());
+        client.backlog.on_queued(frame.len(), &self.sending);
         match client.outbox.push_control(frame) {
             Ok(()) => self.ready.push(connection),
             Err(full) => {
@@ -232,7 +321,9 @@ impl Clients {
 
     /// Starts a large entry's upload. Any earlier upload was cancelled before this one's memory permit was taken.
     pub(crate) fn begin_upload(&mut self, connection: u64, key: UploadKey, permit: LargePermit, now_ns: u64) {
-        let earlier = self.uploads.insert(connection, Upload { key, bytes: Vec::new(), permit, last_part_ns: now_ns });
+        // A growing buffer would leave its smaller copies with the allocator.
+        let bytes = Vec::with_capacity(key.2 as usize);
+        let earlier = self.uploads.insert(connection, Upload { key, bytes, permit, last_part_ns: now_ns });
         debug_assert!(earlier.is_none(), "a connection has at most one upload");
     }
 
@@ -265,11 +356,33 @@ impl Clients {
 
 /// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClientLiveness(pub(super) Option<Weak<()>>);
+pub(crate) struct ClientLiveness {
+    open: Option<Weak<OpenConnection>>,
+    _charge: Option<Arc<SendCharge>>,
+}
 
 impl ClientLiveness {
     /// Whether the client has disconnected.
     pub(crate) fn is_disconnected(&self) -> bool {
-        self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
+        self.open.as_ref().is_some_and(|open| open.strong_count() == 0)
+    }
+
+    /// Whether the read came from a connection, and not from a handle or a peer.
+    pub(crate) fn is_client(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Whether the connection's shard has memory for another long response.
+    pub(crate) fn has_room(&self) -> bool {
+        self.connection().is_none_or(|open| open.budget.has_room())
+    }
+
+    /// Counts a response that is being read from the disk, for as long as its request exists.
+    pub(crate) fn set_charge(&mut self, bytes: usize) {
+        self._charge = self.connection().and_then(|open| open.budget.charge(bytes)).map(Arc::new);
+    }
+
+    fn connection(&self) -> Option<Arc<OpenConnection>> {
+        self.open.as_ref()?.upgrade()
     }
 }

@@ -14,6 +14,7 @@ pub(crate) mod probe;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use synod_transport::tls::Access;
 use synod_wal::ops::DiskOp;
@@ -22,6 +23,7 @@ use super::Shard;
 use super::apply::delivery::{ApplyScheduler, ahead_of_history};
 use super::apply::job::ApplyJob;
 use super::catalog::migration::MetaWriter;
+use super::clients::sending::SendBudget;
 use super::context::events::OnEvent;
 use super::peers::peer::PeerOutbox;
 use super::peers::udp_heartbeats::{OutgoingDatagram, TokenGenerator};
@@ -133,7 +135,10 @@ impl Shard {
     /// The next tick, the end of a batching delay, or a producer's deadline. Valid from a turn until the next event.
     pub(crate) fn next_wake(&self) -> Wake {
         let now_ns = self.cx.now_ns;
-        if self.applier.reassembly().has_more_work() || self.writes.wants_turn(now_ns) || self.clients.has_stream_read()
+        if self.applier.reassembly().has_more_work()
+            || self.writes.wants_turn(now_ns)
+            || self.clients.has_stream_read()
+            || self.reads.may_resume()
         {
             return Wake { at_ns: 0, proposals: ProposalsWake::AtOnce };
         }
@@ -189,11 +194,7 @@ impl Shard {
                 send(connection, &mut peer.outbox);
             }
         }
-        for connection in std::mem::take(&mut self.clients.ready) {
-            if let Some(outbox) = self.clients.outbox(connection) {
-                send(connection, outbox);
-            }
-        }
+        self.clients.flush_outboxes(send);
     }
 
     /// The outbox of a connection to a peer or a client.
@@ -218,6 +219,17 @@ impl Shard {
     /// Returns false if the shard has too many clients.
     pub(crate) fn on_client_connected(&mut self, connection: u64, access: Option<Access>) -> bool {
         self.clients.add(connection, access)
+    }
+
+    /// A client no longer needs its enlarged receive buffer, if any, and needs one of `bytes` for its next wire frame.
+    /// If this returns false, the driver must not read the connection before [`Notice::Receive`].
+    pub(crate) fn reserve_receive_buffer(&mut self, connection: u64, bytes: Option<usize>) -> bool {
+        self.clients.reserve_receive_buffer(connection, bytes, &mut self.cx)
+    }
+
+    /// More of a client's long wire frame has arrived.
+    pub(crate) fn on_receive_progress(&mut self, connection: u64) {
+        self.clients.on_receive_progress(connection);
     }
 
     /// A connection's send buffer has room again.
@@ -282,6 +294,10 @@ impl Shard {
 
     pub(crate) fn config(&self) -> &Config {
         &self.cx.config
+    }
+
+    pub(crate) fn send_budget(&self) -> Arc<SendBudget> {
+        self.clients.send_budget()
     }
 
     /// The shard of this node that serves a target.

@@ -2,16 +2,18 @@
 //!
 //! Invariants:
 //! - Readers see only entries that are chosen and have taken effect.
-//! - Waiting reads are bounded in number, and each has a deadline.
+//! - Waiting reads are bounded in number, and each has a deadline unless it waits for memory.
 
 pub(crate) mod entries;
 pub(crate) mod hints;
+pub(crate) mod postponed;
 pub(crate) mod read_index;
 pub(crate) mod steps;
 
 use super::request::ReadRequest;
 use entries::WaitingReads;
 use hints::HintSubscriptions;
+use postponed::PostponedReads;
 use read_index::{IndexRead, IndexReads};
 
 /// A shard's state for the read path.
@@ -19,6 +21,7 @@ use read_index::{IndexRead, IndexReads};
 pub(crate) struct Reads {
     hints: HintSubscriptions,
     tailing: WaitingReads,
+    postponed: PostponedReads,
     read_index: IndexReads,
 }
 
@@ -44,7 +47,12 @@ impl Reads {
 
     /// Whether any read is waiting, and so needs timer ticks for its timeout.
     pub(crate) fn is_busy(&self) -> bool {
-        self.read_index.waiting > 0 || !self.tailing.waiting.is_empty()
+        self.read_index.waiting > 0 || !self.tailing.waiting.is_empty() || !self.postponed.is_empty()
+    }
+
+    /// Whether a read that waits for memory can be served now.
+    pub(crate) fn may_resume(&self) -> bool {
+        self.postponed.may_resume()
     }
 
     /// For the simulator's queue checks: the number of reads that wait for a read index, and for entries.

@@ -95,7 +95,7 @@ pub(crate) enum ShardRequest {
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
     },
     /// Read one part of the large entry at an index.
-    ReadPart { index: u64, part: u32, reply: ReplyTo<ReplyV1> },
+    ReadPart { index: u64, part: u32, client: ClientLiveness, reply: ReplyTo<ReplyV1> },
     /// Get a read index, and optionally query the state machine at that index.
     ReadPoint { consistency: Consistency, wait_ns: u64, client: ClientLiveness, reply: IndexReadReply },
     /// Transfer leadership to a node.
@@ -168,7 +168,10 @@ pub(crate) enum Notice {
     /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
     /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
-    Forward(u64, u64, ClientRequest),
+    /// An upload's permit keeps the room for a large entry until the request takes its own permit.
+    Forward(u64, u64, ClientRequest, Option<LargePermit>),
+    /// A client connection now has the receive buffer that it has waited for.
+    Receive(u64),
     /// Deliver a migration message to another shard of this node.
     Migration(usize, MigrationMessage),
     /// Forget the readers' cursors in a dropped group: id and uid.
@@ -213,7 +216,7 @@ pub(crate) enum ReadPurpose {
     /// A damaged record, in case the fault was transient.
     Reread { group: GroupIdx },
     /// One part of a large entry for a client. `response` still lacks the part's bytes.
-    Part { group: GroupIdx, slot: Slot, response: ReplyV1, reply: ReplyTo<ReplyV1> },
+    Part { group: GroupIdx, slot: Slot, response: ReplyV1, client: ClientLiveness, reply: ReplyTo<ReplyV1> },
 }
 
 impl ReadPurpose {

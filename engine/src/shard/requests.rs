@@ -128,7 +128,7 @@ impl Shard {
                     ReadRequest { from_index, bytes_max, wait_until_ns: deadline(wait_ns), whole, client, reply };
                 if whole { self.read_anywhere(group, binding, request) } else { self.read(group, &binding, request) }
             }
-            ShardRequest::ReadPart { index, part, reply } => self.read_part(group, index, part, reply),
+            ShardRequest::ReadPart { index, part, client, reply } => self.read_part(group, index, part, client, reply),
             ShardRequest::ReadPoint { consistency, wait_ns, client, reply } => {
                 self.start_index_read(group, IndexRead::new(consistency, deadline(wait_ns), client, reply));
             }

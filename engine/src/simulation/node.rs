@@ -268,7 +268,9 @@ impl SimShard {
             Output::Notice(Notice::Close(connection)) => outputs.closed.push(connection),
             Output::Notice(Notice::Migration(to, message)) => outputs.passes.push((to, SimPass(message))),
             Output::Notice(Notice::Registrations(list)) => outputs.registrations.extend(list),
-            Output::Notice(Notice::Forward(connection, ..)) => panic!("connection {connection} is no client's"),
+            Output::Notice(Notice::Forward(connection, ..) | Notice::Receive(connection)) => {
+                panic!("connection {connection} is no client's")
+            }
             // Simulators persist no cursors, and poll `needs`.
             Output::Cursor { .. } | Output::Notice(Notice::ForgetCursors(..)) | Output::Needs(..) => {}
         });

@@ -64,8 +64,9 @@ impl SplitLimits {
 }
 
 /// Counts the bytes of a node's pending large entries, for backpressure.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct LargeBudget {
+    bytes_max: usize,
     proposed: Arc<AtomicUsize>,
     /// Counted apart, since a submitted entry is kept until a leader has had the budget to propose a copy.
     submitted: Arc<AtomicUsize>,
@@ -78,7 +79,17 @@ pub(crate) struct LargePermit {
     bytes: usize,
 }
 
+impl Default for LargeBudget {
+    fn default() -> Self {
+        Self::new(LARGE_BYTES_MAX)
+    }
+}
+
 impl LargeBudget {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, proposed: Arc::default(), submitted: Arc::default() }
+    }
+
     /// Reserves memory budget for `entries` if they are a large entry.
     ///
     /// # Errors
@@ -89,19 +100,21 @@ impl LargeBudget {
 
     /// Like [`Self::admit`], for a submission.
     pub(crate) fn admit_submitted(&self, entries: &Entries) -> Result<Option<LargePermit>, Rejection> {
-        entries.is_large().then(|| LargePermit::take(&self.submitted, entries.bytes.len())).transpose()
+        entries.is_large().then(|| self.take_submitted(entries.bytes.len())).transpose()
     }
 
     pub(crate) fn take(&self, bytes: usize) -> Result<LargePermit, Rejection> {
-        LargePermit::take(&self.proposed, bytes)
+        self.take_from(&self.proposed, bytes)
     }
-}
 
-impl LargePermit {
-    fn take(taken: &Arc<AtomicUsize>, bytes: usize) -> Result<Self, Rejection> {
-        let more = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= LARGE_BYTES_MAX);
+    pub(crate) fn take_submitted(&self, bytes: usize) -> Result<LargePermit, Rejection> {
+        self.take_from(&self.submitted, bytes)
+    }
+
+    fn take_from(&self, taken: &Arc<AtomicUsize>, bytes: usize) -> Result<LargePermit, Rejection> {
+        let more = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= self.bytes_max);
         match taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {
-            Ok(_) => Ok(Self { taken: Arc::clone(taken), bytes }),
+            Ok(_) => Ok(LargePermit { taken: Arc::clone(taken), bytes }),
             Err(_) => Err(Overload::Large.rejection()),
         }
     }

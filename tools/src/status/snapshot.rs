@@ -72,15 +72,12 @@ impl Snapshot {
 
     /// Requests that Synod's first release does not support come last, so that their failure loses nothing else.
     fn query_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
-        let names = || (0..self.directory_count).map(catalog_group);
-        let groups = names().filter_map(|name| client.group_info(node, name, TIMEOUT).transpose());
-        let groups = groups.collect::<Result<_, _>>()?;
+        let catalogs = Vec::from_iter((0..self.directory_count).map(catalog_group));
+        let groups = client.info_of_groups(node, &catalogs, TIMEOUT)?;
         self.directories.nodes.push((node, Ok(NodeInfo { node, process: 0, groups })));
         self.introduced.extend(client.registered_nodes(node, TIMEOUT)?.iter().map(|introduction| introduction.node));
         let mut logs = client.logs(node, TIMEOUT)?;
-        for name in names() {
-            logs.extend(client.log(node, name, TIMEOUT)?);
-        }
+        logs.extend(client.logs_of_groups(node, &catalogs, TIMEOUT)?);
         self.logs.extend(logs.into_iter().map(
             |LogInfo { group, first_index, keep, bytes, refuses, health, writer_epoch, is_sealed, backup, .. }| {
                 (

@@ -21,6 +21,9 @@ struct Lines {
     hold: AtomicBool,
     /// Bytes that were sent to a node.
     asked: AtomicU64,
+    /// How often a client has sent bytes after receiving some.
+    round_trips: AtomicU64,
+    has_responded: AtomicBool,
     open: Mutex<Vec<TcpStream>>,
 }
 
@@ -69,6 +72,8 @@ impl Lines {
                 while !asks && lines.hold.load(Ordering::SeqCst) {
                     std::thread::sleep(Duration::from_millis(1));
                 }
+                let follows_response = lines.has_responded.swap(!asks, Ordering::SeqCst);
+                lines.round_trips.fetch_add(u64::from(asks && follows_response), Ordering::SeqCst);
                 if to.write_all(&bytes).is_err() {
                     break;
                 }
@@ -161,4 +166,16 @@ fn who_waits_says_for_whom_and_says_it_once() {
         assert_eq!(finished.stderr.matches("synod waits").count(), 1, "{}", finished.stderr);
     }
     cluster.check_tails(1, b"late\n");
+}
+
+#[test]
+fn the_status_of_eight_shards_takes_few_round_trips() {
+    let cluster = TestCluster::start(1, 8, 8);
+    cluster.wait_whole();
+    let (lines, far) = Lines::to(&cluster);
+    let table = Running::start(&["status", "--cluster", arg(&far)]).finish().success();
+    assert_eq!(String::from_utf8(table).unwrap().lines().count(), 1 + 8);
+    // On a slow host, the command also probes the node.
+    let (connections, round_trips) = (lines.open.lock().unwrap().len() / 2, lines.round_trips.load(Ordering::SeqCst));
+    assert!(connections <= 2 && round_trips <= 14, "{connections} connections, {round_trips} round trips");
 }

@@ -24,6 +24,7 @@ mod local;
 mod lock;
 mod log;
 mod member;
+mod memory;
 mod network;
 mod old_log;
 mod operations;

@@ -158,6 +158,22 @@ impl Decoder {
         self.buffer.capacity()
     }
 
+    /// The buffer size that [`space`](Self::space) needs for the incomplete frame, if the default size is too small.
+    #[must_use]
+    #[inline]
+    pub fn long_buffer_bytes(&self) -> Option<usize> {
+        let State::WantsBody(header) = self.state else { return None };
+        Some(header.frame_bytes() + SPACE_BYTES_MIN).filter(|bytes| *bytes > BUFFER_BYTES)
+    }
+
+    /// Shrinks an enlarged buffer now, as far as the received bytes allow.
+    pub fn shrink(&mut self) {
+        let capacity = (self.end - self.start + SPACE_BYTES_MIN).max(BUFFER_BYTES);
+        if capacity < self.buffer.capacity() {
+            self.rebase(capacity);
+        }
+    }
+
     /// Consumes the next frame. Returns its header and the offset of its body.
     fn take_frame(&mut self) -> Result<Option<(FrameHeader, usize)>, FrameError> {
         if let State::Failed(error) = self.state {

@@ -76,6 +76,13 @@ impl Connection {
         .await
     }
 
+    /// Shrinks the TLS receive buffer, which long messages enlarge.
+    pub fn shrink(&self) {
+        if let Stream::Tls(stream) = &self.stream {
+            stream.shrink();
+        }
+    }
+
     /// Sends without waiting. Returns the bytes sent: 0 if the socket is full.
     ///
     /// # Errors

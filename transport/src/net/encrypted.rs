@@ -149,6 +149,10 @@ impl PolledTls {
         }
     }
 
+    pub(super) fn shrink(&self) {
+        self.inbox.borrow_mut().shrink();
+    }
+
     /// Encrypts and sends until the socket is full. Returns the plaintext bytes consumed.
     pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let (mut session, mut slices, mut taken) = (self.session.borrow_mut(), slices.to_vec(), 0);

@@ -80,4 +80,6 @@ impl Inbox {
     }
 
     pub fn filled(&mut self, _: usize) {}
+
+    pub(crate) fn shrink(&mut self) {}
 }

@@ -11,6 +11,7 @@ use super::certificate::date;
 /// The limit on buffered outgoing ciphertext, and on one read from the socket.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const INBOX_BYTES_MIN: usize = 4 << 10;
+const SHRUNK_INBOX_BYTES: usize = 32 << 10;
 
 /// Received ciphertext. Without this buffer, rustls would read only 4 KiB at a time.
 #[derive(Default)]
@@ -35,6 +36,15 @@ impl Inbox {
     /// Reports that a read put `bytes` bytes into [`Inbox::space`].
     pub fn filled(&mut self, bytes: usize) {
         self.left = 0..bytes;
+    }
+
+    /// Frees the room that long reads have added, except for the undecrypted bytes.
+    pub(crate) fn shrink(&mut self) {
+        if self.bytes.len() > SHRUNK_INBOX_BYTES {
+            self.bytes = self.bytes[self.left.clone()].to_vec();
+            self.left = 0..self.bytes.len();
+            self.bytes.resize(self.left.end.max(SHRUNK_INBOX_BYTES), 0);
+        }
     }
 }
 

@@ -29,6 +29,8 @@ pub(super) struct Link {
     /// The socket's send buffer filled up, so the writer task takes over.
     blocked: Cell<bool>,
     write: Signal,
+    /// Ends the wait for a receive buffer.
+    read: Signal,
     closed: Cell<bool>,
 }
 
@@ -78,6 +80,7 @@ impl Driver {
             proof,
             blocked: Cell::new(false),
             write: Signal::default(),
+            read: Signal::default(),
             closed: Cell::new(false),
         });
         let (mut old, mut refused) = (None, false);
@@ -120,6 +123,8 @@ impl Driver {
             Some(_) => Decoder::new(),
             None => Decoder::with_body_bytes_max(CLIENT_BODY_BYTES_MAX),
         };
+        // The size of the buffer that the shard has granted to a client.
+        let mut reserved = None;
         let why = loop {
             let space = decoder.space();
             let room = space.len();
@@ -134,6 +139,7 @@ impl Driver {
                     break format!("the connection broke: {error}");
                 }
             };
+            let mut has_frame = false;
             let bad = self.event(|shard| {
                 loop {
                     match decoder.next() {
@@ -144,6 +150,7 @@ impl Driver {
                         Ok(None) => return None,
                         Err(error) => return Some(error),
                     }
+                    has_frame = true;
                 }
             });
             if let Some(error) = bad {
@@ -152,12 +159,43 @@ impl Driver {
                 }
                 break format!("the peer sent an invalid wire frame: {error}");
             }
+            if reserved.is_some() && !has_frame {
+                self.shard.borrow_mut().on_receive_progress(id);
+            } else if link.peer.is_none() && reserved.or(decoder.long_buffer_bytes()).is_some() {
+                reserved = decoder.long_buffer_bytes();
+                self.reserve_buffer(id, &link, &mut decoder).await;
+                if link.closed.get() {
+                    return;
+                }
+            }
             if has_more {
                 // A peer that sends continuously must not starve the other tasks.
                 yield_now().await;
             }
         };
         self.close_link(id, &why);
+    }
+
+    /// Returns a client's enlarged receive buffer, and waits for the one that its next wire frame needs, if any.
+    /// Meanwhile, TCP's flow control holds the client back.
+    async fn reserve_buffer(&self, id: u64, link: &Link, decoder: &mut Decoder) {
+        let wanted = decoder.long_buffer_bytes();
+        let may_read = link.closed.get() || self.event(|shard| shard.reserve_receive_buffer(id, wanted));
+        if !may_read || wanted != Some(decoder.buffer_bytes()) {
+            decoder.shrink();
+        }
+        if !may_read || wanted.is_none() {
+            link.connection.shrink();
+        }
+        if !may_read {
+            link.read.wait().await;
+        }
+    }
+
+    pub(super) fn resume_reading(&self, id: u64) {
+        if let Some(link) = self.links.borrow().get(&id) {
+            link.read.set();
+        }
     }
 
     /// The writer task: resumes sending after the socket's send buffer filled up.
@@ -198,6 +236,7 @@ impl Driver {
         link.closed.set(true);
         link.connection.shutdown();
         link.write.set();
+        link.read.set();
         let fault = self.event(|shard| shard.on_closed(id));
         if let Some(peer) = link.peer {
             self.notify_dialer(peer, |pair| DialerEvent::Broken(pair, fault.unwrap_or(why).to_owned()));

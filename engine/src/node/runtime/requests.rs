@@ -25,8 +25,14 @@ impl Driver {
         let shard = self.shard.borrow();
         let (target, back) = (shard.target_of(&asked), self.senders[shard.number()].clone());
         let to = &self.senders[shard.shard_for(target)];
-        let back = move |response| {
-            if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
+        let budget = asked.is_read().then(|| shard.send_budget());
+        let back = move |response: Response| {
+            let charge = budget.and_then(|budget| budget.charge(response.entry_bytes()));
+            let mut reply = Mail::Reply { connection, request, response };
+            if let Some(charge) = charge {
+                reply = Mail::Charged { reply: reply.into(), _charge: charge };
+            }
+            if back.send(reply).is_err() && !back.is_closed() {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
             }
         };

@@ -126,7 +126,11 @@ impl Driver {
         for notice in outputs.notices.drain(..) {
             match notice {
                 Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
-                Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
+                Notice::Forward(connection, request, decoded, upload) => {
+                    drop(upload);
+                    self.forward(connection, request, decoded);
+                }
+                Notice::Receive(connection) => self.resume_reading(connection),
                 Notice::Migration(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
                 Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
                 Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),

@@ -56,10 +56,11 @@ impl Clients {
         if response.answers_bytes() == 0 {
             return Some(response);
         }
-        let outbox = self.outbox(connection)?;
+        let client = self.connections.get_mut(&connection)?;
         for body in response.encode_in_parts() {
             let frame = Chunk::Owned(encode_frame(CLIENT_REPLY, request, &body));
-            outbox.push_bulk([frame]).expect("the bulk queue has room for this response");
+            client.backlog.on_queued(body.len(), &self.sending);
+            client.outbox.push_bulk([frame]).expect("the bulk queue has room for this response");
         }
         self.ready.push(connection);
         None

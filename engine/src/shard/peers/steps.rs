@@ -220,7 +220,7 @@ impl Shard {
 
     /// Handles a closed peer or client connection.
     pub(crate) fn disconnected(&mut self, connection: u64) {
-        if self.clients.remove(connection) {
+        if self.clients.remove(connection, &mut self.cx) {
             return;
         }
         let Some(peer) = self.peers.peer_by_connection(connection) else { return };

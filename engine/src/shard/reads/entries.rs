@@ -14,6 +14,7 @@ use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::ReplyV1;
 use crate::shard::apply::reassembly::part_payload;
 use crate::shard::clients::Clients;
+use crate::shard::clients::sending::UNCOUNTED_BYTES;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
@@ -120,6 +121,18 @@ pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) ->
         payload.with_body(|body| append_stored(&mut entries, body, skip))?;
     }
     Ok(response_to(request, entries, group))
+}
+
+/// Whether the entries from position `start` in the group's `indexes` to the log's end are in memory, and make a short
+/// response.
+pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
+    let (log, mut bytes) = (group.replica.log(), 0);
+    group.indexes.range(start..).all(|(slot, _)| {
+        let entry = (*slot > log.floor()).then(|| log.get(*slot)).flatten();
+        let Some(Body::Batch(payload)) = entry.map(|entry| &entry.value.body) else { return false };
+        bytes += payload.with_body(compression::plain_bytes);
+        bytes <= UNCOUNTED_BYTES
+    })
 }
 
 /// The response to a read that found these entries.

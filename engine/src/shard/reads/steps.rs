@@ -3,15 +3,16 @@
 
 use synod_core::{Ballot, Body, Slot};
 
-use super::entries::{read_memory, response_to};
+use super::entries::{is_short_tail, read_memory, response_to};
 use super::hints::send_hint_now;
+use super::postponed::PostponedRead;
 use super::read_index::{
     IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
     read_position,
 };
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
-use crate::api::limits::{LOG_READS_MAX, POINT_READS_MAX, READ_BYTES_MAX};
+use crate::api::limits::{LOG_READS_MAX, PART_BYTES_MAX, POINT_READS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::{Epoch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::client::protocol::ReplyV1;
@@ -22,12 +23,20 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::apply::delivery::ahead_of_history;
+use crate::shard::clients::ClientLiveness;
 use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// Reads one part of the large entry at an index.
-    pub(crate) fn read_part(&mut self, id: GroupId, index: u64, part: u32, reply: ReplyTo<ReplyV1>) {
+    pub(crate) fn read_part(
+        &mut self,
+        id: GroupId,
+        index: u64,
+        part: u32,
+        mut client: ClientLiveness,
+        reply: ReplyTo<ReplyV1>,
+    ) {
         let failed = |text: &str| ReplyV1::Failed { text: text.into() };
         let Some(idx) = self.groups.find(id) else {
             let error = self.catalog.absent_read_error(id, &self.cx, &self.groups, &self.peers);
@@ -49,6 +58,10 @@ impl Shard {
         if u64::from(part) >= slots || slots == 1 {
             return self.clients.send_response(reply, failed("the entry has no such part"), &mut self.cx);
         }
+        if self.reads.postponed.blocks(&client) {
+            let read = PostponedRead::Part { index, part, client, reply };
+            return self.reads.postponed.push(group, read, &mut self.cx, &mut self.clients);
+        }
         let slot = Slot(first.0 + u64::from(part));
         let response = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
         let log = group.replica.log();
@@ -58,19 +71,22 @@ impl Shard {
             return self.clients.send_response(reply, response(payload.with_body(<[u8]>::to_vec)), &mut self.cx);
         }
         if let Some(repair) = self.storage.repair_of_slots(idx, slot.0..slot.0 + 1, group) {
+            client.set_charge(0);
             return match repair.read_error(group, index) {
                 Some(error) => self.clients.send_response(reply, failed(&error.to_string()), &mut self.cx),
                 None => self.storage.await_repair(ReadPurpose::Part {
                     group: idx,
                     slot,
                     response: response(Vec::new()),
+                    client,
                     reply,
                 }),
             };
         }
         match self.storage.index().get(group.ids.uid, slot.0) {
             Some(location) => {
-                let purpose = ReadPurpose::Part { group: idx, slot, response: response(Vec::new()), reply };
+                client.set_charge(PART_BYTES_MAX);
+                let purpose = ReadPurpose::Part { group: idx, slot, response: response(Vec::new()), client, reply };
                 self.storage.read_disk(vec![location.record()], purpose);
             }
             None => self.clients.send_response(reply, ReplyV1::Trimmed { first_index: index + 1 }, &mut self.cx),
@@ -288,7 +304,7 @@ impl Shard {
         self.read_at(idx, request);
     }
 
-    pub(crate) fn read_at(&mut self, idx: GroupIdx, request: ReadRequest) {
+    pub(crate) fn read_at(&mut self, idx: GroupIdx, mut request: ReadRequest) {
         let Self { cx, groups, clients, peers, storage, applier, reads, .. } = self;
         storage.enable_full_cache(cx);
         let group = &mut groups[idx];
@@ -322,6 +338,7 @@ impl Shard {
                 None if group.frozen => ReadError::Moving,
                 None if reads.tailing.waiters >= LOG_READS_MAX => ReadError::Overloaded,
                 None => {
+                    request.client.set_charge(0);
                     // A waiting read that has timed out is retried on every tick.
                     reads.tailing.waiters += 1;
                     group.reads.waiters.push(ReadRequest { wait_until_ns: 0, ..request });
@@ -345,6 +362,9 @@ impl Shard {
             let large = CommittedEntries { first_index: index, next_index, parts, ..CommittedEntries::default() };
             return clients.send_response(request.reply, Ok(large), cx);
         }
+        if reads.postponed.blocks(&request.client) && !is_short_tail(group, start) {
+            return reads.postponed.push(group, PostponedRead::Entries(request), cx, clients);
+        }
         if slot > group.replica.log().floor() {
             let response = read_memory(group, start, &request);
             return clients.send_response(request.reply, response, cx);
@@ -360,10 +380,28 @@ impl Shard {
                 let response = response_to(&request, entries, group);
                 clients.send_response(request.reply, Ok(response), cx);
             }
-            None => storage.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip }),
+            None => {
+                // A batch is read whole, even if it exceeds the request's limit.
+                request.client.set_charge(bytes_max.max(locations.first().map_or(0, |first| first.bytes as usize)));
+                storage.read_disk_or_join(locations, ReadPurpose::Entries { group: idx, request, skip });
+            }
         }
         if skip == 0 && !slots.is_empty() {
             storage.read_ahead(storage.locations_from(group, start + slots.len(), bytes_max).1);
+        }
+    }
+
+    /// Serves the reads that have waited for memory, as far as there is room.
+    pub(crate) fn resume_postponed_reads(&mut self) {
+        while let Some((id, uid, read)) = self.reads.postponed.resume_next() {
+            match read {
+                _ if read.client().is_disconnected() => {}
+                PostponedRead::Entries(request) => self.read(id, &Binding::to(uid), request),
+                _ if self.groups.find(id).is_some_and(|idx| self.groups[idx].ids.uid != uid) => {
+                    read.fail(ReadError::UnknownGroup(id), &mut self.cx, &mut self.clients)
+                }
+                PostponedRead::Part { index, part, client, reply } => self.read_part(id, index, part, client, reply),
+            }
         }
     }
 

@@ -15,13 +15,23 @@ use crate::shard::clients::UploadKey;
 use crate::shard::clients::streams::StreamPosition;
 use crate::shard::group::ProposalReply;
 use crate::shard::request::{Notice, ShardRequest};
-use crate::state::large::LargePermit;
+use crate::state::large::{LargeBudget, LargePermit};
 
 impl Shard {
     /// Handles a complete wire frame from a client.
     pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
         let body = if kind == CLIENT_REQUEST { body } else { &[] };
-        match ClientRequest::decode(body) {
+        self.on_client_request((connection, request), ClientRequest::decode(body), None);
+    }
+
+    /// `upload` is the permit of a request that has arrived in fragments.
+    fn on_client_request(
+        &mut self,
+        (connection, request): (u64, u64),
+        decoded: Option<ClientRequest>,
+        upload: Option<LargePermit>,
+    ) {
+        match decoded {
             None => {
                 self.clients.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
                 self.cx.notices.push(Notice::Close(connection));
@@ -44,7 +54,7 @@ impl Shard {
                 });
                 self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
             }
-            Some(decoded) => self.route_request(connection, request, decoded),
+            Some(decoded) => self.route_request(connection, request, decoded, upload),
         }
     }
 
@@ -53,14 +63,15 @@ impl Shard {
         for (connection, request, position) in self.clients.take_stream_reads() {
             match position {
                 Some(StreamPosition { group, next_index: from_index, binding }) => {
-                    self.route_request(connection, request, ClientRequest::BoundRead { group, from_index, binding });
+                    let read = ClientRequest::BoundRead { group, from_index, binding };
+                    self.route_request(connection, request, read, None);
                 }
                 None => self.clients.reply(connection, request, &ReplyV1::Unknown, &mut self.cx),
             }
         }
     }
 
-    fn route_request(&mut self, connection: u64, request: u64, decoded: ClientRequest) {
+    fn route_request(&mut self, connection: u64, request: u64, decoded: ClientRequest, upload: Option<LargePermit>) {
         if let ClientRequest::V1(plain) = &decoded
             && let Some(read) = StreamRead::of(plain)
         {
@@ -73,8 +84,9 @@ impl Shard {
             decoded => !needs_callback(decoded),
         };
         if self.cx.placement.shard_for(target) != self.cx.shard || !stays_here {
-            return self.cx.notices.push(Notice::Forward(connection, request, decoded));
+            return self.cx.notices.push(Notice::Forward(connection, request, decoded, upload));
         }
+        drop(upload);
         match self.translate_request(decoded, ClientCaller { connection, request, mailbox_reply: None }) {
             Ok(decoded) => self.on_request(target.number(), decoded),
             Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
@@ -87,15 +99,18 @@ impl Shard {
         let key = (0, None, total);
         if offset == 0 {
             clients.cancel_upload(connection);
-            let permit = writes.large_budget().take(total as usize);
+            // On the budget for proposals, uploads would keep out the submission that they all wait for.
+            let take = if SubmitRequest::is_submit(bytes) { LargeBudget::take_submitted } else { LargeBudget::take };
+            let permit = take(writes.large_budget(), total as usize);
             permit.into_iter().for_each(|permit| clients.begin_upload(connection, key, permit, cx.now_ns));
         }
         if !clients.has_upload(connection) {
             return clients.reply(connection, request, &rejected(Overload::Large.rejection()), cx);
         }
         if let Some((body, permit)) = clients.extend_upload((connection, request), key, offset, bytes, cx) {
-            drop(permit);
-            self.on_client_frame(connection, CLIENT_REQUEST, request, &body);
+            let decoded = ClientRequest::decode(&body);
+            drop(body);
+            self.on_client_request((connection, request), decoded, Some(permit));
         }
     }
 
@@ -122,10 +137,8 @@ impl Shard {
             let propose = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
             self.on_request(group, propose);
         } else {
-            // The entry takes a new permit when it is forwarded.
-            drop(permit);
             let append = ClientRequest::V1(Request::Append { group, session, entries });
-            self.cx.notices.push(Notice::Forward(connection, request, append));
+            self.cx.notices.push(Notice::Forward(connection, request, append, Some(permit)));
         }
     }
 

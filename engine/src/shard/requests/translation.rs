@@ -190,7 +190,9 @@ fn translate_v1(
             client: clients.liveness(caller.connection),
             reply: caller.reply(),
         },
-        Request::ReadPart { index, part, .. } => ShardRequest::ReadPart { index, part, reply: caller.reply() },
+        Request::ReadPart { index, part, .. } => {
+            ShardRequest::ReadPart { index, part, client: clients.liveness(caller.connection), reply: caller.reply() }
+        }
         Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
             consistency,
             wait_ns: nanoseconds(wait_ms),

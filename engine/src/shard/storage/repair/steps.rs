@@ -50,8 +50,8 @@ impl Shard {
             self.resume_replay(idx);
         }
         for read in std::mem::take(&mut self.storage.repairs.waiting) {
-            if let ReadPurpose::Part { group, response: ReplyV1::Part { index, part, .. }, reply, .. } = read {
-                self.read_part(self.groups[group].ids.id, index, part, reply);
+            if let ReadPurpose::Part { group, response: ReplyV1::Part { index, part, .. }, client, reply, .. } = read {
+                self.read_part(self.groups[group].ids.id, index, part, client, reply);
             }
         }
         let (storage, counts) = (&mut self.storage, &mut self.cx.counters.damage.wal);

@@ -1,0 +1,22 @@
+//! The memory budgets that follow from a node's config (`docs/internals/flow_control.md`).
+
+use super::Config;
+use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, LARGE_BYTES_MAX, MESSAGE_BYTES_MAX, MIB};
+
+impl Config {
+    /// A shard's budget for its client connections, in each direction. One full outbox must not exhaust it.
+    pub(crate) fn connection_bytes(&self) -> usize {
+        self.buffer_share(64 << 20).max(2 * CLIENT_OUTBOX_BYTES_MAX)
+    }
+
+    /// The node's budget for large entries. The largest one always fits.
+    pub(crate) fn large_bytes(&self) -> usize {
+        self.buffer_share(LARGE_BYTES_MAX).saturating_mul(self.shards).clamp(MESSAGE_BYTES_MAX, LARGE_BYTES_MAX)
+    }
+
+    /// The sum of the node's budgets. Submitted and proposed large entries have one each.
+    pub(crate) fn budgets_mib(&self) -> u64 {
+        let shard = self.buffer_mib + self.cache_mib + self.index_mib + 2 * (self.connection_bytes() >> 20);
+        self.shards as u64 * shard as u64 + 2 * self.large_bytes() as u64 / MIB
+    }
+}
