@@ -24,7 +24,7 @@ use super::context::Context;
 use super::peers::peer::PeerOutbox;
 use super::request::{Notice, ReplyTo};
 use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX};
-use crate::api::outcome::{GroupId, Outcome};
+use crate::api::outcome::{GroupId, Outcome, Overload, Rejection};
 use crate::api::reads::ReadError;
 use crate::client::message::Response;
 use crate::client::protocol::{ArchivedReplyV1, ReplyV1};
@@ -39,6 +39,8 @@ use submissions::BULK_BYTES_MAX;
 
 /// The upload of a large entry is dropped if no part has arrived for this long.
 const UPLOAD_TIMEOUT_NS: u64 = 10_000_000_000;
+/// Clients follow no longer retry hint.
+const UPLOAD_RETRY_NS_MAX: u64 = 1_000_000_000;
 /// The interval between checks for stalled clients. Counting checks, not time, blames no client for the shard's pauses.
 const CHECK_NS: u64 = 500_000_000;
 /// A client is stalled after this many intervals without progress.
@@ -57,6 +59,8 @@ pub(crate) struct Clients {
     receiving: ReceiveBudget,
     sending: Arc<SendBudget>,
     check_due_ns: u64,
+    /// When the last rejected upload was told to retry.
+    upload_retry_ns: u64,
 }
 
 #[derive(Debug)]
@@ -103,6 +107,7 @@ impl Clients {
             receiving: ReceiveBudget::new(budget_bytes),
             sending: SendBudget::new(budget_bytes),
             check_due_ns: 0,
+            upload_retry_ns: 0,
         }
     }
 
@@ -309,6 +314,15 @@ impl Clients {
             ReplyTo::Client(connection, request) => self.reply(connection, request, &response.into(), cx),
             ReplyTo::Callback(reply) => reply(response),
         }
+    }
+
+    /// The rejection of an upload that has no room. Each attempt sends megabytes, so the hints space the retries of all
+    /// clients, which would otherwise crowd out the admitted upload.
+    pub(crate) fn reject_upload(&mut self, now_ns: u64) -> Rejection {
+        let spacing_ns = u64::from(Overload::Large.retry_after_ms()) * 1_000_000;
+        let wait_ns = (self.upload_retry_ns.saturating_sub(now_ns) + spacing_ns).min(UPLOAD_RETRY_NS_MAX);
+        self.upload_retry_ns = now_ns + wait_ns;
+        Rejection::Overloaded { what: Overload::Large, retry_after_ms: (wait_ns / 1_000_000) as u32 }
     }
 
     pub(crate) fn has_upload(&self, connection: u64) -> bool {

@@ -90,6 +90,7 @@ impl Shard {
     pub(crate) fn join_node(&mut self, listener: Option<OnEvent>, large: LargeBudget, write_meta: MetaWriter) {
         self.cx.listener = listener;
         self.writes.share_large_budget(large);
+        self.writes.forwarding().fragments().set_limit(self.cx.config.large_bytes());
         self.catalog.set_meta_writer(write_meta);
     }
 

@@ -105,7 +105,10 @@ impl Shard {
             permit.into_iter().for_each(|permit| clients.begin_upload(connection, key, permit, cx.now_ns));
         }
         if !clients.has_upload(connection) {
-            return clients.reply(connection, request, &rejected(Overload::Large.rejection()), cx);
+            // The client acts only on the response to the last fragment.
+            let is_last = offset + bytes.len() == total as usize;
+            let rejection = if is_last { clients.reject_upload(cx.now_ns) } else { Overload::Large.rejection() };
+            return clients.reply(connection, request, &rejected(rejection), cx);
         }
         if let Some((body, permit)) = clients.extend_upload((connection, request), key, offset, bytes, cx) {
             let decoded = ClientRequest::decode(&body);
@@ -154,7 +157,7 @@ impl Shard {
                 .ok_or_else(|| self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))?;
             self.writes.admit(&self.groups[idx], 0, self.cx.now_ns, &self.cx, &self.peers, &self.storage)?;
         }
-        self.writes.large_budget().take(bytes)
+        self.writes.large_budget().take(bytes).map_err(|_| self.clients.reject_upload(self.cx.now_ns))
     }
 
     /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's

@@ -6,7 +6,7 @@ use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 use crate::api::binding::Binding;
 use crate::api::groups::catalog_group;
 use crate::api::limits::{GROUPS_TOLD_MAX, LOG_READS_MAX};
-use crate::api::outcome::{Committed, ExecutedBatch};
+use crate::api::outcome::{Committed, ExecutedBatch, Rejection};
 use crate::api::reads::{Consistency, ReadError};
 use crate::client::protocol::{ReplyV1, Request, SHARDS};
 use crate::codec::wire::CLIENT_REQUEST;
@@ -72,6 +72,16 @@ fn a_client_that_takes_no_answers_holds_bounded_memory_and_keeps_its_connection(
     }
     assert_eq!(shard.clients.outbox(CLIENT).unwrap().queued_bytes() >> 20, 4 * 15);
     assert!(!shard.cx.notices.iter().any(|notice| matches!(notice, Notice::Close(_))));
+}
+
+#[test]
+fn rejected_uploads_retry_one_after_another() {
+    let mut shard = with_client(1);
+    let hint = |now_ms: u64| match shard.clients.reject_upload(now_ms * 1_000_000) {
+        Rejection::Overloaded { retry_after_ms, .. } => retry_after_ms,
+        other => panic!("{other}"),
+    };
+    assert_eq!([0, 0, 0, 100, 5000].map(hint), [100, 200, 300, 300, 100]);
 }
 
 #[test]

@@ -18,17 +18,22 @@ pub(crate) struct Fragments {
     /// By connection: the encoded messages, and how much of each is sent.
     queued: BTreeMap<u64, VecDeque<(Vec<u8>, usize)>>,
     queued_bytes: usize,
+    bytes_max: Option<usize>,
     arriving: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Fragments {
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.bytes_max = Some(bytes);
+    }
+
     pub(crate) fn is_sending(&self) -> bool {
         !self.queued.is_empty()
     }
 
     /// Queues a message. Returns false if too many bytes are queued.
     pub(crate) fn push(&mut self, connection: u64, group: GroupName, message: &ForwardMessage, tail: &Entries) -> bool {
-        let has_room = self.queued_bytes < LARGE_BYTES_MAX;
+        let has_room = self.queued_bytes < self.bytes_max.unwrap_or(LARGE_BYTES_MAX);
         if has_room {
             let mut body = Vec::with_capacity(tail.body_bytes() + 128);
             message.append(group, tail, &mut body);
