@@ -5,6 +5,7 @@
 
 mod backup;
 mod clients;
+mod pushes;
 mod queue;
 mod time;
 
@@ -65,6 +66,8 @@ enum Flaw {
     UncheckedCut,
     /// A backup includes the parts of uncommitted transactions.
     NothingUndone,
+    /// A committed write whose response is lost is reported as done.
+    CommittedIsDone,
 }
 
 struct World {
@@ -219,6 +222,8 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     }
     tasks.push(Box::pin(world.produce()));
     tasks.push(Box::pin(world.back_up()));
+    tasks.push(Box::pin(world.push()));
+    tasks.push(Box::pin(world.lock_list()));
     (0..nodes).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
     for client in 0..2 {
         tasks.push(Box::pin(world.script(client)));
@@ -255,7 +260,7 @@ fn keys_scripts_transactions_and_locks_keep_their_promises_under_faults() {
         let seen = run(seed, Flaw::None);
         assert_eq!(seen.wrong, [""; 0], "seed {seed}");
         let keep_waiting = |work| seen.last_ms.get(work).is_some_and(|ms| *ms > STORM_MS);
-        let all = ["counter", "register", "accounts", "lock", "script", "expiry", "queue", "backup"];
+        let all = ["counter", "register", "accounts", "lock", "script", "expiry", "queue", "backup", "push"];
         assert!(seed % 2 == 0 || seen.last_ms.contains_key("move"), "seed {seed}");
         assert!(all.into_iter().all(keep_waiting), "seed {seed}: {:?}", seen.last_ms);
     }
@@ -265,6 +270,7 @@ fn keys_scripts_transactions_and_locks_keep_their_promises_under_faults() {
 #[test]
 fn the_checks_find_planted_bugs() {
     for (flaw, argv) in [
+        (Flaw::CommittedIsDone, "push"),
         (Flaw::StaleReads, "register"),
         (Flaw::NoRequestIds, "counter"),
         (Flaw::PartsAlone, "accounts"),

@@ -38,7 +38,7 @@ pub(crate) enum Failure {
     Rejected(Error),
     /// The entry may take effect, at most once.
     Unknown(String),
-    /// The entry took effect, but its reply was lost.
+    /// The entry is committed, but its response was lost. The outcome is unknown: a key may have been locked.
     ReplyLost,
 }
 
@@ -47,7 +47,7 @@ impl From<Failure> for Error {
         match failure {
             Failure::Rejected(error) => error,
             Failure::Unknown(why) => Self::coded("ERR the outcome is unknown:", why),
-            Failure::ReplyLost => Self::new("ERR it was done, but its reply is lost"),
+            Failure::ReplyLost => Self::new("ERR the outcome is unknown: the reply is lost"),
         }
     }
 }
@@ -61,6 +61,15 @@ fn rejected(group: GroupId, rejection: Rejection) -> Failure {
         Rejection::UnknownGroup | Rejection::GroupDropped => lacks_group(group),
         other => Error::coded("TRYAGAIN", other),
     })
+}
+
+pub(crate) fn failure_of(group: GroupId, error: SubmitError) -> Failure {
+    match error {
+        SubmitError::Rejected(rejection) => rejected(group, rejection),
+        SubmitError::Fenced | SubmitError::Sealed => Failure::Rejected(Error::coded("READONLY", error)),
+        SubmitError::AnswerLost(_) => Failure::ReplyLost,
+        _ => Failure::Unknown("no quorum has confirmed it in time".into()),
+    }
 }
 
 /// Sets an entry's timestamp, and its flags for a full or remote group.
@@ -108,10 +117,7 @@ pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Ent
         Err(SubmitError::NeedsUpgrade(_)) => {
             return Box::pin(send_each(cluster, group, entries)).await;
         }
-        Err(SubmitError::Rejected(rejection)) => rejected(group, rejection),
-        Err(error @ (SubmitError::Fenced | SubmitError::Sealed)) => Failure::Rejected(Error::coded("READONLY", error)),
-        Err(SubmitError::AnswerLost(_)) => Failure::ReplyLost,
-        Err(_) => Failure::Unknown("no quorum has confirmed it in time".into()),
+        Err(error) => failure_of(group, error),
     };
     vec![Err(failure); entries.len()]
 }

@@ -17,7 +17,7 @@ const SERVERS_MAX: usize = 100;
 const SHORT_BYTES_MAX: usize = 4 << 10;
 /// The limit on a group's longer replies. A server that has stopped never acknowledges its last ones.
 const LONG_TOTAL_BYTES_MAX: usize = 256 << 20;
-/// Replaces an evicted reply.
+/// Replaces an evicted reply. Its command was executed: the response to a locked key is never cached.
 const LOST: &[u8] = b"-ERR it was done, but its reply is lost\r\n";
 
 /// Identifies an entry across retries.

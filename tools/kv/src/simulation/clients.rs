@@ -36,7 +36,7 @@ pub(super) struct Seen {
     counted: BTreeSet<i64>,
 }
 
-fn argv(line: &str) -> Strings {
+pub(super) fn argv(line: &str) -> Strings {
     line.split(' ').map(Vec::from).collect()
 }
 
@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    async fn transact(&self, parts: Vec<(GroupId, Part)>) -> Outcome {
+    pub(super) async fn transact(&self, parts: Vec<(GroupId, Part)>) -> Outcome {
         let mut transaction =
             Transaction::new(self.below(u64::MAX).into(), self.transaction_ms(), parts, true, Protocol::Two);
         if self.below(3) > 0 {
