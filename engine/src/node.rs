@@ -908,8 +908,11 @@ fn run_shard(shard: usize, run: impl FnOnce() -> Result<(), String>, on_fatal: O
 fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>) -> Result<Built, String> {
     let Shared { config, directory, peers, introduced, seen, logs, placement, pins, .. } = shared;
     let nodes = shared.members().len();
+    let machines = machines.cloned().map(|open| Arc::new(move |id| crate::platform::unpinned(|| open(id))) as _);
+    let machines = machines.as_ref();
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
-    let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
+    // Recovery opens and restores state machines, which may start threads.
+    let (mut assembled, recovery, store) = crate::platform::unpinned(|| opening.recover_or_renew(shard))?;
     assembled.set_registrations(introduced.now().list().to_vec());
     assembled.set_now(now_ns());
     assembled.restore_pins(pins.all());

@@ -144,6 +144,10 @@ synod_core::bugs! {
     LearnersAskOnlyTheLeader,
     /// A dropped group is deleted while its state machine is in a restore.
     MachinesOutliveTheirGroups,
+    /// A new leader is reported as ready while its state machine lags.
+    LeadersAreReadyAtOnce,
+    /// A state machine keeps its files if its group was dropped while it was opened.
+    UnclaimedMachinesKeepTheirData,
     /// A restart forgets the state machine of a group whose deletion it has interrupted.
     DroppedMachinesKeepTheirData,
     /// A submission continues in the next group with its id.

@@ -220,9 +220,11 @@ impl Shard {
         // Create, delete and move groups as the applied catalog commands require.
         self.reconcile_catalogs();
         self.reconcile_replicas();
+        self.catalog.openings().discard_unclaimed(&self.cx);
 
         // Respond, unless the shard has failed. Producers and submitters may propose again at once.
         self.cx.check_failure()?;
+        self.leadership.new_leaders().report_ready(&self.cx, &self.groups);
         self.deliver_completions();
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
@@ -404,7 +406,7 @@ impl Shard {
         self.actions = actions;
         self.leadership.arm_timer(idx, rearm, &mut self.cx, &mut self.groups, &self.peers);
         self.leadership.end_election_if_decided(&mut self.groups[idx]);
-        report_leader(&mut self.groups[idx], &mut self.cx);
+        report_leader(&mut self.groups[idx], self.leadership.new_leaders(), &mut self.cx);
     }
 
     /// Performs one of a replica's actions. Sets `rearm` if the replica's timer must restart.

@@ -20,6 +20,7 @@ mod lane;
 mod links;
 mod load;
 mod long_links;
+mod machine_starts;
 mod neighbours;
 mod on_demand;
 mod request_ids;
@@ -78,6 +79,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
             elections::SCHEDULES,
             embedding::SCHEDULES,
             incarnations::SCHEDULES,
+            machine_starts::SCHEDULES,
             links::SCHEDULES,
             long_links::SCHEDULES,
             on_demand::SCHEDULES,

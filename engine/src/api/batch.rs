@@ -109,7 +109,7 @@ impl Entries {
     /// Appends a batch's entries, except for the first `skip`; the caller has checked that there is room.
     pub(crate) fn append_batch(&mut self, batch: Batch<'_>, skip: usize) {
         let skip = skip.min(batch.len());
-        let (base, start) = (self.bytes.len(), skip.checked_sub(1).map_or(0, |last| batch.end(last)));
+        let (base, start) = (self.bytes.len(), batch.start(skip));
         self.bytes.extend_from_slice(&batch.bytes[start..]);
         self.ends.extend((skip..batch.len()).map(|at| (base + batch.end(at) - start) as u32));
     }
@@ -166,6 +166,8 @@ impl Entries {
 pub struct Batch<'a> {
     ends: &'a [u8],
     bytes: &'a [u8],
+    /// The first entry's offset in `bytes`.
+    start: usize,
 }
 
 /// The bytes are not a valid batch.
@@ -185,7 +187,7 @@ impl<'a> Batch<'a> {
             return Err(MalformedBatch);
         }
         let (ends, bytes) = rest.split_at(4 * count);
-        let batch = Self { ends, bytes };
+        let batch = Self { ends, bytes, start: 0 };
         let mut last = 0;
         for at in 0..count {
             let end = batch.end(at);
@@ -199,13 +201,24 @@ impl<'a> Batch<'a> {
 
     /// Builds a batch from the [two slices](Entries::parts) of its encoding.
     pub(crate) fn of_parts(head: &'a [u8], bytes: &'a [u8]) -> Self {
-        Self { ends: &head[4..], bytes }
+        Self { ends: &head[4..], bytes, start: 0 }
     }
 
     /// A batch of one entry, whose length is in `end`.
     pub(crate) fn of_one(end: &'a [u8; 4], entry: &'a [u8]) -> Self {
         debug_assert!(u32::from_le_bytes(*end) as usize == entry.len());
-        Self { ends: end, bytes: entry }
+        Self { ends: end, bytes: entry, start: 0 }
+    }
+
+    /// The batch without its first `count` entries.
+    pub(crate) fn skip(self, count: usize) -> Self {
+        assert!(count < self.len(), "a batch has at least one entry");
+        Self { ends: &self.ends[4 * count..], bytes: self.bytes, start: self.start(count) }
+    }
+
+    #[inline]
+    fn start(&self, at: usize) -> usize {
+        if at == 0 { self.start } else { self.end(at - 1) }
     }
 
     #[inline]
@@ -230,8 +243,7 @@ impl<'a> Batch<'a> {
     /// If `at` is not less than [`Batch::len`].
     #[inline]
     pub fn get(&self, at: usize) -> &'a [u8] {
-        let start = if at == 0 { 0 } else { self.end(at - 1) };
-        &self.bytes[start..self.end(at)]
+        &self.bytes[self.start(at)..self.end(at)]
     }
 
     /// The entries in order.

@@ -71,8 +71,7 @@ pub trait StateMachine: std::any::Any + Send {
     /// The last index whose effect this state machine has persisted; 0 if it is in memory. Later entries are replayed
     /// after a restart, and the log up to this index may be trimmed. The index may be past the end of the log, if a
     /// power failure lost the log's tail but not the state machine's data. An index that the group has never reached stops the
-    /// node. The index may fall inside a batch only if
-    /// [`StateMachine::skips_what_it_holds`] returns true.
+    /// node. The index may fall inside a batch: the replay then begins with the rest of that batch.
     fn durable_index(&self) -> u64;
 
     /// Applies a batch.
@@ -163,10 +162,12 @@ pub trait StateMachine: std::any::Any + Send {
 
     /// Called when the group is dropped or its replica leaves this node. An on-disk state machine must durably delete
     /// its data, because a later group may reuse the number. The method must be idempotent and tolerate partly deleted
-    /// data. For a new group, it is also called on a first instance, which is then replaced by a fresh one.
+    /// data. If a new group's state machine may have an earlier group's data, the method is also called on that
+    /// instance, which is then replaced by a fresh one.
     fn dropped(&mut self) {}
 
-    /// Whether this state machine can skip the already applied entries at the start of a replayed batch.
+    /// Whether a batch with the durable index inside it is replayed whole, and this state machine skips the entries
+    /// that it has applied. By default, the node skips them.
     #[doc(alias = "skips_applied_entries")]
     fn skips_what_it_holds(&self) -> bool {
         false
@@ -200,7 +201,7 @@ pub trait Checkpoint: Send {
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
 
     /// A directory whose files make up the checkpoint, used instead of [`Checkpoint::write`]: see
-    /// [`CheckpointFiles`](crate::CheckpointFiles).
+    /// [`CheckpointFiles`](crate::CheckpointFiles). Runs on the helper thread too, so it may first write the files.
     fn directory(&self) -> Option<&Path> {
         None
     }
@@ -213,9 +214,13 @@ impl Checkpoint for Vec<u8> {
     }
 }
 
-/// Creates a group's state machine, on its shard's thread. `None` means that the group has none and its log is only
+/// Creates a group's state machine. `None` means that the group has none and its log is only
 /// read. An error prevents the node from starting, or stops it if the group is created at run time: without the state
 /// machine, the node would trim entries that were never applied.
+///
+/// While the node starts, the factory runs on the shards' threads and may block. Later it runs on an
+/// [apply thread](crate::Options::apply_threads), or else on the shard, where it must not block. Threads that it starts
+/// are not pinned to a shard's CPU.
 #[doc(alias = "StateMachineFactory")]
 pub type MachineFactory =
     Arc<dyn Fn(GroupId) -> Result<Option<Box<dyn StateMachine>>, MachineError> + Send + std::marker::Sync>;

@@ -10,12 +10,12 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::mailbox::{Mail, MailSender};
 use super::panic_text;
-use crate::shard::apply::job::ApplyJob;
+use crate::shard::driver::Job;
 
 pub(super) const APPLY_THREADS_MAX: usize = 1024;
 
 /// The job queue; each job carries its shard's number. Unbounded, since a group has at most one job at a time.
-pub(crate) type JobSender = Sender<(usize, ApplyJob)>;
+pub(crate) type JobSender = Sender<(usize, Job)>;
 
 pub(super) struct ApplyThreads {
     jobs: JobSender,
@@ -56,13 +56,13 @@ impl ApplyThreads {
     }
 }
 
-fn work(jobs: &Receiver<(usize, ApplyJob)>, senders: &[MailSender], shown: &AtomicU64) {
+fn work(jobs: &Receiver<(usize, Job)>, senders: &[MailSender], shown: &AtomicU64) {
     for (shard, job) in jobs.iter().filter(|(shard, _)| !senders[*shard].is_closed()) {
         let group = job.group();
         shown.store(group, Ordering::Relaxed);
         // After a panic the state machine is dropped, and the shard stops.
         senders[shard].send_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
-            Ok(done) => Mail::Applied(Box::new(done)),
+            Ok(done) => Mail::JobDone(Box::new(done)),
             Err(panic) => Mail::Failed(format!("the state machine of group {group} panicked: {}", panic_text(&*panic))),
         });
         shown.store(0, Ordering::Relaxed);

@@ -30,10 +30,9 @@ use crate::client::message::Response;
 use crate::config::introductions::NodeRegistration;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
-use crate::shard::apply::job::ApplyDone;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::sending::SendCharge;
-use crate::shard::driver::ProposalsWake;
+use crate::shard::driver::{JobDone, ProposalsWake};
 pub(crate) use call_batches::CallKind;
 use call_batches::{CallBatch, CallBatches};
 
@@ -49,7 +48,7 @@ pub(crate) enum Mail {
     /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
     /// An apply thread has finished a job.
-    Applied(Box<ApplyDone>),
+    JobDone(Box<JobDone>),
     /// A helper thread has panicked: the shard must stop with this reason.
     Failed(String),
     /// The last update of the shard's superblock has completed.

@@ -147,7 +147,9 @@ async fn serve(
     });
     let number = shard.number();
     senders[number].shard().claim_this_thread();
-    let checkpoint_thread = CheckpointThread::start(number, store, senders[number].clone());
+    // A restore may reopen a database, which starts threads.
+    let checkpoint_thread =
+        crate::platform::unpinned(|| CheckpointThread::start(number, store, senders[number].clone()));
     let syncs = shard.config().sync == Durability::Durable;
     let superblock_thread = SuperblockThread::start(&logs, number, syncs, senders[number].clone());
     let driver = Rc::new(Driver {

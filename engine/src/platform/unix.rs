@@ -18,6 +18,10 @@ pub(crate) fn pin_thread(_: usize) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+pub(crate) fn unpinned<R>(run: impl FnOnce() -> R) -> R {
+    run()
+}
+
 /// No event announces that a virtual machine was restored.
 pub(crate) mod vm_restore {
     use std::convert::Infallible;

@@ -10,6 +10,7 @@
 pub(crate) mod dynamic_groups;
 pub(crate) mod lookups;
 pub(crate) mod migration;
+pub(crate) mod openings;
 pub(crate) mod placement;
 pub(crate) mod receipts;
 pub(crate) mod steps;
@@ -20,6 +21,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use dynamic_groups::DynamicGroups;
 use lookups::Lookups;
 use migration::{MetaWriter, Migrations};
+use openings::Openings;
 use placement::PlacementState;
 use receipts::Receipts;
 
@@ -29,6 +31,7 @@ pub(crate) struct Catalog {
     migrations: Migrations,
     placing: PlacementState,
     lookups: Lookups,
+    openings: Openings,
 }
 
 impl Catalog {
@@ -38,6 +41,7 @@ impl Catalog {
             migrations: Migrations::default(),
             placing: PlacementState::default(),
             lookups: Lookups::default(),
+            openings: Openings::default(),
         }
     }
 
@@ -53,6 +57,15 @@ impl Catalog {
 
     pub(crate) fn lookups(&mut self) -> &mut Lookups {
         &mut self.lookups
+    }
+
+    pub(crate) fn openings(&mut self) -> &mut Openings {
+        &mut self.openings
+    }
+
+    /// Whether this node's replica of a group waits for its state machine to be opened.
+    pub(crate) fn is_opening(&self, id: GroupId) -> bool {
+        self.openings.contains(id)
     }
 
     pub(crate) fn receipts(&self) -> &Receipts {

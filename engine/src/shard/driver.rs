@@ -21,9 +21,10 @@ use synod_wal::ops::DiskOp;
 
 use super::Shard;
 use super::apply::delivery::{ApplyScheduler, ahead_of_history};
-use super::apply::job::ApplyJob;
+use super::apply::job::{ApplyDone, ApplyJob};
 use super::catalog::migration::MetaWriter;
 use super::clients::sending::SendBudget;
+use super::catalog::openings::{Machine, OpenJob};
 use super::context::events::OnEvent;
 use super::peers::peer::PeerOutbox;
 use super::peers::udp_heartbeats::{OutgoingDatagram, TokenGenerator};
@@ -45,8 +46,8 @@ const IDLE_TICK_NS: u64 = 100_000_000;
 
 /// Work for the driver, other than bytes for a connection.
 pub(crate) enum Output {
-    /// For an apply thread. The job returns through [`Shard::on_apply_done`].
-    Job(ApplyJob),
+    /// For an apply thread. The job returns through [`Shard::on_job_done`].
+    Job(Job),
     /// For the WAL's disk, which responds through [`Shard::on_disk`].
     Disk(DiskOp),
     /// Write the superblock, and respond through [`Shard::on_superblock_written`].
@@ -64,6 +65,46 @@ pub(crate) enum Output {
     /// Whether the shard needs connections to a node.
     Needs(NodeId, bool),
     Notice(Notice),
+}
+
+/// Work for an apply thread. A group has one job at a time.
+#[allow(clippy::large_enum_variant, reason = "nearly all jobs apply entries")]
+pub(crate) enum Job {
+    Apply(ApplyJob),
+    Open(OpenJob),
+}
+
+#[allow(clippy::large_enum_variant, reason = "nearly all jobs apply entries")]
+pub(crate) enum JobDone {
+    Applied(ApplyDone),
+    Opened(GroupId, Result<Machine, String>),
+}
+
+impl Job {
+    pub(crate) fn group(&self) -> GroupId {
+        match self {
+            Self::Apply(job) => job.group(),
+            Self::Open(job) => job.group(),
+        }
+    }
+
+    /// Blocks for as long as the user's code does.
+    pub(crate) fn run(self) -> JobDone {
+        match self {
+            Self::Apply(job) => JobDone::Applied(job.run()),
+            Self::Open(job) => JobDone::Opened(job.group(), job.run()),
+        }
+    }
+}
+
+impl Shard {
+    pub(crate) fn on_job_done(&mut self, done: JobDone) {
+        match done {
+            JobDone::Applied(done) => self.on_apply_done(done),
+            JobDone::Opened(id, Ok(machine)) => self.catalog.on_opened(id, machine, &self.cx, &self.groups),
+            JobDone::Opened(_, Err(reason)) => self.cx.fail(reason),
+        }
+    }
 }
 
 /// When a shard must run again if no event arrives.
@@ -119,7 +160,13 @@ impl Shard {
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {
+        self.catalog.openings().use_threads(scheduler.has_threads());
         self.applier.configure(scheduler);
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn set_listener(&mut self, listener: OnEvent) {
+        self.cx.listener = Some(listener);
     }
 
     pub(crate) fn open_udp(&mut self, port: u16, new_token: TokenGenerator) {
@@ -174,7 +221,8 @@ impl Shard {
 impl Shard {
     /// Passes all new work to the driver. Outputs of one kind keep their order.
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
-        drain(self.applier.jobs(), |job| take(Output::Job(job)));
+        drain(self.applier.jobs(), |job| take(Output::Job(Job::Apply(job))));
+        drain(self.catalog.openings().jobs(), |job| take(Output::Job(Job::Open(job))));
         self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
         if let Some(superblock) = self.storage.take_superblock(&self.cx, &self.groups, &self.peers) {
             take(Output::Superblock(superblock));

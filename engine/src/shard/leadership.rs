@@ -11,6 +11,7 @@ pub(crate) mod elections;
 pub(crate) mod heartbeats;
 pub(crate) mod leases;
 pub(crate) mod membership;
+pub(crate) mod new_leaders;
 pub(crate) mod refusals;
 pub(crate) mod resignations;
 pub(crate) mod steps;
@@ -28,6 +29,7 @@ use crate::state::group_idx::GroupIdx;
 use announcements::ACTIVE_GROUPS_MAX;
 use elections::Elections;
 use leases::ClockDrift;
+use new_leaders::NewLeaders;
 use refusals::Refusals;
 use resignations::Resignations;
 use transfer::LeaderTransfers;
@@ -49,6 +51,7 @@ pub(crate) struct Leadership {
     promises_from_ns: u64,
     refusals: Refusals,
     resignations: Resignations,
+    new_leaders: NewLeaders,
 }
 
 impl Leadership {
@@ -64,7 +67,12 @@ impl Leadership {
             drift: ClockDrift::from_percent(clock_drift_percent),
             refusals: Refusals::default(),
             resignations: Resignations::default(),
+            new_leaders: NewLeaders::default(),
         }
+    }
+
+    pub(crate) fn new_leaders(&mut self) -> &mut NewLeaders {
+        &mut self.new_leaders
     }
 
     /// Records how long the latest WAL frame took to become durable.
@@ -105,7 +113,7 @@ impl Leadership {
 }
 
 /// Reports a leader change to the event listener, if there is one.
-pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
+pub(crate) fn report_leader(group: &mut Group, new_leaders: &mut NewLeaders, cx: &mut Context) {
     let Some(listener) = &cx.listener else { return };
     // Fast path: no change.
     if group.election.reported_leader == group.replica.leader() {
@@ -118,6 +126,7 @@ pub(crate) fn report_leader(group: &mut Group, cx: &mut Context) {
     let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member())?.node));
     listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
     group.election.reported_leader = epoch;
+    new_leaders.on_leader_changed(group);
     cx.counters.leader_changes += u64::from(leader.is_some());
 }
 

@@ -9,14 +9,15 @@ use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::responses::{Responder, Responses};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::apply::delivery::ApplyScheduler;
-use crate::shard::apply::job::ApplyJob;
 use crate::shard::clients::ClientLiveness;
+use crate::shard::context::events::OnEvent;
+use crate::shard::driver::Job;
 use crate::shard::reads::read_index::IndexReadReply;
 use crate::shard::request::{ReplyTo, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// A job for an apply thread.
-pub struct SimJob(pub(super) ApplyJob);
+pub struct SimJob(pub(super) Job);
 
 impl SimJob {
     /// The group whose state machine the job holds.
@@ -32,9 +33,14 @@ impl SimShard {
         self.shard.set_apply_scheduler(ApplyScheduler::on_threads_with_limits(queue_bytes, 4 * queue_bytes));
     }
 
+    /// Like [`Options::events`](crate::Options::events).
+    pub fn set_listener(&mut self, listener: OnEvent) {
+        self.shard.set_listener(listener);
+    }
+
     /// Runs one of this shard's jobs, and returns the state machine to the shard.
     pub fn run_job(&mut self, job: SimJob) {
-        self.shard.on_apply_done(job.0.run());
+        self.shard.on_job_done(job.0.run());
     }
 
     /// Like [`Handle::submit`](crate::Handle::submit), or with an id like [`Handle::submit_once`](crate::Handle::submit_once).

@@ -21,6 +21,7 @@ use crate::data_dir::seen::PeerWatermarks;
 use crate::data_dir::superblock::Superblock;
 use crate::planted::{Bug, is};
 use crate::shard::catalog::dynamic_groups::GroupFactory;
+use crate::shard::catalog::openings::OldData;
 use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
 use crate::shard::catch_up::limit::RateLimit;
 use crate::shard::group::{Group, GroupIds, GroupKind};
@@ -234,8 +235,11 @@ pub(crate) fn assemble(
             )));
         }
         let mut machine = match kind {
-            GroupKind::Dynamic(_) if is_new => maker.new_machine(id).map_err(AssembleError::Refused)?,
-            GroupKind::Static | GroupKind::Dynamic(_) => maker.machine(id).map_err(AssembleError::Refused)?,
+            // A crash may have interrupted the deletion of an earlier group's data.
+            GroupKind::Dynamic(_) if is_new => maker.machine(id, OldData::Delete).map_err(AssembleError::Refused)?,
+            GroupKind::Static | GroupKind::Dynamic(_) => {
+                maker.machine(id, OldData::Keep).map_err(AssembleError::Refused)?
+            }
             GroupKind::Catalog | GroupKind::Vacant => None,
         };
         let first_index = recovered.indexes.front().map_or(recovered.apply.next_index, |(_, index)| *index);

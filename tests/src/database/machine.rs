@@ -155,6 +155,9 @@ impl Database {
             if let Some(uid) = uid_of(id).filter(|_| !self.hosts[node].is_dead) {
                 cell.set(uid).expect("a state machine is bound once");
                 self.check(node, id, uid);
+            } else if Arc::strong_count(&cell) > 1 {
+                // An apply thread has opened the state machine, and its own shard has yet to take a turn.
+                self.hosts[node].opened.insert(id, cell);
             }
         }
     }

@@ -59,7 +59,7 @@ fn deliver(shard: &mut Shard, mail: Mail) {
     match mail {
         Mail::Registrations(list) => shard.set_registrations(list),
         Mail::Store(done) => shard.on_store(*done),
-        Mail::Applied(done) => shard.on_apply_done(*done),
+        Mail::JobDone(done) => shard.on_job_done(*done),
         Mail::Failed(reason) => shard.on_failure(reason),
         Mail::SuperblockWritten => shard.on_superblock_written(),
         Mail::SegmentMissing(generation) => shard.on_segment_missing(generation),

@@ -318,8 +318,7 @@ impl Applier {
         }
         if let (false, Some(machine)) = (self.scheduler.has_threads(), &mut group.delivery.machine) {
             let (id, batch) = (group.ids.id, delivery.batch(entries, &**machine, &group.delivery.responses));
-            let applied = batch.and_then(|batch| self.scheduler.slow_applies.measure(id, || machine.apply(&batch)));
-            if let Err(error) = applied {
+            if let Err(error) = self.scheduler.slow_applies.measure(id, || machine.apply(&batch)) {
                 cx.fail(apply_error(id, delivery.slot, &error));
             }
         } else {

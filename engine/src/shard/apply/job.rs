@@ -10,6 +10,7 @@ use crate::api::formats::Format;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{ReadError, ReadPoint};
+use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -32,17 +33,16 @@ impl<B: AsRef<[u8]>> Delivery<B> {
         }
     }
 
-    /// The batch to pass to `StateMachine::apply`.
+    /// The batch to pass to `StateMachine::apply`, without the entries that the state machine has persisted.
     pub(super) fn batch<'a>(
         &'a self,
         entries: Batch<'a>,
         machine: &dyn StateMachine,
         responses: &'a Answers,
-    ) -> Result<CommittedBatch<'a>, MachineError> {
-        if self.needed_index > self.first_index && !machine.skips_what_it_holds() {
-            return Err(format!("its durable index {} is in the middle of a batch", self.needed_index - 1).into());
-        }
-        Ok(CommittedBatch::new(self.slot.0, self.first_index, entries).with_answers(responses))
+    ) -> CommittedBatch<'a> {
+        let skips = self.needed_index > self.first_index && !machine.skips_what_it_holds();
+        let held = if skips && !is(Bug::MachinesAreFedAgain) { self.needed_index - self.first_index } else { 0 };
+        CommittedBatch::new(self.slot.0, self.first_index + held, entries.skip(held as usize)).with_answers(responses)
     }
 }
 
@@ -101,13 +101,12 @@ impl ApplyJob {
 
     fn apply(&mut self) -> Result<(), String> {
         let Some(first) = self.batches.first() else { return Ok(()) };
-        let batches: Result<Vec<_>, _> = self
+        let batches: Vec<_> = self
             .batches
             .iter()
             .map(|delivery| delivery.batch(delivery.entries(), &*self.machine, &self.responses))
             .collect();
-        let applied = batches.and_then(|batches| self.machine.apply_batches(&batches));
-        applied.map_err(|error| match self.batches.len() {
+        self.machine.apply_batches(&batches).map_err(|error| match self.batches.len() {
             1 => apply_error(self.group, first.slot, &error),
             count => {
                 format!("{}, or in the {} batches after it", apply_error(self.group, first.slot, &error), count - 1)

@@ -22,10 +22,11 @@ use std::sync::{Arc, Mutex};
 use synod_core::{Configuration, Recovered, Replica, ReplicaId, Slot};
 
 use super::Catalog;
+use super::openings::{Machine, OldData, open};
 use super::receipts::Receipts;
 use crate::api::groups::{DynamicGroup, GroupChange, GroupError, GroupOutcome};
 use crate::api::limits::{WIDE_WINDOW_BYTES, WINDOW_SLOTS};
-use crate::api::machine::{MachineFactory, StateMachine};
+use crate::api::machine::MachineFactory;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::{ReplicaIds, ShardMap};
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
@@ -93,16 +94,9 @@ impl GroupFactory {
         Group { kind: GroupKind::Vacant, ..tombstone }
     }
 
-    /// Creates a group's state machine, unless this node runs none.
-    ///
-    /// # Errors
-    /// If the user's factory fails.
-    pub(crate) fn machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
-        // A witness applies nothing.
-        let Some(factory) = &self.machines else {
-            return Ok(None);
-        };
-        factory(id).map_err(|error| format!("cannot create the state machine of group {id}: {error}"))
+    /// [Opens](open) a group's state machine on this thread.
+    pub(crate) fn machine(&self, id: GroupId, old_data: OldData) -> Result<Machine, String> {
+        open(self.machines.as_ref(), id, old_data)
     }
 
     /// Deletes the data under an id that has no state machine on this node now.
@@ -110,26 +104,8 @@ impl GroupFactory {
     /// # Errors
     /// If the user's factory fails.
     pub(crate) fn delete_data(&self, id: GroupId) -> Result<(), String> {
-        self.machine(id)?.into_iter().for_each(|mut machine| machine.dropped());
+        self.machine(id, OldData::Keep)?.into_iter().for_each(|mut machine| machine.dropped());
         Ok(())
-    }
-
-    /// Creates an empty state machine for a group with nothing in the WAL. Existing data is deleted: it belongs to an
-    /// earlier group with the same id, or will be replicated again.
-    ///
-    /// # Errors
-    /// If the state machine is still not empty, or the user's factory fails.
-    pub(crate) fn new_machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
-        // The node may have crashed before the earlier group's state machine deleted its data.
-        self.delete_data(id)?;
-        match self.machine(id)? {
-            Some(machine) if machine.durable_index() > 0 => Err(format!(
-                "the state machine of new group {id} is already at index {}: delete its data, which belongs to an \
-                 earlier group with this id and should have been deleted by `StateMachine::dropped`",
-                machine.durable_index()
-            )),
-            machine => Ok(machine),
-        }
     }
 }
 
@@ -281,22 +257,43 @@ impl DynamicGroups {
 }
 
 impl Catalog {
-    /// Adds an empty replica of the group created in catalog slot `slot` (0 for a static group). `None` on a fatal
-    /// error.
+    /// The state machine for a new replica. If it is not open yet, the group is reconciled again once it is.
+    pub(super) fn claim_machine(&mut self, id: GroupId, slot: Slot, cx: &mut Context) -> Option<Machine> {
+        let factory = &self.dynamic.factory;
+        let replica = factory.replica_id(cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
+        let initial = self.dynamic.initial_members_of(cx.shard_map.catalog(id)).and_then(|all| all.voter_on(cx.node));
+        let old_data = match initial {
+            _ if slot == Slot::ZERO => OldData::Keep,
+            Some(voter) if voter.replica == replica => OldData::DeleteIfSeen,
+            // The state machines' files may be older than this WAL, which then does not know all of their groups.
+            _ => OldData::Delete,
+        };
+        self.openings.claim(factory.machines.as_ref(), id, old_data, cx)
+    }
+
+    /// Takes a state machine from the apply thread that has opened it.
+    pub(crate) fn on_opened(&mut self, id: GroupId, machine: Machine, cx: &Context, groups: &Groups) {
+        self.openings.finish(id, machine);
+        // The catalog may place the group before this turn's reconciliation.
+        self.placing.schedule(id);
+        if groups.assignment_of(id).is_none() {
+            self.on_catalog_changed(cx.shard_map.catalog(id));
+        }
+    }
+
+    /// Adds an empty replica of the group created in catalog slot `slot` (0 for a static group).
     pub(super) fn add_group(
         &mut self,
-        id: GroupId,
-        slot: Slot,
+        (id, slot): (GroupId, Slot),
         incarnation: u64,
-        cx: &mut Context,
+        machine: Machine,
+        cx: &Context,
         groups: &mut Groups,
         storage: &Storage,
-    ) -> Option<GroupIdx> {
+    ) -> GroupIdx {
         debug_assert!(groups.find(id).is_none(), "an earlier group with this id is removed first");
         let (factory, kind) = (&self.dynamic.factory, GroupKind::from_creation_slot(slot));
         let (uid, home) = (cx.config.uid_of_group(id, slot), cx.shard_map.home(id));
-        let machine = if kind == GroupKind::Static { factory.machine(id) } else { factory.new_machine(id) };
-        let machine = machine.map_err(|reason| cx.fail(reason)).ok()?;
         let members = self.dynamic.initial_members.get(&cx.shard_map.catalog(id)).cloned();
         let genesis = match kind {
             GroupKind::Static => members.and_then(|members| members.with_phase_2(cx.config.phase_2)),
@@ -315,7 +312,7 @@ impl Catalog {
         group.prefer(&cx.config);
         let idx = groups.push(group);
         self.dynamic.register(idx, &groups[idx]);
-        Some(idx)
+        idx
     }
 
     /// The creation parameters of a dynamic group, if known on this shard.
@@ -374,7 +371,8 @@ impl Catalog {
             (Some(Ok(done)), None)
                 if catalog.get(Slot(done.slot)).is_some() || self.dynamic.receipts.covers(id, Slot(done.slot)) =>
             {
-                Some(Ok(describe(Slot(done.slot), false)))
+                // The caller may use this node's replica next.
+                (timed_out || !self.is_opening(id)).then(|| Ok(describe(Slot(done.slot), false)))
             }
             (Some(Ok(_)), None) if catalog.find(id).is_some() => Some(Err(GroupError::Exists(id))),
             (Some(Ok(_)), None) if catalog.is_full() => Some(Err(GroupError::TooMany)),

@@ -273,7 +273,7 @@ impl Catalog {
         cx.placement.forget(group, created_slot);
     }
 
-    /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating.
+    /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating or opening.
     pub(crate) fn absent_rejection(&self, id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Rejection {
         let is_elsewhere = cx.placement.shard(id) != cx.shard;
         if self.migrations.arriving.contains_key(&id)
@@ -281,7 +281,9 @@ impl Catalog {
         {
             Rejection::NotLeader { leader: None }
         } else {
-            redirect(id, cx, groups, peers).unwrap_or(Rejection::UnknownGroup)
+            let starts_soon = self.is_opening(id) && groups.is_listed(id);
+            let here = if starts_soon { Rejection::NotLeader { leader: None } } else { Rejection::UnknownGroup };
+            redirect(id, cx, groups, peers).unwrap_or(here)
         }
     }
 

@@ -77,6 +77,11 @@ pub(crate) struct PlacementState {
 }
 
 impl PlacementState {
+    /// Schedules the reconciliation of a group's replica in this turn.
+    pub(super) fn schedule(&mut self, id: GroupId) {
+        self.changed.insert(id);
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
         !self.commands.pending.is_empty() || !self.deferred.is_empty() || !self.moving.is_empty()
     }

@@ -127,7 +127,8 @@ impl Shard {
         }
         gone.into_iter().for_each(|idx| self.delete_group(idx));
         for (slot, id) in new {
-            if let Some(idx) = self.catalog.add_group(id, slot, 0, &mut self.cx, &mut self.groups, &self.storage) {
+            if let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) {
+                let idx = self.catalog.add_group((id, slot), 0, machine, &self.cx, &mut self.groups, &self.storage);
                 self.start_group(idx);
             }
         }

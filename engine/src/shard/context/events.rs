@@ -10,6 +10,7 @@ use crate::api::outcome::{Epoch, GroupId, NodeId};
 #[non_exhaustive]
 pub enum Event {
     /// The group's leader changed, or became unknown. This node is reported as leader only once it accepts proposals.
+    /// Its state machine may still lag then: see [`LeaderReady`](Event::LeaderReady).
     LeaderChanged {
         /// The group whose leader changed.
         group: GroupId,
@@ -135,6 +136,16 @@ pub enum Event {
     DiskRecovered {
         /// The shard whose WAL has recovered.
         shard: usize,
+    },
+    /// This node leads the group, and its state machine has applied all entries of earlier leaders. Comes at most once
+    /// after a [`LeaderChanged`](Event::LeaderChanged) with this epoch; the next one ends the leadership. Proposals do
+    /// not wait for this event, and it is no lease: another node may have been elected meanwhile.
+    #[doc(alias = "on_leader_start")]
+    LeaderReady {
+        /// The group that this node leads.
+        group: GroupId,
+        /// This node's epoch as leader.
+        epoch: Epoch,
     },
 }
 

@@ -245,8 +245,13 @@ impl Checker {
         let mut entries = Entries::new();
         batch.entries.iter().for_each(|entry| entries.append_one(entry));
         let committed = (batch.slot, entries.with_parts(|parts| parts.concat()));
-        if let Some(known) = self.log.get(&batch.first_index) {
-            return assert!(*known == committed, "a bug in Synod: replicas have different entries");
+        // After a restart, a replica may get only the rest of a batch.
+        if batch.first_index <= self.last_index()
+            && let Some((first_index, (slot, body))) = self.log.range(..=batch.first_index).next_back()
+        {
+            let known = Batch::decode(body).expect("the checker has encoded it").iter();
+            let is_same = known.skip((batch.first_index - first_index) as usize).eq(batch.entries.iter());
+            return assert!(*slot == batch.slot && is_same, "a bug in Synod: replicas have different entries");
         }
         assert_eq!(batch.first_index, self.last_index() + 1, "a bug in Synod: the log has a gap");
         let reference = self.reference.as_mut().expect("it is opened before the first replica");

@@ -28,6 +28,8 @@ pub(super) enum Flaw {
     RestoresInTwoSteps,
     /// No flaw: checkpoints on demand, as sets of files.
     SendsFiles,
+    /// No flaw: the durable index may be inside a batch.
+    SyncsSingleEntries,
 }
 
 /// An entry on which a [`Cache`] fails.
@@ -161,6 +163,9 @@ impl StateMachine for Counter {
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
         for (index, entry) in batch.iter() {
             (self.sum, self.applied) = (self.sum + u64::from(entry[0]), index);
+            if self.flaw == Flaw::SyncsSingleEntries {
+                self.store(false, index.is_multiple_of(7))?;
+            }
         }
         self.store(self.flaw == Flaw::WritesIndexSeparately, self.applied >= self.synced + 20)
     }

@@ -42,6 +42,11 @@ fn a_machine_that_sends_files_on_demand_passes() {
 }
 
 #[test]
+fn a_machine_that_stores_its_index_with_each_entry_passes() {
+    assert!(counter(Flaw::SyncsSingleEntries).run(0..4).unwrap().power_cuts > 0);
+}
+
+#[test]
 fn other_sizes_of_clusters_and_entries_pass() {
     for nodes in [1, 2, 5] {
         assert!(counter(Flaw::None).nodes(nodes).entries(40).run([nodes]).unwrap().entries > 0);

@@ -176,7 +176,9 @@ impl Catalog {
     /// Responds to the placement commands that have completed or timed out.
     pub(crate) fn complete_placement_commands(&mut self, cx: &Context, groups: &Groups) {
         let is_done = |pending: &mut PendingPlacement| {
-            pending.outcome.get().is_some() || pending.deadline_ns <= cx.now_ns || cx.stopping
+            // The creator of a group may use this node's replica next.
+            let is_opening = matches!(pending.command, Command::Create { id, .. } if self.openings.contains(id));
+            pending.outcome.get().is_some() && !is_opening || pending.deadline_ns <= cx.now_ns || cx.stopping
         };
         for pending in self.placing.commands.pending.extract_if(.., is_done) {
             let catalog = &groups[pending.catalog].apply.catalog;

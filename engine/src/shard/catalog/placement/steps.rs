@@ -391,16 +391,14 @@ impl Shard {
         incarnation: u64,
         assignment: Assignment,
     ) {
+        let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) else { return };
         self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
         if incarnation > 0 {
             let uid = self.cx.config.uid_of_group(id, slot);
             self.storage.persist_incarnation(uid, incarnation);
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
-        let Some(idx) = self.catalog.add_group(id, slot, incarnation, &mut self.cx, &mut self.groups, &self.storage)
-        else {
-            return;
-        };
+        let idx = self.catalog.add_group((id, slot), incarnation, machine, &self.cx, &mut self.groups, &self.storage);
         self.storage.push_summary(idx, &self.groups);
         self.assign(idx, assignment);
         self.start_group(idx);

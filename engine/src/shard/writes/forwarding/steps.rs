@@ -63,10 +63,11 @@ impl Shard {
         }
         let has_route = match groups.find(group) {
             Some(idx) => groups[idx].ids.uid == submitter.uid,
+            None if catalog.is_opening(group) && groups.assignment_of(group).is_none() => false,
             None => catalog.absent_rejection(group, cx, groups, peers) != Rejection::UnknownGroup,
         };
         if !has_route && groups.is_listed(group) {
-            // The new group's replica starts once its predecessor is deleted.
+            // The new group's replica starts once its predecessor is deleted and its state machine is open.
             submitter.on_no_route(false);
             return submitter.expire(now_ns);
         } else if !has_route {

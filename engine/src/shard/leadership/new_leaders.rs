@@ -1,0 +1,46 @@
+//! Reports when a new leader's state machine has applied the entries of all earlier leaders.
+//!
+//! Invariant: an epoch is reported at most once, and only while this node leads in it.
+
+use crate::api::outcome::Epoch;
+use crate::planted::{Bug, is};
+use crate::shard::context::Context;
+use crate::shard::context::events::Event;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+
+struct NewLeader {
+    uid: u128,
+    epoch: Epoch,
+    /// Follows the earlier leaders' entries. It is fixed, since under load a state machine never reaches the log's end.
+    next_index: Option<u64>,
+}
+
+/// The leaderships whose [`Event::LeaderReady`] is still to come.
+#[derive(Default)]
+pub(crate) struct NewLeaders(Vec<NewLeader>);
+
+impl NewLeaders {
+    pub(super) fn on_leader_changed(&mut self, group: &Group) {
+        self.0.extend(group.epoch().map(|epoch| NewLeader { uid: group.ids.uid, epoch, next_index: None }));
+    }
+
+    /// Emits the events that are due. Called once per event loop turn.
+    pub(crate) fn report_ready(&mut self, cx: &Context, groups: &Groups) {
+        self.0.retain_mut(|NewLeader { uid, epoch, next_index }| {
+            let group = groups.find_uid(*uid).map(|idx| &groups[idx]);
+            let Some(group) = group.filter(|group| group.epoch() == Some(*epoch)) else { return false };
+            if group.delivery.has_chosen_slots() {
+                return true;
+            }
+            let is_behind = group.applied_next() < *next_index.get_or_insert(group.apply.next_index);
+            let waits = group.has_machine()
+                && (is_behind || group.checkpoints.restoring || group.lacks_state())
+                && !is(Bug::LeadersAreReadyAtOnce);
+            if !waits {
+                cx.emit_event(Event::LeaderReady { group: group.ids.id, epoch: *epoch });
+            }
+            waits
+        });
+    }
+}
