@@ -116,6 +116,9 @@ typedef enum synod_event_kind {
     SYNOD_EVENT_PEER_LOST = 8,
     // The shard `number` rejects writes, because its disk or its WAL is full.
     SYNOD_EVENT_FULL = 9,
+    // This node leads `group` in the epoch `number`, and has applied all entries of earlier leaders. The group's next
+    // SYNOD_EVENT_LEADER_CHANGED ends the leadership. `node` is this node.
+    SYNOD_EVENT_LEADER_READY = 10,
 } synod_event_kind;
 
 // A change of a group's voters.
@@ -255,9 +258,9 @@ typedef struct synod_completion {
 
 // A group's state machine. Only `apply` is required.
 //
-// One callback runs at a time, on changing threads. `apply`, `query` and `checkpoint` may wait for a disk only if the
-// node has apply_threads; `restore` always may. The others run on a shard's thread. A callback that fails returns an
-// error from synod_error_new.
+// One callback runs at a time, on changing threads. `apply`, `query`, `checkpoint` and `snapshot` may wait for a disk
+// only if the node has apply_threads; `restore` always may. The others run on a shard's thread, unless they say otherwise.
+// A callback that fails returns an error from synod_error_new.
 typedef struct synod_machine {
     size_t struct_size;
     // The first argument of each callback.
@@ -273,7 +276,7 @@ typedef struct synod_machine {
     struct synod_error *(*query)(void *state, struct synod_bytes request, struct synod_responder *responder);
     // Frees `state`, as the last callback, on any thread; after a fatal error, even inside one of your calls.
     void (*destroy)(void *state);
-    // For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
+    // For a state on disk: the index of the last applied entry that survives a power cut. Store the index atomically with
     // the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.
     // NULL for a state in memory, which restarts from periodic checkpoints.
     uint64_t (*durable_index)(void *state);
@@ -284,11 +287,19 @@ typedef struct synod_machine {
     // `directory`, but do not write to the files. The library deletes the rest. An error is fatal to the node.
     struct synod_error *(*restore)(void *state, uint64_t index, const char *directory);
     // Durably deletes the data on disk, because the group was dropped or has left this node. Also called on a new
-    // group's first state machine, which is then replaced.
+    // group's state machine that may have an earlier group's data, which is then replaced.
     void (*dropped)(void *state);
     // Runs on the leader before an entry is proposed, and changes nothing. A response replaces the entry, for example
     // with one that has a timestamp. An error refuses the entry.
     struct synod_error *(*before_propose)(void *state, struct synod_bytes entry, struct synod_responder *responder);
+    // Replaces a slow `checkpoint`: quickly sets `*snapshot` to an immutable view of the whole state, which is written
+    // in the background. If `*snapshot` stays NULL, `checkpoint` is called. It needs the next two callbacks.
+    struct synod_error *(*snapshot)(void *state, void **snapshot);
+    // Like `checkpoint`, for a snapshot. It may block: it has its own thread, and runs beside the other callbacks, even
+    // beside `restore`.
+    struct synod_error *(*write_snapshot)(void *snapshot, const char *directory);
+    // Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
+    void (*free_snapshot)(void *snapshot);
 } synod_machine;
 
 // Something that has happened at this node.
@@ -309,6 +320,7 @@ typedef struct synod_options {
     void *context;
     // Opens a group's state machine, or leaves `*machine` NULL for a group without one. The table is copied after this
     // callback has returned, so keep it in your state and not on the stack. An error is fatal to the node.
+    // It may wait for a disk while the node starts, and later only if the node has apply_threads.
     struct synod_error *(*open_machine)(void *context, uint64_t group, const struct synod_machine **machine);
     // The number of threads for state machines that block. With 0 they run on their shards, which is faster.
     size_t apply_threads;

@@ -203,11 +203,12 @@ private:
 class StateMachine {
 public:
     using Response = std::optional<std::string>;
+    using WriteCheckpoint = std::function<void(const std::string &directory)>;
 
     // The optional methods that a subclass implements; combine them with `|`.
     enum Features : unsigned {
-        Checkpoints = 1,   // checkpoint and restore
-        OnDisk = 2,        // durable_index and dropped
+        Checkpoints = 1,   // restore, and checkpoint or background_checkpoint
+        OnDisk = 2,        // no periodic checkpoints, since durable_index lets the log be trimmed
         BeforePropose = 4  // before_propose
     };
 
@@ -217,6 +218,9 @@ public:
     virtual void apply(const Batch &batch) = 0;
     virtual Response query(std::string_view /*request*/) const { throw lacks("query"); }
     virtual void checkpoint(const std::string & /*directory*/) { throw lacks("checkpoint"); }
+    // Replaces a slow `checkpoint`. The returned function owns an immutable view of the state, and creates the directory
+    // on another thread while entries are applied.
+    virtual WriteCheckpoint background_checkpoint() { return nullptr; }
     virtual void restore(uint64_t /*index*/, const std::string & /*directory*/) { throw lacks("restore"); }
     virtual uint64_t durable_index() const noexcept { return 0; }
     virtual void dropped() noexcept {}
@@ -249,11 +253,22 @@ private:
             table_.checkpoint = [](void *state, const char *directory) {
                 return detail::guard([&] { self(state).checkpoint(directory); });
             };
+            table_.snapshot = [](void *state, void **snapshot) {
+                return detail::guard([&] {
+                    if (auto write = self(state).background_checkpoint()) *snapshot = new WriteCheckpoint(std::move(write));
+                });
+            };
+            table_.write_snapshot = [](void *snapshot, const char *directory) {
+                return detail::guard([&] { (*static_cast<WriteCheckpoint *>(snapshot))(directory); });
+            };
+            table_.free_snapshot = [](void *snapshot) { delete static_cast<WriteCheckpoint *>(snapshot); };
             table_.restore = [](void *state, uint64_t index, const char *directory) {
                 return detail::guard([&] { self(state).restore(index, directory); });
             };
         }
-        if (features_ & OnDisk) table_.durable_index = [](void *state) { return self(state).durable_index(); };
+        // The callback turns periodic checkpoints off. An empty state may be in memory and need them; on disk they are safe.
+        if (features_ & OnDisk || !(features_ & Checkpoints) || durable_index() > 0)
+            table_.durable_index = [](void *state) { return self(state).durable_index(); };
         if (features_ & BeforePropose) table_.before_propose = serve<&StateMachine::before_propose>;
         return &table_;
     }

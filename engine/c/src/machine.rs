@@ -1,8 +1,9 @@
 //! A state machine that is a table of callbacks.
 
-use std::ffi::{c_char, c_void};
+use std::cell::OnceCell;
+use std::ffi::{CString, c_char, c_void};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
@@ -15,10 +16,11 @@ use crate::result::synod_bytes;
 
 /// A group's state machine. Only `apply` is required.
 ///
-/// One callback runs at a time, on changing threads. `apply`, `query` and `checkpoint` may wait for a disk only if the
-/// node has apply_threads; `restore` always may. The others run on a shard's thread. A callback that fails returns an
-/// error from synod_error_new.
+/// One callback runs at a time, on changing threads. `apply`, `query`, `checkpoint` and `snapshot` may wait for a disk
+/// only if the node has apply_threads; `restore` always may. The others run on a shard's thread, unless they say otherwise.
+/// A callback that fails returns an error from synod_error_new.
 #[repr(C)]
+#[derive(Clone, Copy)]
 pub struct synod_machine {
     struct_size: usize,
     /// The first argument of each callback.
@@ -44,7 +46,7 @@ pub struct synod_machine {
     >,
     /// Frees `state`, as the last callback, on any thread; after a fatal error, even inside one of your calls.
     destroy: Option<unsafe extern "C-unwind" fn(state: *mut c_void)>,
-    /// For a state on disk: the last index of the last `apply` that survives a power cut. Store the index atomically with
+    /// For a state on disk: the index of the last applied entry that survives a power cut. Store the index atomically with
     /// the data. Later entries are replayed after a restart, and checkpoints are taken only when a replica needs one.
     /// NULL for a state in memory, which restarts from periodic checkpoints.
     durable_index: Option<unsafe extern "C-unwind" fn(state: *mut c_void) -> u64>,
@@ -57,7 +59,7 @@ pub struct synod_machine {
         unsafe extern "C-unwind" fn(state: *mut c_void, index: u64, directory: *const c_char) -> *mut synod_error,
     >,
     /// Durably deletes the data on disk, because the group was dropped or has left this node. Also called on a new
-    /// group's first state machine, which is then replaced.
+    /// group's state machine that may have an earlier group's data, which is then replaced.
     dropped: Option<unsafe extern "C-unwind" fn(state: *mut c_void)>,
     /// Runs on the leader before an entry is proposed, and changes nothing. A response replaces the entry, for example
     /// with one that has a timestamp. An error refuses the entry.
@@ -68,6 +70,15 @@ pub struct synod_machine {
             responder: *mut synod_responder,
         ) -> *mut synod_error,
     >,
+    /// Replaces a slow `checkpoint`: quickly sets `*snapshot` to an immutable view of the whole state, which is written
+    /// in the background. If `*snapshot` stays NULL, `checkpoint` is called. It needs the next two callbacks.
+    snapshot: Option<unsafe extern "C-unwind" fn(state: *mut c_void, snapshot: *mut *mut c_void) -> *mut synod_error>,
+    /// Like `checkpoint`, for a snapshot. It may block: it has its own thread, and runs beside the other callbacks, even
+    /// beside `restore`.
+    write_snapshot:
+        Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void, directory: *const c_char) -> *mut synod_error>,
+    /// Frees a snapshot, written or not: on any thread, beside the other callbacks, and before `destroy`.
+    free_snapshot: Option<unsafe extern "C-unwind" fn(snapshot: *mut c_void)>,
 }
 
 /// Takes a callback's responses, on its thread and until it returns.
@@ -125,9 +136,59 @@ impl Staging {
     }
 }
 
+/// Destroys the state when the state machine and all of its snapshots are gone.
+struct Owner(synod_machine);
+
+// SAFETY: the header says that callbacks run on changing threads.
+unsafe impl Send for Owner {}
+// SAFETY: the table never changes, and a snapshot uses only the callbacks that may run beside the others.
+unsafe impl Sync for Owner {}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        // SAFETY: no other user of the state is left.
+        call_back(|| self.0.destroy.map(|destroy| unsafe { destroy(self.0.state) }));
+    }
+}
+
+/// A checkpoint whose files are written when the node's helper thread asks for them.
+struct Snapshot {
+    owner: Arc<Owner>,
+    view: *mut c_void,
+    name: CString,
+    files: CheckpointFiles,
+    written: OnceCell<Result<(), MachineError>>,
+}
+
+// SAFETY: the header says that a snapshot is written and freed on other threads.
+unsafe impl Send for Snapshot {}
+
+impl Checkpoint for Snapshot {
+    fn directory(&self) -> Option<&Path> {
+        let write = self.owner.0.write_snapshot.expect("checked by `Machine::new`");
+        // SAFETY: the view is valid until this value is dropped, and the name outlives the call.
+        let write = || unsafe { synod_error::take(write(self.view, self.name.as_ptr())) };
+        self.written.get_or_init(|| call_back(write).map_err(machine_error)).as_ref().ok()?;
+        self.files.directory()
+    }
+
+    /// Reports why there is no directory.
+    fn write(mut self: Box<Self>, _: &mut dyn io::Write) -> io::Result<()> {
+        Err(self.written.take().and_then(Result::err).map_or(io::ErrorKind::Unsupported.into(), io::Error::other))
+    }
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        // SAFETY: this is the view's last use.
+        call_back(|| self.owner.0.free_snapshot.map(|free| unsafe { free(self.view) }));
+    }
+}
+
 /// Invariant: the table's callbacks may be called with its `state` until this value is dropped.
 pub(crate) struct Machine {
     table: synod_machine,
+    owner: Arc<Owner>,
     staging: Arc<Staging>,
     /// A buffer for `apply`.
     entries: Vec<synod_bytes>,
@@ -138,9 +199,12 @@ unsafe impl Send for Machine {}
 
 impl Machine {
     pub(crate) fn new(table: synod_machine, staging: &Arc<Staging>) -> Result<Self, MachineError> {
-        let machine = Self { table, staging: Arc::clone(staging), entries: Vec::new() };
-        if machine.table.apply.is_none() || machine.table.checkpoint.is_some() != machine.table.restore.is_some() {
+        let machine = Self { table, owner: Arc::new(Owner(table)), staging: Arc::clone(staging), entries: Vec::new() };
+        if table.apply.is_none() || machine.takes_checkpoints() != table.restore.is_some() {
             return Err("a synod_machine needs `apply`, and both or neither of `checkpoint` and `restore`".into());
+        }
+        if table.snapshot.is_some() && (table.write_snapshot.is_none() || table.free_snapshot.is_none()) {
+            return Err("a synod_machine with `snapshot` needs `write_snapshot` and `free_snapshot`".into());
         }
         if machine.takes_checkpoints() {
             staging.prepare()?;
@@ -162,11 +226,6 @@ impl Machine {
         // SAFETY: see the invariant; the arguments outlive the call.
         call_back(|| unsafe { synod_error::take(callback(self.table.state, request.into(), &mut responder)) })?;
         Ok(response)
-    }
-
-    fn notify(&self, callback: Option<unsafe extern "C-unwind" fn(*mut c_void)>) {
-        // SAFETY: see the invariant.
-        call_back(|| callback.map(|callback| unsafe { callback(self.table.state) }));
     }
 }
 
@@ -213,7 +272,7 @@ impl StateMachine for Machine {
     }
 
     fn takes_checkpoints(&self) -> bool {
-        self.table.checkpoint.is_some()
+        self.table.checkpoint.is_some() || self.table.snapshot.is_some()
     }
 
     fn checkpoints_on_demand(&self) -> bool {
@@ -221,9 +280,22 @@ impl StateMachine for Machine {
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
-        let (checkpoint, path) =
-            (self.table.checkpoint.ok_or("the synod_machine has no `checkpoint`")?, self.staging.new_path());
+        let (path, mut view) = (self.staging.new_path(), std::ptr::null_mut());
         let (name, files) = (c_string(path.as_os_str().as_bytes()), CheckpointFiles::new(path));
+        if let Some(snapshot) = self.table.snapshot {
+            // SAFETY: see the invariant; `view` outlives the call.
+            call_back(|| unsafe { synod_error::take(snapshot(self.table.state, &mut view)) }).map_err(machine_error)?;
+        }
+        if !view.is_null() {
+            return Ok(Box::new(Snapshot {
+                owner: Arc::clone(&self.owner),
+                view,
+                name,
+                files,
+                written: OnceCell::new(),
+            }));
+        }
+        let checkpoint = self.table.checkpoint.ok_or("the synod_machine has no `checkpoint`")?;
         // SAFETY: see the invariant; the name outlives the call.
         call_back(|| unsafe { synod_error::take(checkpoint(self.table.state, name.as_ptr())) })
             .map_err(machine_error)?;
@@ -241,12 +313,7 @@ impl StateMachine for Machine {
     }
 
     fn dropped(&mut self) {
-        self.notify(self.table.dropped);
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        self.notify(self.table.destroy);
+        // SAFETY: see the invariant.
+        call_back(|| self.table.dropped.map(|dropped| unsafe { dropped(self.table.state) }));
     }
 }

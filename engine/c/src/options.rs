@@ -34,6 +34,9 @@ pub enum synod_event_kind {
     SYNOD_EVENT_PEER_LOST = 8,
     /// The shard `number` rejects writes, because its disk or its WAL is full.
     SYNOD_EVENT_FULL = 9,
+    /// This node leads `group` in the epoch `number`, and has applied all entries of earlier leaders. The group's next
+    /// SYNOD_EVENT_LEADER_CHANGED ends the leadership. `node` is this node.
+    SYNOD_EVENT_LEADER_READY = 10,
 }
 
 /// Something that has happened at this node.
@@ -57,6 +60,7 @@ pub struct synod_options {
     context: *mut c_void,
     /// Opens a group's state machine, or leaves `*machine` NULL for a group without one. The table is copied after this
     /// callback has returned, so keep it in your state and not on the stack. An error is fatal to the node.
+    /// It may wait for a disk while the node starts, and later only if the node has apply_threads.
     open_machine: Option<
         unsafe extern "C-unwind" fn(
             context: *mut c_void,
@@ -81,6 +85,7 @@ pub(crate) struct Hooks {
     /// Whether the context is still valid. A stuck shard may outlive its node.
     is_open: RwLock<bool>,
     fatal: Once,
+    node: u64,
     staging: Arc<Staging>,
 }
 
@@ -99,7 +104,7 @@ impl Hooks {
         // The program may change its working directory.
         let parent = std::path::absolute(parent).unwrap_or_else(|_| parent.into());
         let staging = Staging::new(parent.join(format!("staging-{}-{}", config.cluster, config.node))).into();
-        Ok(Self { options, is_open: true.into(), fatal: Once::new(), staging })
+        Ok(Self { options, is_open: true.into(), fatal: Once::new(), node: config.node, staging })
     }
 
     pub(crate) fn options(self: &Arc<Self>) -> Options {
@@ -148,6 +153,7 @@ impl Hooks {
             Event::LeaderChanged { group, leader, epoch } => {
                 (SYNOD_EVENT_LEADER_CHANGED, group, leader.unwrap_or(0), epoch.map_or(0, |epoch| epoch.number()))
             }
+            Event::LeaderReady { group, epoch } => (SYNOD_EVENT_LEADER_READY, group, self.node, epoch.number()),
             Event::ConfigurationChanged { group, version, .. } => (SYNOD_EVENT_MEMBERS_CHANGED, group, 0, version),
             Event::GroupMade { group } | Event::GroupArrived { group } => (SYNOD_EVENT_REPLICA_ADDED, group, 0, 0),
             Event::GroupDropped { group } | Event::GroupLeft { group } => (SYNOD_EVENT_REPLICA_REMOVED, group, 0, 0),

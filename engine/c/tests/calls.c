@@ -111,7 +111,8 @@ static void destroy(void *state) {
 static synod_error *open_machine(void *context, uint64_t group, const synod_machine **table) {
     if (group % 2 == 0) return NULL;
     counter *self = calloc(1, sizeof *self);
-    self->table = (synod_machine){(size_t)context, self, apply, query, destroy, NULL, checkpoint, restore, dropped, NULL};
+    self->table = (synod_machine){(size_t)context, self, apply, query, destroy, NULL, checkpoint, restore, dropped, NULL,
+                                  NULL, NULL, NULL};
     machines++;
     *table = &self->table;
     return NULL;

@@ -85,7 +85,7 @@ public:
         auto trash = path_.string() + ".dropped";
         fs::remove_all(trash);
         fs::rename(path_, trash);
-        open();
+        sync_parent();
         fs::remove_all(trash);
     }
 
@@ -96,10 +96,14 @@ private:
         rocksdb::DB *db;
         must(rocksdb::DB::Open(options, path_, &db));
         db_.reset(db);
-        std::unique_ptr<rocksdb::Directory> parent;
-        must(options.env->NewDirectory(path_.parent_path(), &parent));
-        must(parent->Fsync());
+        sync_parent();
         index_ = std::stoull(Store::query(kIndexKey).value_or("0"));
+    }
+
+    void sync_parent() const {
+        std::unique_ptr<rocksdb::Directory> parent;
+        must(rocksdb::Env::Default()->NewDirectory(path_.parent_path(), &parent));
+        must(parent->Fsync());
     }
 
     fs::path path_;

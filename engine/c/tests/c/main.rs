@@ -49,6 +49,14 @@ fn cpp_programs_get_errors_for_their_exceptions() {
 }
 
 #[test]
+#[ignore = "needs pkg-config, a C++ compiler and the sanitizers"]
+fn state_machines_open_once_unpinned_resume_and_checkpoint_in_the_background() {
+    Package::install().run(
+        "c++ -std=c++17 $CFLAGS \"$SOURCE/tests/cpp/machines.cpp\" $(pkg-config --cflags --libs synod) && ./a.out $HOST",
+    );
+}
+
+#[test]
 #[ignore = "needs a C++ compiler"]
 fn the_programs_of_the_manual_compile() {
     let package = Package::install();
