@@ -201,7 +201,8 @@ impl World {
 fn run(seed: u64, flaw: Flaw) -> Seen {
     NOW_MS.set(1);
     let nodes = if seed % 2 == 1 { NODES_MAX } else { 3 };
-    let mut shards = Shards::new(Setup { nodes, seed, ..Setup::default() }).configured(|config| {
+    let apply_threads = seed.is_multiple_of(4);
+    let mut shards = Shards::new(Setup { nodes, seed, apply_threads, ..Setup::default() }).configured(|config| {
         (config.groups, config.preferred_leader, config.checkpoint_entries) = (GROUPS, None, 100);
     });
     shards.machines = Some(Arc::new(|_| Ok(Some(Box::new(Machine::new(usize::MAX)) as Box<dyn StateMachine>))));
@@ -224,6 +225,7 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     tasks.push(Box::pin(world.back_up()));
     tasks.push(Box::pin(world.push()));
     tasks.push(Box::pin(world.lock_list()));
+    tasks.push(Box::pin(world.delay_applies()));
     (0..nodes).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
     for client in 0..2 {
         tasks.push(Box::pin(world.script(client)));

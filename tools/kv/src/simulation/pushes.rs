@@ -22,6 +22,16 @@ impl World {
         }
     }
 
+    /// In runs with apply threads, makes one follower after another lag behind the commits.
+    pub(super) async fn delay_applies(&self) {
+        while NOW_MS.get() < STORM_MS {
+            let at = self.any_such(|shards, at| !shards.leads_in(GROUP, at));
+            self.shards.borrow_mut().nodes[at].blocked.push(GROUP);
+            sleep(TIMEOUT_MS).await;
+            self.shards.borrow_mut().nodes[at].blocked.clear();
+        }
+    }
+
     pub(super) async fn push(&self) {
         let mut outcomes = Vec::new();
         while NOW_MS.get() < STORM_MS {
@@ -30,8 +40,8 @@ impl World {
             let mut shards = self.shards.borrow_mut();
             let Some(now_ms) = self.time_at(at).filter(|_| shards.nodes[at].is_up()) else { continue };
             let push = Entries::one(&Machine::at(entry(&format!("rpush list {}", outcomes.len())), now_ms)).unwrap();
-            // A timeout between the commit and the local apply loses the response, and so does a checkpoint.
-            let timeout_ms = if self.below(2) == 0 { 1 + self.below(30) } else { 10 * TIMEOUT_MS };
+            // A timeout between the commit and the local apply loses the response.
+            let timeout_ms = 1 + self.below(TIMEOUT_MS / 2);
             shards.shard(at).submit(GROUP, None, push, timeout_ms * MS, respond);
             outcomes.push(outcome);
         }
