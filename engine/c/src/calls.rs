@@ -1,16 +1,18 @@
 //! Writes and reads of state machines.
 
 use std::ffi::c_void;
+use std::sync::atomic::Ordering;
 
 use futures_util::TryFutureExt;
-use synod::{Consistency, RequestId};
+use synod::{Consistency, Handle, Rejection, RequestId, SubmitError};
 
 use self::synod_consistency::*;
 use crate::boundary::{bytes, choose, required, timeout};
 use crate::completion::synod_completion;
+use crate::error::synod_code::SYNOD_ERROR_REFUSED;
 use crate::error::{Fallible, synod_error};
 use crate::handle::{Target, synod_handle};
-use crate::machine::Machine;
+use crate::machine::{MAY_REFUSE, Machine};
 use crate::result::Value;
 
 /// Which writes a read sees.
@@ -86,15 +88,28 @@ fn submit(
     let permit = handle.executor.permit()?;
     match &handle.target {
         Target::Node(node) => {
-            let submitted = match id {
+            let submit = move |node: &Handle, entry: &[u8]| match id {
                 None => node.submit(group, entry, timeout),
                 Some(id) => node.submit_once(group, id, entry, timeout),
             };
-            permit.run_submission(completion, submitted)
+            if !MAY_REFUSE.load(Ordering::Relaxed) {
+                return permit.run_submission(completion, submit(node, entry));
+            }
+            let (node, entry) = (node.clone(), entry.to_vec());
+            permit.run_with_data(entry.len(), completion, async move {
+                let outcome = submit(&node, &entry).await;
+                if outcome == Err(SubmitError::Rejected(Rejection::Refused))
+                    && let Some(reason) = Box::pin(node.open_log(group).refusal_reason(&entry)).await
+                {
+                    let text = format!("the group's state machine refuses the entry: {reason}");
+                    return Err(synod_error::new(SYNOD_ERROR_REFUSED, text));
+                }
+                Ok(Value::Executed(outcome?))
+            })
         }
         Target::Client(client, _) => {
             let (client, entry) = (client.with_timeout(timeout), entry.to_vec());
-            permit.run(completion, async move {
+            permit.run_with_data(entry.len(), completion, async move {
                 Ok(Value::Executed(match id {
                     None => client.submit(group, &entry).await?,
                     Some(id) => client.submit_once(group, id, &entry).await?,

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use futures_util::future::{Either, select};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::boundary::lock;
 use crate::completion::{Callback, synod_completion};
-use crate::error::synod_code::SYNOD_ERROR_STOPPED;
+use crate::error::synod_code::{SYNOD_ERROR_OVERLOADED, SYNOD_ERROR_STOPPED};
 use crate::error::{Fallible, io_error, stopped, synod_error};
 use crate::process::{PerProcess, Process};
 use crate::result::Value;
@@ -25,6 +25,10 @@ use crate::threads;
 /// The time for delivering outcomes that are known when the handle stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The memory of the calls that await their callbacks, and roughly that of one call without its data.
+const BACKLOG_BYTES: usize = 128 << 20;
+const CALL_BYTES: usize = 2 << 10;
+
 /// The timers of callers that block. A callback thread may itself be waiting for such a caller.
 static TIMERS: PerProcess<Runtime> =
     PerProcess::new(|| threads::runtime("synod-timers", Builder::enable_time).expect("the system starts a thread"));
@@ -32,6 +36,7 @@ static TIMERS: PerProcess<Runtime> =
 pub(crate) struct Executor {
     runtime: Handle,
     submissions: Inbox,
+    backlog: Arc<Semaphore>,
     is_open: RwLock<bool>,
     /// Each blocked caller has a receiver.
     cancel: watch::Sender<()>,
@@ -66,6 +71,7 @@ impl Executor {
         Ok(Self {
             runtime: handle,
             submissions,
+            backlog: Semaphore::new(BACKLOG_BYTES).into(),
             is_open: true.into(),
             cancel,
             thread: Some(thread).into(),
@@ -113,11 +119,28 @@ impl Permit<'_> {
         completion: synod_completion,
         call: impl Future<Output = Fallible<Value>> + Send + 'static,
     ) -> Fallible<Option<Value>> {
+        self.run_with_data(0, completion, call)
+    }
+
+    /// For a call that holds a copy of `bytes`.
+    pub(crate) fn run_with_data(
+        self,
+        bytes: usize,
+        completion: synod_completion,
+        call: impl Future<Output = Fallible<Value>> + Send + 'static,
+    ) -> Fallible<Option<Value>> {
         if completion.blocks() {
             return self.block_on(call).map(Some);
         }
+        let memory = Arc::clone(&self.executor.backlog)
+            .try_acquire_many_owned((bytes + CALL_BYTES).min(BACKLOG_BYTES) as u32)
+            .map_err(|_| synod_error::new(SYNOD_ERROR_OVERLOADED, "128 MiB of calls await their callbacks"))?;
         let mut callback = Callback::new(completion);
-        self.spawn(call.map(move |outcome| callback.run(outcome)));
+        self.spawn(call.map(move |outcome| {
+            // The callback may make the next call.
+            drop(memory);
+            callback.run(outcome);
+        }));
         Ok(None)
     }
 

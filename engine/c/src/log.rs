@@ -137,8 +137,8 @@ pub extern "C" fn synod_writer_opened_at(
 /// Appends an entry; sets `index` once this and all earlier appends are committed. A writer's callbacks run in order.
 /// Unless `expected_index` is 0, the entry takes effect only at that index.
 ///
-/// While 32 MiB are uncommitted, the call blocks even with synod_then; in a callback it fails with
-/// SYNOD_ERROR_OVERLOADED instead, and the writer continues without the entry.
+/// While the writer's share of its handle's 64 MiB is uncommitted, the call blocks even with synod_then; in a callback it
+/// fails with SYNOD_ERROR_OVERLOADED instead, and the writer continues without the entry.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_writer_append(
     writer: *const synod_writer,
@@ -165,7 +165,7 @@ pub extern "C" fn synod_writer_settle(
     })
 }
 
-/// Like synod_log_truncate, but fails once this exclusive writer is fenced.
+/// Like synod_log_truncate, but fails once this writer is fenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn synod_writer_truncate(
     writer: *const synod_writer,

@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::ffi::{CString, c_char, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
@@ -104,6 +105,9 @@ pub unsafe extern "C" fn synod_respond(
         unsafe { bytes(data, size) }.map(|response| take(position, response))
     })
 }
+
+/// Whether any state machine has `before_propose`. Only then do submissions keep their entries, to explain a refusal.
+pub(crate) static MAY_REFUSE: AtomicBool = AtomicBool::new(false);
 
 /// The directory in which checkpoints pass between the state machines and the node.
 pub(crate) struct Staging {
@@ -264,7 +268,9 @@ impl StateMachine for Machine {
     }
 
     fn prepares_proposals(&self) -> bool {
-        self.table.before_propose.is_some()
+        let may_refuse = self.table.before_propose.is_some();
+        MAY_REFUSE.fetch_or(may_refuse, Ordering::Relaxed);
+        may_refuse
     }
 
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {

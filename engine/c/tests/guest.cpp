@@ -271,12 +271,43 @@ static void status() {
     assert(fails(SYNOD_ERROR_INVALID, "NULL", synod_status(nullptr, &result)));
 }
 
+static void backlog() {
+    auto client = Handle::open_client(synod::Config().set("cluster", std::string(32, 'a')).set("members", "1="s + host + ":7001"));
+    std::string entry(1 << 20, 'x');
+    auto submit = [&] { return synod_submit(client.raw(), 1, entry.data(), entry.size(), 200000, synod_then(nullptr, nullptr)); };
+    for (int count = 0; count < 127; count++) check(submit());
+    assert(fails(SYNOD_ERROR_OVERLOADED, "128 MiB", submit()));
+}
+
+static void refusals() {
+    struct Machine : synod::StateMachine {
+        Machine() : StateMachine(BeforePropose) {}
+        void apply(const synod::Batch &) override {}
+        Response before_propose(std::string_view) const override { throw std::runtime_error("no price"); }
+    };
+    synod::Options options;
+    options.open_machine = [](uint64_t) { return std::make_unique<Machine>(); };
+    auto node = start(options);
+    auto client = Handle::open_client(synod::Config().set("cluster", std::string(32, 'a')).set("members", "1="s + host + ":7001"));
+    check(synod_create_group(client.raw(), 9, 0));
+    for (auto handle : {node.raw(), client.raw()}) {
+        auto refused = [](synod_code code, const char *words, synod_error *error) {
+            return error && !error->may_have_taken_effect && fails(code, words, error);
+        };
+        assert(refused(SYNOD_ERROR_REFUSED, "no price", synod_submit(handle, 1, "x", 1, 0, synod_wait(nullptr))));
+        assert(refused(SYNOD_ERROR_CONFLICT, "version", synod_change_members(handle, 1, 99, SYNOD_REMOVE_VOTER, 1, 0)));
+        assert(refused(SYNOD_ERROR_INVALID, "reserved", synod_create_group(handle, 1, 0)));
+        assert(refused(SYNOD_ERROR_EXISTS, "exists", synod_create_group(handle, 9, 0)));
+        assert(refused(SYNOD_ERROR_NOT_FOUND, "no group", synod_drop_group(handle, 77, 0)));
+    }
+}
+
 int main(int argc, char **argv) {
     const std::map<std::string, void (*)()> scenarios = {
         {"stacks", stacks},           {"signals", signals},           {"forks", forks},
         {"destructors", destructors}, {"thread_exits", thread_exits}, {"descriptors", descriptors},
         {"daemons", daemons},         {"first_start", first_start},   {"stalled_stderr", stalled_stderr},
-        {"status", status},
+        {"status", status},           {"backlog", backlog},           {"refusals", refusals},
     };
     if (argc < 3) {
         for (auto &scenario : scenarios) std::puts(scenario.first.c_str());

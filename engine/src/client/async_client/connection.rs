@@ -43,8 +43,8 @@ const SMALL_BYTES: usize = 4 << 10;
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this many ping intervals is considered failed. None pass while this process is paused.
 const SILENT_INTERVALS_MAX: usize = 8;
-/// A ping queues behind earlier requests, so the node gets an extra interval per this many request bytes, up to 1 MiB.
-const BYTES_PER_INTERVAL: usize = 64 << 10;
+/// That limit while a ping may queue behind long requests, on a slow link or under the node's backpressure.
+const LOADED_INTERVALS_MAX: usize = 24;
 /// An idle connection is closed after this many ping intervals.
 const IDLE_INTERVALS_MAX: usize = 240;
 
@@ -443,9 +443,9 @@ impl<'a> Task<'a> {
 
     fn tick(&mut self) -> Result<(), CallError> {
         let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
-        let (now, has_failed) =
-            (Instant::now(), self.silent_ticks >= SILENT_INTERVALS_MAX + bytes.min(1 << 20) / BYTES_PER_INTERVAL);
-        if has_failed || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
+        let intervals_max = if bytes > SMALL_BYTES { LOADED_INTERVALS_MAX } else { SILENT_INTERVALS_MAX };
+        let now = Instant::now();
+        if self.silent_ticks >= intervals_max || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
             return Err(self.failed("does not answer"));
         }
         self.silent_ticks += 1;
