@@ -17,6 +17,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use synod_core::Slot;
 use synod_transport::hello::ReplicaRule;
 
+use crate::api::backup::Claim;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
 
@@ -125,13 +126,29 @@ pub(crate) struct Placement {
     away: RwLock<BTreeMap<GroupId, MigratedTo>>,
     /// Whether `away` may be non-empty: lets lookups skip the lock.
     has_migrated_groups: AtomicBool,
+    /// The claims of the catalogs, for new groups that have migrated away from theirs.
+    claims: RwLock<BTreeMap<u64, Option<Claim>>>,
 }
 
 impl Placement {
     /// All groups are on their default shards, except those in `away`.
     pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
         let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();
-        Self { shard_map, has_migrated_groups: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
+        Self {
+            shard_map,
+            has_migrated_groups: AtomicBool::new(!away.is_empty()),
+            away: RwLock::new(away),
+            claims: RwLock::default(),
+        }
+    }
+
+    pub(crate) fn publish_claim(&self, catalog: u64, claim: Option<Claim>) {
+        self.claims.write().unwrap_or_else(PoisonError::into_inner).insert(catalog, claim);
+    }
+
+    /// The claim of a group's catalog; `None` until the catalog's shard has published it.
+    pub(crate) fn published_claim(&self, group: GroupId) -> Option<Option<Claim>> {
+        self.claims.read().unwrap_or_else(PoisonError::into_inner).get(&self.shard_map.catalog(group)).copied()
     }
 
     /// The shard that a group is on now.

@@ -120,14 +120,18 @@ impl Shard {
     #[cold]
     pub(crate) fn inherit_claim(&mut self, idx: GroupIdx) {
         let group = &self.groups[idx];
-
+        let claim_of = |catalog: GroupIdx| self.groups[catalog].apply.backup().claim();
+        let inherited = || {
+            let own = self.groups.catalog(self.cx.shard_map.catalog(group.ids.id)).map(claim_of);
+            // Another catalog has the same claim, but may lag.
+            own.or_else(|| self.cx.placement.published_claim(group.ids.id))
+                .or_else(|| self.groups.catalogs().next().map(claim_of))?
+        };
         if group.kind.is_user_group()
             && !group.apply.has_backup()
             && !group.dropping
             && !is(Bug::NewGroupsAreUnclaimed)
-            && let Some(catalog) =
-                self.groups.catalog(self.cx.shard_map.catalog(group.ids.id)).or_else(|| self.groups.catalogs().next())
-            && let Some(claim) = self.groups[catalog].apply.backup().claim()
+            && let Some(claim) = inherited()
         {
             self.queue_claim(idx, BackupCommand::Claim(Claim { next_index: 0, ..claim }));
         }

@@ -12,6 +12,7 @@ use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
     STUCK_NS, migration_message, post_message,
 };
+use crate::api::groups::catalog_number;
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
@@ -48,6 +49,9 @@ impl Shard {
         }
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
+            self.cx
+                .placement
+                .publish_claim(catalog_number(group.ids.id).expect("it is a catalog"), group.apply.backup().claim());
             for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
                 // A group placed on specific nodes never migrates: it shares a WAL with its catalog.
                 let is_everywhere = group.apply.catalog.assignment(id).is_none();
