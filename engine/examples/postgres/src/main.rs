@@ -43,18 +43,12 @@ enum Error {
     #[error("the log holds the WAL of another PostgreSQL system: {log}, not {server}")]
     OtherSystem { server: u64, log: u64 },
     #[error(
-        "this server may not continue the log: {0}. To get all acknowledged commits, run `recover` on a fresh copy of \
-         a base backup. To keep this server's data instead, drop its slot `synod` if it has one, and run `receive` \
-         with an empty group"
+        "this server may not continue the log: {0}. If it was the last primary, and the log was restored from an \
+         archive, only this server has the newest commits. To keep its data, drop its slot `synod` if it has one, and \
+         run `receive` with an empty group. Otherwise the log has all acknowledged commits: run `recover` on a fresh \
+         copy of a base backup"
     )]
     Refused(String),
-    #[error(
-        "this server may not continue the log: it no longer has the WAL at the log's end, {0}. If it is the primary, \
-         and the log was restored from an archive, only the server has the newest commits: drop its slot `synod` if \
-         it has one, run `receive` with an empty group, and take a new backup. If it is a copy of the primary, run \
-         `recover` on a fresh copy of a base backup"
-    )]
-    Ahead(String),
     #[error(
         "this server's slot `synod` {0}, so another log may have its commits: check --cluster and --group. To use \
          this log instead, run `SELECT pg_drop_replication_slot('synod')`, run `receive` again, and take a new backup"

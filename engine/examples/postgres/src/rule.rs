@@ -114,5 +114,5 @@ async fn compare(
     {
         return Ok(());
     }
-    Err(Error::Ahead(end.to_string()))
+    Err(Error::Refused(format!("it no longer has the WAL at the log's end, {end}")))
 }
