@@ -361,7 +361,8 @@ void synod_result_free(struct synod_result *result);
 // The call returns at once. If it returns an error, it has no effect and `callback` never runs. Otherwise `callback`
 // runs exactly once, on the handle's callback thread, before synod_stop returns. All calls of a handle share that
 // thread. The callback may begin before the call returns, and may free the call's writer or subscription. With a NULL
-// `callback`, the outcome is discarded.
+// `callback`, the outcome is discarded. While 128 MiB of calls await their callbacks, at 2 KiB each plus their entries,
+// further calls may fail with SYNOD_ERROR_OVERLOADED.
 struct synod_completion synod_then(synod_callback callback, void *context);
 
 // The call blocks, and returns its error or stores its result in `*out`. `out` may be NULL.
@@ -469,8 +470,8 @@ struct synod_error *synod_writer_opened_at(const struct synod_writer *writer, st
 // Appends an entry; sets `index` once this and all earlier appends are committed. A writer's callbacks run in order.
 // Unless `expected_index` is 0, the entry takes effect only at that index.
 //
-// While 32 MiB are uncommitted, the call blocks even with synod_then; in a callback it fails with
-// SYNOD_ERROR_OVERLOADED instead, and the writer continues without the entry.
+// While the writer's share of its handle's 64 MiB is uncommitted, the call blocks even with synod_then; in a callback it
+// fails with SYNOD_ERROR_OVERLOADED instead, and the writer continues without the entry.
 struct synod_error *synod_writer_append(const struct synod_writer *writer,
                                         uint64_t expected_index,
                                         const void *data,
@@ -481,7 +482,7 @@ struct synod_error *synod_writer_append(const struct synod_writer *writer,
 // others never will be.
 struct synod_error *synod_writer_settle(const struct synod_writer *writer, uint64_t *count);
 
-// Like synod_log_truncate, but fails once this exclusive writer is fenced.
+// Like synod_log_truncate, but fails once this writer is fenced.
 struct synod_error *synod_writer_truncate(const struct synod_writer *writer,
                                           uint64_t before,
                                           struct synod_completion completion);
