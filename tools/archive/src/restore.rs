@@ -85,6 +85,7 @@ impl Archive {
                 unchecked.push(id);
             }
         }
+        plan.warn_of_windows();
         Ok(plan)
     }
 
@@ -103,7 +104,6 @@ impl Archive {
     ) -> Result<RestoreProgress> {
         let plan = self.plan(options).await?;
         plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        plan.warn_of_windows();
         let (mut target, mut attempts) = (Target::new(&plan, cluster, options)?, 1);
         loop {
             match async { plan.run(&target.begin().await?, &mut on_progress).await }.await {

@@ -33,14 +33,15 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
     Ok(state)
 }
 
-/// Fails if the claim has let entries go that this archive lacks: they are in another copy of the archive.
+/// Fails if the claim has passed entries that this archive lacks. Continuing would give the archive two histories.
 pub(super) fn check_not_overtaken(state: &GroupState, archived_end: u64) -> Result<()> {
-    let released = state.claim.map_or(0, |claim| claim.next_index).min(state.bounds.first_index);
-    if released <= archived_end {
+    if state.claim.is_none_or(|claim| claim.next_index <= archived_end) {
         return Ok(());
     }
     let text = format!("this is an outdated copy of the archive: the entries from index {archived_end} are in another");
-    Err(Error::refused(text).with_remedy("copy the newer objects here, or accept a gap with --when-stalled gap"))
+    let remedy =
+        "use the other copy, or replace this one with it. If the other is lost, run once with --when-stalled gap";
+    Err(Error::refused(text).with_remedy(remedy))
 }
 
 /// The operator must learn this now, and not at the restore.

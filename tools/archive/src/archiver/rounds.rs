@@ -291,8 +291,7 @@ impl Archiver {
             state => state?,
         };
         if self.blocks_writes
-            && let Some(known) = known
-            && let Err(error) = check_not_overtaken(&state, known.entries.end)
+            && let Err(error) = check_not_overtaken(&state, known.map_or(1, |known| known.entries.end))
         {
             // A rival on this archive advances the claim too. The next append catches up with its manifests.
             let next = Name::Manifest(self.state.position.sequence + 1);
