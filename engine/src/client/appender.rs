@@ -103,8 +103,10 @@ impl Client {
     pub fn appender(&self, group: GroupId, session: u64, sequence: u64) -> Appender {
         assert!(sequence > 0, "sequences count from 1");
         let mut sent = Ordered::new(BATCHES_MAX);
-        // The first batch finds the leader alone.
-        sent.go_back(Duration::ZERO, 0);
+        if !self.leaders.contains_key(&group) {
+            // The first batch finds the leader alone.
+            sent.go_back(Duration::ZERO, 0);
+        }
         Appender {
             cluster: self.cluster.clone(),
             timeout: self.timeout,
@@ -255,7 +257,7 @@ impl Appender {
             let node = self.search.node(&self.cluster);
             let member = self.cluster.find_by(node, deadline)?;
             let mut client = self.cluster.connect(member, group, self.search.connect_timeout(deadline))?;
-            client.watch = Some(LeaderWatch::new(&self.cluster, group));
+            client.watch = Some(LeaderWatch::new(&self.search, &self.cluster, group));
             (self.search.leader, self.link) = (Some(node), Some((node, client)));
         }
         let ahead: usize = self.sent.batches.range(..self.requests.len()).map(|batch| batch.entries.len()).sum();

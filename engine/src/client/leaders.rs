@@ -1,6 +1,8 @@
 //! Leader discovery for [`Client`].
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::error::failed;
@@ -62,7 +64,7 @@ impl Client {
         let mut unknown = false;
         self.begin_call(self.timeout).retry(|_| {
             let node = search.node(&self.cluster);
-            let watch = LeaderWatch::new(&self.cluster, group);
+            let watch = LeaderWatch::new(&search, &self.cluster, group);
             let connected = self.with_connection(node, group, search.connect_timeout(self.deadline()), |connection| {
                 Ok(connection.watch.replace(watch))
             });
@@ -102,6 +104,8 @@ pub(super) struct Search {
     /// The node of the last attempt.
     current: NodeId,
     failures: usize,
+    /// The leader that a watch has found, or 0.
+    successor: Arc<AtomicU64>,
     pub(super) last: String,
 }
 
@@ -113,6 +117,7 @@ impl Search {
             without: BTreeSet::new(),
             current: 0,
             failures: 0,
+            successor: Arc::default(),
             last: "no node was contacted".into(),
         }
     }
@@ -136,7 +141,8 @@ impl Search {
 
     /// Records that a node was unreachable or did not respond, and returns the delay before the next attempt.
     pub(super) fn on_failure(&mut self, error: &ClientError) -> Duration {
-        (self.last, self.leader, self.failures) = (error.to_string(), None, self.failures + 1);
+        let successor = Some(self.successor.swap(0, Ordering::Relaxed)).filter(|node| *node > 0);
+        (self.last, self.leader, self.failures) = (error.to_string(), successor, self.failures + 1);
         backoff(0)
     }
 
@@ -197,11 +203,17 @@ pub(super) struct LeaderWatch {
     others: Client,
     group: GroupId,
     due: Instant,
+    successor: Arc<AtomicU64>,
 }
 
 impl LeaderWatch {
-    pub(super) fn new(cluster: &Connector, group: GroupId) -> Box<Self> {
-        Box::new(Self { others: cluster.client(), group, due: Instant::now() + SILENCE })
+    pub(super) fn new(search: &Search, cluster: &Connector, group: GroupId) -> Box<Self> {
+        Box::new(Self {
+            others: cluster.client(),
+            successor: Arc::clone(&search.successor),
+            group,
+            due: Instant::now() + SILENCE,
+        })
     }
 
     pub(super) fn on_progress(&mut self) {
@@ -216,6 +228,7 @@ impl LeaderWatch {
         let view =
             others.find_map(|node| self.others.group_info(node, self.group, deadline.share(2 * SILENCE)).ok()?);
         self.due = Instant::now() + PROBE_INTERVAL / 2;
-        view.map(|view| view.leader).filter(|leader| ![0, silent].contains(leader))
+        let successor = view.map(|view| view.leader).filter(|leader| ![0, silent].contains(leader));
+        successor.inspect(|node| self.successor.store(*node, Ordering::Relaxed))
     }
 }

@@ -34,6 +34,11 @@ pub(crate) trait Link: Send + Sync {
 
     fn budget(&self) -> &Budget;
 
+    /// Whether an attempt needs a timeout. A connection has its own, since it knows when a call has arrived.
+    fn loses_calls(&self) -> bool {
+        true
+    }
+
     /// The total time for which calls have waited behind other entries that were making progress.
     fn waited_ns(&self) -> u64 {
         0

@@ -235,11 +235,9 @@ fn damage_that_may_hide_a_vote_costs_the_vote() {
         world.deliver_one(0, 1);
         world.run(150);
         assert!(told.lock().unwrap().is_some_and(|outcome| outcome.is_ok()));
-        if has_summary {
-            stop(&mut world, &[1])
-        } else {
-            world.kill(1)
-        }
+        // A stop would add a second copy.
+        world.run(if has_summary { 2200 } else { 0 });
+        world.kill(1);
         harm_entry(&mut world, 1, harm, ENTRIES + 1);
         assert!(matches!(world.try_start(1), Err(NoShard::Damaged(_))), "{harm:?}, {has_summary}");
     }

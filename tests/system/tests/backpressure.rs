@@ -35,6 +35,15 @@ async fn writers_that_queue_for_a_slow_link_neither_resend_nor_time_out() {
 }
 
 #[tokio::test]
+async fn a_batch_that_needs_longer_than_an_attempt_is_sent_once() {
+    let (_cluster, relay, client) = behind_slow_link(1);
+    let mut writer = client.open_log(1).writer().await.unwrap();
+    relay.limit(128 << 10);
+    assert_eq!(writer.append(&vec![7; MIB]).await.unwrap().await, Ok(1));
+    assert!(relay.bytes_sent() < 3 * MIB as u64 / 2);
+}
+
+#[tokio::test]
 #[ignore = "needs half a minute"]
 async fn under_overload_the_link_carries_submissions_that_commit() {
     for groups in [1, 50] {

@@ -19,13 +19,14 @@ use tokio::time::{Interval, MissedTickBehavior};
 use super::CallError;
 use super::socket::AsyncSocket;
 use super::window::{self, InFlight, Window};
-use crate::api::limits::{CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
+use crate::api::limits::{APPEND_PART_BYTES_MAX, CLIENT_BODY_BYTES_MAX, CLIENT_OUTBOX_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
 use crate::client::flow::SILENCE;
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
+use crate::client::retry::GRACE;
 use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
@@ -38,12 +39,13 @@ const RESPONSES_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
 /// Covers a wire frame's header and a short response.
 const OVERHEAD_BYTES: usize = 256;
 /// A request of up to this size does not queue for the [`Window`].
-const SMALL_BYTES: usize = 4 << 10;
+pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The time between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this many ping intervals is considered failed. None pass while this process is paused.
 const SILENT_INTERVALS_MAX: usize = 8;
-/// That limit while a ping may queue behind long requests, on a slow link or under the node's backpressure.
+/// That limit while a ping may queue behind long requests, on a slow link or under the node's backpressure. The link's
+/// latency adds to it, or until that is measured, an interval for each `SMALL_BYTES` of up to a fragment.
 const LOADED_INTERVALS_MAX: usize = 24;
 /// An idle connection is closed after this many ping intervals.
 const IDLE_INTERVALS_MAX: usize = 240;
@@ -86,8 +88,9 @@ struct Outgoing {
 
 struct Waiter {
     respond: oneshot::Sender<Result<Response, Lost>>,
-    /// The response deadline; after it, the request is considered lost.
-    due: Instant,
+    /// The node's own timeout, which runs once a pong has shown that the request has arrived.
+    wait: Duration,
+    arrived: Option<Instant>,
     request_bytes: usize,
     /// Held until the response arrives, even if the caller was cancelled.
     reservation: Reservation,
@@ -130,7 +133,7 @@ impl Connection {
         };
         tokio::spawn(async move {
             let mut dialing = pin!(dial(connector, member, group, purpose));
-            let early = tokio::time::timeout(SILENCE + PING_INTERVAL, &mut dialing).await;
+            let early = tokio::time::timeout(SILENCE, &mut dialing).await;
             callers.silence.send_replace(early.is_err());
             let end = match if let Ok(dialled) = early { dialled } else { dialing.await } {
                 Ok(socket) => {
@@ -203,8 +206,8 @@ impl Connection {
         body: Vec<u8>,
         wait: Duration,
     ) -> Result<PendingResponse, Lost> {
-        let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + RESPONSE_TIMEOUT);
-        let waiter = Waiter { respond, due, request_bytes: body.len(), reservation };
+        let (respond, response) = oneshot::channel();
+        let waiter = Waiter { respond, wait, arrived: None, request_bytes: body.len(), reservation };
         self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
         Ok(response)
     }
@@ -298,8 +301,8 @@ struct Task<'a> {
     last_tag: u64,
     purpose: Purpose,
     ping: Vec<u8>,
-    /// The window when the outstanding ping was sent.
-    at_ping: Option<window::State>,
+    /// When the outstanding ping was sent, the last request before it, and the window then.
+    at_ping: Option<(Instant, u64, window::State)>,
     ticks: Interval,
     silent_ticks: usize,
     idle_ticks: usize,
@@ -427,7 +430,13 @@ impl<'a> Task<'a> {
     }
 
     fn on_pong(&mut self, response: &Response) -> Result<(), CallError> {
-        self.at_ping.take().into_iter().for_each(|at_ping| self.callers.window.on_pong(at_ping));
+        if let Some((sent_at, last_tag, window)) = self.at_ping.take() {
+            let now = Instant::now();
+            self.callers.window.on_pong(window, now - sent_at);
+            for (_, waiter) in self.callers.in_flight.iter_mut().filter(|(tag, _)| **tag <= last_tag) {
+                waiter.arrived.get_or_insert(now);
+            }
+        }
         match response {
             _ if self.purpose == Purpose::Reads => {}
             Response::Submit(SubmitResponse::Terms(terms)) => {
@@ -443,10 +452,19 @@ impl<'a> Task<'a> {
 
     fn tick(&mut self) -> Result<(), CallError> {
         let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
-        let intervals_max = if bytes > SMALL_BYTES { LOADED_INTERVALS_MAX } else { SILENT_INTERVALS_MAX };
-        let now = Instant::now();
-        if self.silent_ticks >= intervals_max || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
+        let (now, window) = (Instant::now(), self.callers.window.state());
+        let intervals_max = match window.progress_ns {
+            _ if bytes <= SMALL_BYTES => SILENT_INTERVALS_MAX,
+            0 => LOADED_INTERVALS_MAX + bytes.min(APPEND_PART_BYTES_MAX) / SMALL_BYTES,
+            _ => LOADED_INTERVALS_MAX + 4 * window.latency.div_duration_f64(PING_INTERVAL) as usize,
+        };
+        if self.silent_ticks >= intervals_max {
             return Err(self.failed("does not answer"));
+        }
+        let grace = if self.purpose == Purpose::Reads { RESPONSE_TIMEOUT } else { GRACE };
+        let is_lost = |_: &u64, waiter: &mut Waiter| waiter.arrived.is_some_and(|at| at + waiter.wait + grace < now);
+        for (_, waiter) in self.callers.in_flight.extract_if(is_lost) {
+            let _ = waiter.respond.send(Err(Lost::InFlight(lost(self.member, "does not answer").into())));
         }
         self.silent_ticks += 1;
         self.idle_ticks += usize::from(self.callers.in_flight.is_empty());
@@ -454,7 +472,7 @@ impl<'a> Task<'a> {
         self.callers.silence.send_if_modified(|was_silent| std::mem::replace(was_silent, is_silent) != is_silent);
         self.output.shrink_to(2 * bytes);
         if self.at_ping.is_none() {
-            self.at_ping = Some(self.callers.window.state());
+            self.at_ping = Some((now, self.last_tag, window));
             append_frame(&mut self.output, CLIENT_REQUEST, PING, &self.ping);
         }
         Ok(())

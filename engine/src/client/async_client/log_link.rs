@@ -40,6 +40,20 @@ impl ClientLink {
         Self { router, group, budget, waited_ns: 0.into(), order: tokio::sync::Mutex::default() }
     }
 
+    /// Awaits `step`, and counts the time in which the connection makes progress.
+    async fn under_backpressure<T>(&self, connection: &Connection, step: impl Future<Output = T>) -> T {
+        let (mut step, mut since_ns) = (pin!(step), now_ns());
+        loop {
+            let ended = tokio::time::timeout(PROBE_INTERVAL, &mut step).await;
+            let waited_ns = connection.window.state().progress_ns.saturating_sub(since_ns);
+            self.waited_ns.fetch_add(waited_ns, Ordering::Relaxed);
+            since_ns += waited_ns;
+            if let Ok(value) = ended {
+                return value;
+            }
+        }
+    }
+
     async fn start(
         &self,
         connection: &Connection,
@@ -53,16 +67,8 @@ impl ClientLink {
             Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
             _ => 0,
         };
-        let (mut reserving, mut since_ns) = (pin!(connection.reserve(entries.body_bytes(), response_bytes)), now_ns());
-        let reservation = loop {
-            let reserved = tokio::time::timeout(PROBE_INTERVAL, &mut reserving).await;
-            let waited_ns = connection.window.state().progress_ns.saturating_sub(since_ns);
-            self.waited_ns.fetch_add(waited_ns, Ordering::Relaxed);
-            since_ns += waited_ns;
-            if let Ok(reserved) = reserved {
-                break reserved?;
-            }
-        };
+        let reservation =
+            self.under_backpressure(connection, connection.reserve(entries.body_bytes(), response_bytes)).await?;
         if !call.operation.only_reads() && !connection.terms()?.knows_uids {
             return Err(connection.older_release());
         }
@@ -74,6 +80,10 @@ impl ClientLink {
 impl Link for ClientLink {
     fn budget(&self) -> &Budget {
         &self.budget
+    }
+
+    fn loses_calls(&self) -> bool {
+        false
     }
 
     fn waited_ns(&self) -> u64 {
@@ -95,6 +105,9 @@ impl Link for ClientLink {
                 let mut successor = pin!(self.router.successor(self.group, node, &to));
                 let response = to.until(&mut successor, self.start(&to, call, &entries)).await??;
                 drop(turn);
+                let response = async {
+                    if entries.is_large() { self.under_backpressure(&to, response).await } else { response.await }
+                };
                 let response = to.until(successor, response).await.ok().and_then(Result::ok);
                 Ok(response.map_or(LogOutcome::Unknown, |response| outcome_in(node, response)))
             };

@@ -7,7 +7,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::connection::{Connection, Lost, Purpose};
+use super::connection::{Connection, Lost, Purpose, SMALL_BYTES};
 use super::routing::{Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
@@ -119,7 +119,8 @@ impl Submission {
         let reservation =
             connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
         // Under overload, the link would otherwise carry only entries that expire on their way.
-        if deadline.is_too_close(2 * connection.window.state().latency) {
+        let transit = 2 * connection.window.state().latency;
+        if self.entries.body_bytes() > SMALL_BYTES && deadline.is_too_close(transit) {
             return Err(CallError::overloaded().into());
         }
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
@@ -132,8 +133,10 @@ impl Submission {
             let text = "no node has given the outcome within half of `request_id_seconds`";
             return Err(CallError::new(ErrorKind::Unavailable, text).into());
         };
-        let wait =
-            deadline.left().min(ATTEMPT_TIMEOUT + self.entries.transfer_time()).min(Duration::from_nanos(left_ns));
+        let wait = deadline
+            .left()
+            .min(ATTEMPT_TIMEOUT + self.entries.transfer_time().max(transit))
+            .min(Duration::from_nanos(left_ns));
         let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
         let request =
             SubmitRequest::Submit { group: self.group, uid, id: self.id, deadline_ns, entries: self.entries.clone() };

@@ -10,7 +10,8 @@ use crate::client::flow::{BATCHES_MAX, LATENCY_MAX, MERGED_BYTES_MAX};
 use crate::client::lock;
 use crate::clock::now_ns;
 
-const BYTES_MIN: usize = MERGED_BYTES_MAX;
+/// Small, because many connections may share one slow link. A request may exceed the window.
+const BYTES_MIN: usize = 32 << 10;
 const BYTES_MAX: usize = BATCHES_MAX * MERGED_BYTES_MAX;
 /// The growth per round trip is limited, because a shaped link lets a burst pass quickly.
 const GROWTH_MAX: f64 = 4.0;
@@ -29,7 +30,7 @@ pub(super) struct State {
     limit: usize,
     /// The number of requests that have left the window.
     ended: u64,
-    /// When entries were last committed, and how long that took.
+    /// When entries were last committed, and how long that, or a later ping, took.
     pub(super) progress_ns: u64,
     pub(super) latency: Duration,
 }
@@ -66,9 +67,12 @@ impl Window {
 
     /// Handles a pong. If the ping has overtaken all entries in flight, they wait for their group and not for the link,
     /// and must not hold up other groups.
-    pub(super) fn on_pong(&self, at_ping: State) {
+    pub(super) fn on_pong(&self, at_ping: State, took: Duration) {
         let mut state = lock(&self.state);
-        if state.ended == at_ping.ended {
+        state.latency = state.latency.max(took);
+        if took > LATENCY_MAX {
+            state.limit /= 2;
+        } else if state.ended == at_ping.ended {
             state.limit = state.limit.max(at_ping.bytes + BYTES_MIN);
             drop(state);
             self.room.notify_one();

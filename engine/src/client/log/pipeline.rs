@@ -67,6 +67,7 @@ pub(crate) struct Pipeline {
     /// 0 for an exclusive writer.
     session: u64,
     timeout_ns: u64,
+    pub(super) expires_attempts: bool,
     merged_bytes_max: usize,
     queued: VecDeque<QueuedBatch>,
     sent: Ordered<(Stamp, Arc<Receipt>)>,
@@ -96,6 +97,7 @@ impl Pipeline {
             opened_at,
             session,
             timeout_ns: u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX),
+            expires_attempts: true,
             merged_bytes_max: MERGED_BYTES_MAX,
             queued: VecDeque::new(),
             sent: Ordered::new(batches_max),
@@ -283,6 +285,10 @@ impl Pipeline {
         self.sent.extend_timeouts(waited_ns, now_ns);
     }
 
+    fn attempt_deadline_ns(&self) -> Option<u64> {
+        self.sent.attempt_deadline_ns(ATTEMPT_TIMEOUT).filter(|_| self.expires_attempts)
+    }
+
     fn deadline_ns(&self) -> Option<u64> {
         (self.failure.is_none() && !self.sent.batches.is_empty())
             .then(|| self.sent.progress_ns().saturating_add(self.timeout_ns))
@@ -291,16 +297,13 @@ impl Pipeline {
     /// When to call [`Self::expire`] and [`Self::next_call`] again, at the latest.
     pub(crate) fn next_wake_ns(&self) -> Option<u64> {
         let spare_ns = self.spare.as_ref().map(|_| self.linger_until_ns + SPARE_NS);
-        [spare_ns, self.call_due_ns(), self.sent.attempt_deadline_ns(ATTEMPT_TIMEOUT), self.deadline_ns()]
-            .into_iter()
-            .flatten()
-            .min()
+        [spare_ns, self.call_due_ns(), self.attempt_deadline_ns(), self.deadline_ns()].into_iter().flatten().min()
     }
 
     /// Handles timeouts. After the writer's own, batches in doubt are still resent, so that their outcomes become known.
     pub(crate) fn expire(&mut self, now_ns: u64) {
         self.spare.take_if(|_| self.linger_until_ns + SPARE_NS <= now_ns);
-        if self.sent.attempt_deadline_ns(ATTEMPT_TIMEOUT).is_some_and(|deadline_ns| deadline_ns <= now_ns) {
+        if self.attempt_deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {
             self.on_outcome(LogOutcome::Unknown, now_ns);
         }
         if self.deadline_ns().is_some_and(|deadline_ns| deadline_ns <= now_ns) {

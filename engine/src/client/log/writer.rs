@@ -43,7 +43,8 @@ struct Shared {
 }
 
 impl Writer {
-    pub(super) fn start(log: Log, opened_at: Bounds, pipeline: Pipeline) -> Self {
+    pub(super) fn start(log: Log, opened_at: Bounds, mut pipeline: Pipeline) -> Self {
+        pipeline.expires_attempts = log.link.loses_calls();
         let memory = log.link.budget().share();
         let shared = Arc::new(Mutex::new(Shared { pipeline, memory, is_dropped: false, driver: None, owner: None }));
         log.link.spawn_writer(Box::pin(Driver(Arc::clone(&shared)).run(Arc::clone(&log.link))), &log.background);

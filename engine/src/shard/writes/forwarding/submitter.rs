@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 use smallvec::SmallVec;
 
+use super::RESPONSE_TIMEOUT_NS;
 use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
 use super::window::SubmitWindow;
@@ -285,6 +286,12 @@ impl Submitter {
             return self.on_opened(verdict, now_ns);
         } else if self.idempotent.on_verdict(attempt, verdict, now_ns) {
             return;
+        }
+        if matches!(verdict, Verdict::Committed(_)) {
+            // Later attempts have waited behind this one, which is no sign of their loss.
+            for later in self.in_flight.iter_mut().filter(|batch| batch.attempt > attempt && batch.due_ns > 0) {
+                later.due_ns = later.due_ns.max(now_ns + RESPONSE_TIMEOUT_NS);
+            }
         }
         let is_open = |batch: &SequencedBatch| batch.state == BatchState::Open;
         let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else {
