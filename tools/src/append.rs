@@ -26,7 +26,7 @@ Each line becomes one entry of up to 64 MiB, including its newline. A last line 
 `synod tail` outputs the same bytes.
 
 Lines are sent as soon as they are read. Each is appended exactly once and in order, even if the leader fails. Up to \
-eight batches of 256 KiB (4 MiB) are in flight, so network latency has little effect on throughput.
+32 MiB are in flight on a long link, so network latency has little effect on throughput.
 
 While the cluster is unavailable, the command retries. After 30 seconds without progress it fails, and reports how \
 many lines were appended.";
