@@ -100,6 +100,8 @@ fn a_run_to_an_outdated_copy_is_refused() {
     let (dir, cluster) = (temporary(), TestCluster::start(1, 1, 1));
     let [real, copy] = ["real", "copy"].map(|name| Store::new(arg(&dir.path().join(name)), free_addresses(1)[0]));
     let run = |store: &Store| store.start("archive run --to URL --once", Some(&cluster)).finish();
+    cluster.append_all(1, b"x\ny\n").success();
+    cluster.run("log truncate --group 1 --before 2").success();
     run(&real).success();
     assert!(Command::new("cp").args(["-a", &real.url, &copy.url]).status().unwrap().success());
     cluster.append_all(1, b"a\nb\n").success();

@@ -39,8 +39,7 @@ pub(super) fn check_not_overtaken(state: &GroupState, archived_end: u64) -> Resu
         return Ok(());
     }
     let text = format!("this is an outdated copy of the archive: the entries from index {archived_end} are in another");
-    let remedy =
-        "use the other copy, or replace this one with it. If the other is lost, run once with --when-stalled gap";
+    let remedy = "continue with the other copy, and keep this one as it is. If the other is lost, run once with --when-stalled gap";
     Err(Error::refused(text).with_remedy(remedy))
 }
 

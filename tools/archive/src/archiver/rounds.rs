@@ -290,8 +290,10 @@ impl Archiver {
             }
             state => state?,
         };
+        // A first claim begins where the log does.
+        let archived_end = known.map_or(state.bounds.first_index, |known| known.entries.end);
         if self.blocks_writes
-            && let Err(error) = check_not_overtaken(&state, known.map_or(1, |known| known.entries.end))
+            && let Err(error) = check_not_overtaken(&state, archived_end)
         {
             // A rival on this archive advances the claim too. The next append catches up with its manifests.
             let next = Name::Manifest(self.state.position.sequence + 1);
