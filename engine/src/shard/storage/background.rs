@@ -17,6 +17,8 @@ use crate::planted::{Bug, is};
 const SHARE: u64 = 3;
 /// An unused share is saved up for this long, so a fast disk rarely holds a read.
 const BURST_NS: u64 = 10_000_000;
+/// A writing shard ticks this often. A longer interval is a pause of its thread, and not time on the disk.
+const INTERVAL_NS_MAX: u64 = 20_000_000;
 const HELD_NS_MAX: u64 = 500_000_000;
 /// For this long after a write, no read joins this many bytes of reads in flight.
 const WRITES_EXPECTED_NS: u64 = 1_000_000_000;
@@ -71,7 +73,7 @@ impl BackgroundReads {
     /// Submits the reads that are due. `is_writing` holds until the next call.
     pub(super) fn release(&mut self, is_writing: bool, now_ns: u64, submit: &mut impl FnMut(DiskOp)) {
         if let Some(since_ns) = self.overlap_since_ns {
-            let charge_ns = SHARE * now_ns.saturating_sub(since_ns);
+            let charge_ns = SHARE * now_ns.saturating_sub(since_ns).min(INTERVAL_NS_MAX);
             self.free_ns = (self.free_ns.max(since_ns.saturating_sub(BURST_NS)) + charge_ns).min(now_ns + HELD_NS_MAX);
         }
         if is_writing {
@@ -122,6 +124,17 @@ mod tests {
     #[test]
     fn reads_take_an_idle_disk_and_a_third_of_a_busy_one() {
         assert_eq!([0, 2, 10].map(reads_beside), [300, 300, 101]);
+    }
+
+    #[test]
+    fn a_pause_of_the_shard_delays_no_later_read() {
+        let mut reads = BackgroundReads::default();
+        reads.push(1, mebibyte(1));
+        reads.release(true, 0, &mut drop);
+        reads.on_completed(1);
+        reads.push(2, mebibyte(1));
+        reads.release(false, 2000 * MS, &mut drop);
+        assert!(reads.held.is_empty());
     }
 
     #[test]
