@@ -106,6 +106,7 @@ fn a_run_to_an_outdated_copy_is_refused() {
     assert!(Command::new("cp").args(["-a", &real.url, &copy.url]).status().unwrap().success());
     cluster.append_all(1, b"a\nb\n").success();
     run(&real).success();
+    cluster.run("log truncate --group 1 --before 4").success();
     run(&copy).check_failure(&["outdated copy"]);
     run(&real).success();
 }

@@ -33,9 +33,9 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
     Ok(state)
 }
 
-/// Fails if the claim has passed entries that this archive lacks. Continuing would give the archive two histories.
+/// Fails if the claim has let entries go that this archive lacks.
 pub(super) fn check_not_overtaken(state: &GroupState, archived_end: u64) -> Result<()> {
-    if state.claim.is_none_or(|claim| claim.next_index <= archived_end) {
+    if state.claim.is_none_or(|claim| claim.next_index.min(state.bounds.first_index) <= archived_end) {
         return Ok(());
     }
     let text = format!("this is an outdated copy of the archive: the entries from index {archived_end} are in another");
