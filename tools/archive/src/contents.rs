@@ -8,7 +8,7 @@ use synod::GroupId;
 use crate::Archive;
 use crate::error::Result;
 use crate::history::History;
-use crate::plan::covers;
+use crate::plan::{covers, half_restored_warning};
 use crate::state::{Group, State};
 
 /// The points that an archive offers.
@@ -76,9 +76,11 @@ impl Archive {
     /// If there is no archive, or its summaries and last manifests are unreadable.
     pub async fn list(&self) -> Result<Contents> {
         let history = History::open(&self.bucket).await?;
-        let (floor, State { position, cluster, groups, losses, timeline }) =
+        let (floor, State { position, cluster, groups, losses, timeline, half_restored }) =
             (history.floor().await?, history.newest().await?);
-        let groups = groups.iter().map(|(id, group)| ArchivedGroup::new(*id, group, group.origin()));
+        half_restored.iter().for_each(|id| tracing::warn!("{}", half_restored_warning(*id)));
+        let groups = groups.iter().filter(|(id, _)| !half_restored.contains(id));
+        let groups = groups.map(|(id, group)| ArchivedGroup::new(*id, group, group.origin()));
         let (mut dropped, mut gaps) = (Vec::new(), Vec::new());
         for loss in losses {
             match loss.gap {

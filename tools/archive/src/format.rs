@@ -1,5 +1,6 @@
 //! The objects of an archive: `docs/internals/backup.md`. All types are stored in postcard's encoding.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -130,6 +131,12 @@ pub(crate) struct Manifest {
     pub(crate) records: Vec<Record>,
     #[serde(deserialize_with = "appended")]
     pub(crate) coverage: Option<Coverage>,
+    /// The previous manifest. Copies of an archive that have both grown differ in it.
+    #[serde(deserialize_with = "appended")]
+    pub(crate) follows: Option<Position>,
+    /// The groups that are being restored, if the writer has looked.
+    #[serde(deserialize_with = "appended")]
+    pub(crate) half_restored: Option<BTreeSet<GroupId>>,
 }
 
 /// The times before which a manifest's writer had seen all commits of the cluster.
@@ -141,7 +148,7 @@ pub(crate) struct Coverage {
     pub(crate) surveyed: Option<Time>,
 }
 
-/// Reads an object's last field, which release 0.1.1 neither writes nor reads.
+/// Reads one of an object's last fields, which release 0.1.1 neither writes nor reads.
 pub(crate) fn appended<'a, T: Deserialize<'a> + Default, D: Deserializer<'a>>(input: D) -> Result<T, D::Error> {
     Ok(T::deserialize(input).unwrap_or_default())
 }

@@ -1,11 +1,12 @@
 //! The sequence of manifests: finds the state at a point, and appends.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
 use synod::GroupId;
 
 use crate::bucket::Bucket;
@@ -48,6 +49,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) records: &'a [Record],
     pub(crate) now: Option<Now>,
     pub(crate) coverage: Coverage,
+    pub(crate) half_restored: Option<BTreeSet<GroupId>>,
     pub(crate) floor: u64,
     /// Whether the manifest is written even if it changes nothing.
     pub(crate) is_forced: bool,
@@ -76,8 +78,8 @@ impl History {
     /// Creates an archive, unless a rival just has.
     pub(crate) async fn create(bucket: &Bucket, cluster: &str, time: Time) -> Result<Self> {
         let position = Position { archive: format::random() as u32, sequence: 0, time, floor: 0 };
-        let (groups, losses, timeline) = Default::default();
-        let empty = State { position, cluster: cluster.into(), groups, losses, timeline };
+        let (groups, losses, timeline, half_restored) = Default::default();
+        let empty = State { position, cluster: cluster.into(), groups, losses, timeline, half_restored };
         bucket.create(Name::Summary(0), format::encode(&empty)).await?;
         Self::open(bucket).await
     }
@@ -180,6 +182,19 @@ impl History {
         Ok(stream::iter(sequences).map(read).buffered(READS_IN_FLIGHT).boxed())
     }
 
+    /// Applies a stored manifest, and returns it.
+    pub(crate) fn advance(&self, state: &mut State, mut manifest: Manifest) -> Result<Manifest> {
+        if manifest.follows.is_some_and(|follows| follows != state.position) {
+            let (bucket, name) = (&self.bucket, Name::Manifest(manifest.position.sequence));
+            let text = format!(
+                "{bucket}/{name} does not continue the manifest before it: two copies of the archive have both grown, and were mixed"
+            );
+            return Err(Error::new(ErrorKind::Damaged, text).with_remedy("use one copy as a whole"));
+        }
+        state.advance(&mut manifest);
+        Ok(manifest)
+    }
+
     /// `last` is early.
     async fn replay(&self, mut last: State, is_early: impl Fn(&State) -> bool) -> Result<Boundary> {
         let Position { archive, sequence, .. } = last.position;
@@ -188,9 +203,8 @@ impl History {
         let end = listed.into_keys().next_back().map_or(known, Name::sequence);
         let (mut manifests, mut ahead) = (self.manifests(archive, sequence + 1..=end).await?, last.clone());
         let next = loop {
-            match manifests.try_next().await {
+            match manifests.next().await.map(|manifest| self.advance(&mut ahead, manifest?)).transpose() {
                 Ok(Some(mut manifest)) => {
-                    ahead.advance(&mut manifest);
                     if !is_early(&ahead) {
                         break Ok(Some(ahead));
                     }
@@ -228,10 +242,17 @@ impl History {
             let last = state.position;
             let time = draft.now.map_or(Time(last.time.0.saturating_add(1)), |now| now.following(last.time));
             let position = Position { sequence: last.sequence + 1, time, floor: draft.floor.max(last.floor), ..last };
-            let mut manifest = Manifest { position, records: draft.records.to_vec(), coverage: Some(draft.coverage) };
+            let mut manifest = Manifest {
+                position,
+                records: draft.records.to_vec(),
+                coverage: Some(draft.coverage),
+                follows: Some(last),
+                half_restored: draft.half_restored.clone(),
+            };
             let mut next = state.clone();
             next.advance(&mut manifest);
-            if manifest.records.is_empty() && position.floor == last.floor && !draft.is_forced {
+            let is_same = position.floor == last.floor && next.half_restored == state.half_restored;
+            if manifest.records.is_empty() && is_same && !draft.is_forced {
                 return self.summarize(state).await;
             }
             self.check_continuity(last.sequence).await?;

@@ -83,7 +83,7 @@ impl Needs {
         Ok(Some(pieces).filter(|pieces| !pieces.is_empty()))
     }
 
-    async fn add(&mut self, mut manifest: Manifest, pieces: &mut Vec<Piece>) -> Result<()> {
+    async fn add(&mut self, manifest: Manifest, pieces: &mut Vec<Piece>) -> Result<()> {
         let sequence = manifest.position.sequence;
         let is_old = sequence <= self.state.position.sequence;
         for Record { group, uid, change } in &manifest.records {
@@ -104,7 +104,7 @@ impl Needs {
             }
         }
         if !is_old {
-            self.state.advance(&mut manifest);
+            self.history.advance(&mut self.state, manifest)?;
             if self.history.summaries.binary_search(&sequence).is_ok()
                 && !self.history.summary(sequence).await?.matches(&self.state)
             {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use synod::GroupId;
+use synod::config::Retention;
 
 use crate::contents::ArchivedGroup;
 use crate::error::{Detail, Error, Result};
@@ -52,6 +53,14 @@ impl Plan {
         let lacks = |what: String| {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
         };
+        // Restored as empty, such a group could not begin again.
+        state.groups.retain(|id, _| !state.half_restored.contains(id));
+        for id in state.half_restored.iter().filter(|id| request.groups.is_empty() || request.groups.contains(id)) {
+            if !request.groups.is_empty() || state.groups.values().all(Group::is_unused) {
+                return Err(Error::refused(half_restored_warning(*id)));
+            }
+            warnings.push(half_restored_warning(*id));
+        }
         if let Some(id) = request.groups.iter().find(|id| !state.groups.contains_key(id)) {
             let error = lacks(format!("group {id}"));
             return Err(match state.drops(*id).next() {
@@ -86,6 +95,7 @@ impl Plan {
                 plan.warnings.push(format!("group {} begins at index {}, after a gap", loss.group, gap.end));
             }
         }
+        plan.warnings.extend(window_warning(&plan.groups));
         Ok(plan)
     }
 
@@ -155,6 +165,21 @@ impl Plan {
 
 pub(crate) fn covers(complete: Option<Time>, time: Time) -> bool {
     complete.is_some_and(|complete| time <= complete.plus(LAG_MAX))
+}
+
+pub(crate) fn half_restored_warning(id: GroupId) -> String {
+    format!("this point lacks group {id}, which was half-restored: use the archive that it was being restored from")
+}
+
+fn window_warning(groups: &BTreeMap<GroupId, Group>) -> Option<String> {
+    let is_at_risk = |group: &Group| {
+        group.state.keep == Retention::Window
+            && !group.state.takes_checkpoints
+            && group.kept_index() < group.entries.end
+    };
+    let text = "groups with a window keep only the newest restored entries that fit the cluster's retain_mib: to get \
+                all, raise it before the restore, or use `synod tail --archive`";
+    groups.values().any(is_at_risk).then(|| text.into())
 }
 
 fn doubt(point: Time, complete: Option<Time>) -> String {

@@ -14,7 +14,7 @@ use crate::bucket::Bucket;
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Error, Result};
 use crate::history::History;
-use crate::plan::last_with;
+use crate::plan::{half_restored_warning, last_with};
 use crate::survey::connect;
 
 /// A group's entries, in order and once each: see [`Archive::read`].
@@ -47,6 +47,9 @@ impl Archive {
             Some(_) => history.newest().await?,
             None => last_with(&history, group, &mut Vec::new()).await?,
         };
+        if state.half_restored.contains(&group) {
+            return Err(Error::refused(half_restored_warning(group)));
+        }
         let next_index = from_index.max(1);
         let archived =
             state.groups.get(&group).ok_or_else(|| Error::refused(format_args!("the archive has no group {group}")))?;

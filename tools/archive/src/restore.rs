@@ -10,7 +10,6 @@ use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use synod::GroupId;
 use synod::backup::Restore;
 use synod::client::Connector;
-use synod::config::Retention;
 
 use self::target::Target;
 use crate::Archive;
@@ -85,7 +84,6 @@ impl Archive {
                 unchecked.push(id);
             }
         }
-        plan.warn_of_windows();
         Ok(plan)
     }
 
@@ -125,22 +123,6 @@ impl Archive {
 }
 
 impl Plan {
-    fn warn_of_windows(&self) {
-        let is_at_risk = |group: &&Group| {
-            group.state.keep == Retention::Window
-                && !group.state.takes_checkpoints
-                && group.kept_index() < group.entries.end
-        };
-        let groups = self.groups.values().filter(is_at_risk).count();
-        if groups > 0 {
-            tracing::warn!(
-                groups,
-                "groups with a window keep only the newest restored entries that fit the cluster's retain_mib: to get \
-                 all, raise it before the restore, or use `synod tail --archive`"
-            );
-        }
-    }
-
     fn checkpoint_bytes(&self) -> u64 {
         self.groups.values().filter_map(|group| group.checkpoint).map(|checkpoint| checkpoint.bytes).sum()
     }

@@ -123,3 +123,68 @@ fn a_running_archiver_does_not_write_past_a_lost_manifest() {
     archiver.catch_up();
     assert_eq!(archived(&archive, 1, 1).unwrap(), [b"a", b"b"]);
 }
+
+/// Copies the objects that `to` lacks.
+fn copy(from: &TestArchive, to: &TestArchive) {
+    for folder in fs::read_dir(from.path()).unwrap().map(|folder| folder.unwrap()) {
+        let target = to.path().join(folder.file_name());
+        fs::create_dir_all(&target).unwrap();
+        for file in fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap()) {
+            if !target.join(file.file_name()).exists() {
+                fs::copy(file.path(), target.join(file.file_name())).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_mixture_of_two_grown_copies_is_damaged() {
+    let (old, [first, second]) = (Cluster::start(1, |_| ()), <[TestArchive; 2]>::default());
+    let grow = |archive: &TestArchive| {
+        submit(&old, 1, b"a");
+        archive.start(&old.configs[0], |_| ()).catch_up();
+    };
+    grow(&first);
+    copy(&first, &second);
+    grow(&first);
+    let manifests = |archive: &TestArchive| fs::read_dir(archive.path().join("manifests")).unwrap().count();
+    while manifests(&second) <= manifests(&first) {
+        grow(&second);
+    }
+    copy(&second, &first);
+    check_error(first.runtime.block_on(first.archive.verify(|_| ())), ErrorKind::Damaged, "were mixed");
+    check_error(first.restore(&Cluster::start(1, |_| ()).configs[0], |_| ()), ErrorKind::Damaged, "were mixed");
+}
+
+#[test]
+fn a_copy_that_lacks_the_start_of_a_new_group_is_refused() {
+    let (old, [archive, outdated]) = (Cluster::start(1, |_| ()), <[TestArchive; 2]>::default());
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    copy(&archive, &outdated);
+    admin(&old).create_group(9, 0).unwrap();
+    let index = submit(&old, 9, b"a");
+    archive.start(&old.configs[0], |_| ()).catch_up();
+    archive.runtime.block_on(log(&old, 9).truncate(index + 1)).unwrap();
+    check_error(outdated.start(&old.configs[0], |_| ()).wait(|_| false), ErrorKind::Refused, "outdated copy");
+}
+
+#[test]
+fn a_half_restored_group_is_not_restored_as_empty() {
+    let (old, archive) = (Cluster::start(1, |config| config.keep = Retention::Window), TestArchive::default());
+    let (archiver, runtime) = (archive.start(&old.configs[0], |_| ()), &archive.runtime);
+    let plan = || {
+        archiver.catch_up();
+        runtime.block_on(archive.archive.plan_restore(&Default::default()))
+    };
+    plan().unwrap();
+    let beginning = Beginning { token: 1, first_index: 1, has_checkpoint: false };
+    let restore = runtime.block_on(log(&old, 1).begin(beginning)).unwrap();
+    check_error(plan(), ErrorKind::Refused, "half-restored");
+    admin(&old).create_group(9, 0).unwrap();
+    submit(&old, 9, b"a");
+    let rest = plan().unwrap();
+    assert!(rest.groups.iter().all(|group| group.group != 1), "{rest:?}");
+    assert!(["half-restored", "retain_mib"].iter().all(|text| rest.warnings.concat().contains(text)), "{rest:?}");
+    runtime.block_on(restore.open(Opening { next_index: 1, writer_epoch: 0, is_sealed: false }, &[])).unwrap();
+    assert_eq!(plan().unwrap().groups[0].group, 1);
+}

@@ -33,14 +33,18 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
     Ok(state)
 }
 
-/// Fails if the claim has let entries go that this archive lacks.
-pub(super) fn check_not_overtaken(state: &GroupState, archived_end: u64) -> Result<()> {
-    if state.claim.is_none_or(|claim| claim.next_index.min(state.bounds.first_index) <= archived_end) {
+/// For a group whose claim is ahead of this archive. Fails if the log no longer has the difference.
+pub(super) fn check_outdated(group: GroupId, state: &GroupState, archived_end: u64) -> Result<()> {
+    let text = "this is an outdated copy of the archive, or has lost its newest objects";
+    if state.bounds.first_index <= archived_end {
+        tracing::warn!(
+            group,
+            "{text}: archiving the entries again. Keep the other copy for its points and dropped groups"
+        );
         return Ok(());
     }
-    let text = format!("this is an outdated copy of the archive: the entries from index {archived_end} are in another");
     let remedy = "continue with the other copy, and keep this one as it is. If the other is lost, run once with --when-stalled gap";
-    Err(Error::refused(text).with_remedy(remedy))
+    Err(Error::refused(format_args!("{text}: it lacks the entries from index {archived_end}")).with_remedy(remedy))
 }
 
 /// The operator must learn this now, and not at the restore.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::select_ok;
 use futures_util::{FutureExt, StreamExt, stream};
-use synod::backup::{Claim, Source};
+use synod::backup::{Claim, GroupState, Source};
 use synod::client::log_requests::LogInfo;
 use synod::client::{AsyncClient, Connector};
 use synod::log::LogError;
@@ -14,7 +14,7 @@ use super::backlog::Backlog;
 use super::checkpoints::Checkpoints;
 use super::cluster::{ClusterClaim, current_archive, has_another_archive};
 use super::copy::{COPIES_IN_FLIGHT, Copier};
-use super::groups::{check_claim, check_not_overtaken, claimed_state};
+use super::groups::{check_claim, check_outdated, claimed_state};
 use super::lag::Lag;
 use super::tailer::Tailer;
 use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal, log_ends};
@@ -170,13 +170,16 @@ impl Archiver {
         records.extend(self.checkpoints.finished(&self.state, now.time)?);
         // A run's first point shows that an idle cluster has not changed since the last run.
         let is_forced = has_seen_all && self.lag.reached().is_none();
-        if !records.is_empty() || is_forced {
+        let half_restored =
+            BTreeSet::from_iter(self.logs.values().filter(|log| log.backup.is_restoring).map(|log| log.group));
+        if !records.is_empty() || is_forced || half_restored != self.state.half_restored {
             let [archived, surveyed] =
                 [self.lag.reached(), has_seen_all.then_some(started)].map(|at| at.map(|at| now.before(at)));
             let draft = Draft {
                 records: &records,
                 now: Some(now),
                 coverage: Coverage { archived, surveyed },
+                half_restored: Some(half_restored),
                 floor: 0,
                 is_forced,
             };
@@ -290,17 +293,6 @@ impl Archiver {
             }
             state => state?,
         };
-        // A first claim begins where the log does.
-        let archived_end = known.map_or(state.bounds.first_index, |known| known.entries.end);
-        if self.blocks_writes
-            && let Err(error) = check_not_overtaken(&state, archived_end)
-        {
-            // A rival on this archive advances the claim too. The next append catches up with its manifests.
-            let next = Name::Manifest(self.state.position.sequence + 1);
-            if !self.history.bucket.has(next).await? && !self.history.is_outdated().await? {
-                return Err(error);
-            }
-        }
         // Only the survey tells whether a log begins late because it was restored.
         let log = self.logs.get(&key).filter(|log| log.next_index > 1 && !log.backup.is_restoring);
         if log.is_none() && since <= 1 && state.bounds.first_index > 1 {
@@ -323,6 +315,14 @@ impl Archiver {
             }
             None => state.bounds.first_index,
         };
+        // A restore explains a late beginning.
+        let archived_end = known.map_or(start, |known| known.entries.end);
+        if self.blocks_writes
+            && !(state.is_restoring && archived_end == 1)
+            && self.is_overtaken(&state, archived_end).await?
+        {
+            check_outdated(id, &state, archived_end)?;
+        }
         if Instant::now() < until && !state.has_large_entries && !self.backlog.is_full() {
             match copier.copy_cached(key, start..state.bounds.next_index, asked).await {
                 Err(error) if error.kind() != ErrorKind::Cluster => return Err(error),
@@ -332,6 +332,14 @@ impl Archiver {
         }
         changes.push(Change::State { since, state: state.into() });
         Ok(Some(changes))
+    }
+
+    /// Whether a claim has advanced for manifests that this archive lacks.
+    async fn is_overtaken(&self, state: &GroupState, archived_end: u64) -> Result<bool> {
+        // A rival on this archive advances the claim too. The next append catches up with its manifests.
+        Ok(state.claim.is_some_and(|claim| claim.next_index > archived_end)
+            && !self.history.bucket.has(Name::Manifest(self.state.position.sequence + 1)).await?
+            && !self.history.is_outdated().await?)
     }
 
     fn report(&self, since: u64, records: &[Record], round: &mut Round) {
