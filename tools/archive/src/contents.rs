@@ -76,10 +76,10 @@ impl Archive {
     /// If there is no archive, or its summaries and last manifests are unreadable.
     pub async fn list(&self) -> Result<Contents> {
         let history = History::open(&self.bucket).await?;
-        let (floor, State { position, cluster, groups, losses, timeline, half_restored }) =
+        let (floor, State { position, cluster, groups, losses, timeline, absences }) =
             (history.floor().await?, history.newest().await?);
-        half_restored.iter().for_each(|id| tracing::warn!("{}", half_restored_warning(*id)));
-        let groups = groups.iter().filter(|(id, _)| !half_restored.contains(id));
+        absences.half_restored.iter().for_each(|id| tracing::warn!("{}", half_restored_warning(*id)));
+        let groups = groups.iter().filter(|(id, _)| !absences.half_restored.contains(id));
         let groups = groups.map(|(id, group)| ArchivedGroup::new(*id, group, group.origin()));
         let (mut dropped, mut gaps) = (Vec::new(), Vec::new());
         for loss in losses {

@@ -134,9 +134,18 @@ pub(crate) struct Manifest {
     /// The previous manifest. Copies of an archive that have both grown differ in it.
     #[serde(deserialize_with = "appended")]
     pub(crate) follows: Option<Position>,
-    /// The groups that are being restored, if the writer has looked.
+    /// `None` if the writer has not surveyed the cluster.
     #[serde(deserialize_with = "appended")]
-    pub(crate) half_restored: Option<BTreeSet<GroupId>>,
+    pub(crate) absences: Option<Absences>,
+}
+
+/// Explains the groups that a point lacks.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Absences {
+    /// No archiver can read these.
+    pub(crate) half_restored: BTreeSet<GroupId>,
+    /// All others are newer than the cluster's claim, and so have had a claim from their first entry on.
+    pub(crate) inherit_claim: bool,
 }
 
 /// The times before which a manifest's writer had seen all commits of the cluster.

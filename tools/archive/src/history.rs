@@ -1,6 +1,5 @@
 //! The sequence of manifests: finds the state at a point, and appends.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use synod::GroupId;
 use crate::bucket::Bucket;
 use crate::clock::Now;
 use crate::error::{Detail, Error, ErrorKind, Result};
-use crate::format::{self, Coverage, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
+use crate::format::{self, Absences, Coverage, FLOORS, MANIFESTS, Manifest, Name, Position, Record, SUMMARIES, Time};
 use crate::state::State;
 
 const READS_IN_FLIGHT: usize = 16;
@@ -49,7 +48,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) records: &'a [Record],
     pub(crate) now: Option<Now>,
     pub(crate) coverage: Coverage,
-    pub(crate) half_restored: Option<BTreeSet<GroupId>>,
+    pub(crate) absences: Option<Absences>,
     pub(crate) floor: u64,
     /// Whether the manifest is written even if it changes nothing.
     pub(crate) is_forced: bool,
@@ -78,8 +77,8 @@ impl History {
     /// Creates an archive, unless a rival just has.
     pub(crate) async fn create(bucket: &Bucket, cluster: &str, time: Time) -> Result<Self> {
         let position = Position { archive: format::random() as u32, sequence: 0, time, floor: 0 };
-        let (groups, losses, timeline, half_restored) = Default::default();
-        let empty = State { position, cluster: cluster.into(), groups, losses, timeline, half_restored };
+        let (groups, losses, timeline, absences) = Default::default();
+        let empty = State { position, cluster: cluster.into(), groups, losses, timeline, absences };
         bucket.create(Name::Summary(0), format::encode(&empty)).await?;
         Self::open(bucket).await
     }
@@ -110,8 +109,11 @@ impl History {
 
     /// The error for an entry that the manifests should have.
     pub(crate) fn lacks(&self, group: GroupId, index: u64) -> Error {
-        Error::new(ErrorKind::Damaged, format_args!("{} lacks index {index}: was it just pruned?", self.bucket))
-            .in_group(group)
+        Error::new(
+            ErrorKind::Damaged,
+            format_args!("{} lacks index {index}: was it just pruned, or mixed with another copy?", self.bucket),
+        )
+        .in_group(group)
     }
 
     pub(crate) async fn summary(&self, sequence: u64) -> Result<State> {
@@ -247,11 +249,11 @@ impl History {
                 records: draft.records.to_vec(),
                 coverage: Some(draft.coverage),
                 follows: Some(last),
-                half_restored: draft.half_restored.clone(),
+                absences: draft.absences.clone(),
             };
             let mut next = state.clone();
             next.advance(&mut manifest);
-            let is_same = position.floor == last.floor && next.half_restored == state.half_restored;
+            let is_same = position.floor == last.floor && next.absences == state.absences;
             if manifest.records.is_empty() && is_same && !draft.is_forced {
                 return self.summarize(state).await;
             }

@@ -54,8 +54,10 @@ impl Plan {
             Error::refused(format_args!("the archive has no {what} at {}: see `synod archive list`", point.time))
         };
         // Restored as empty, such a group could not begin again.
-        state.groups.retain(|id, _| !state.half_restored.contains(id));
-        for id in state.half_restored.iter().filter(|id| request.groups.is_empty() || request.groups.contains(id)) {
+        state.groups.retain(|id, _| !state.absences.half_restored.contains(id));
+        for id in
+            state.absences.half_restored.iter().filter(|id| request.groups.is_empty() || request.groups.contains(id))
+        {
             if !request.groups.is_empty() || state.groups.values().all(Group::is_unused) {
                 return Err(Error::refused(half_restored_warning(*id)));
             }

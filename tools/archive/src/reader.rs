@@ -47,7 +47,7 @@ impl Archive {
             Some(_) => history.newest().await?,
             None => last_with(&history, group, &mut Vec::new()).await?,
         };
-        if state.half_restored.contains(&group) {
+        if state.absences.half_restored.contains(&group) {
             return Err(Error::refused(half_restored_warning(group)));
         }
         let next_index = from_index.max(1);

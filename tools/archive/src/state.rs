@@ -2,14 +2,14 @@
 //!
 //! Invariant: a record that does not continue the state has no effect. So rival archivers need no lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use synod::GroupId;
 use synod::backup::{GroupState, LastRequest, Opening};
 
-use crate::format::{Change, Checkpoint, Manifest, Position, Record, Time};
+use crate::format::{Absences, Change, Checkpoint, Manifest, Position, Record, Time};
 use crate::timeline::Timeline;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -21,9 +21,8 @@ pub(crate) struct State {
     pub(crate) losses: Vec<Loss>,
     #[serde(deserialize_with = "crate::format::appended")]
     pub(crate) timeline: Timeline,
-    /// The groups that no archiver could read at this point.
     #[serde(deserialize_with = "crate::format::appended")]
-    pub(crate) half_restored: BTreeSet<GroupId>,
+    pub(crate) absences: Absences,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -85,9 +84,9 @@ impl State {
         self.losses.retain(|loss| loss.before.sequence >= position.floor);
         self.timeline.advance(self.position, manifest, self.groups.values().all(Group::is_caught_up));
         self.position = position;
-        manifest.half_restored.iter().for_each(|groups| self.half_restored.clone_from(groups));
+        manifest.absences.iter().for_each(|absences| self.absences.clone_from(absences));
         // The writer's survey is older than its records.
-        self.half_restored.retain(|id| self.groups.get(id).is_none_or(Group::is_unused));
+        self.absences.half_restored.retain(|id| self.groups.get(id).is_none_or(Group::is_unused));
     }
 
     /// Applies a record of the next manifest. Returns whether the record has had an effect.

@@ -158,14 +158,21 @@ fn a_mixture_of_two_grown_copies_is_damaged() {
 
 #[test]
 fn a_copy_that_lacks_the_start_of_a_new_group_is_refused() {
-    let (old, [archive, outdated]) = (Cluster::start(1, |_| ()), <[TestArchive; 2]>::default());
-    archive.start(&old.configs[0], |_| ()).catch_up();
-    copy(&archive, &outdated);
-    admin(&old).create_group(9, 0).unwrap();
-    let index = submit(&old, 9, b"a");
-    archive.start(&old.configs[0], |_| ()).catch_up();
-    archive.runtime.block_on(log(&old, 9).truncate(index + 1)).unwrap();
-    check_error(outdated.start(&old.configs[0], |_| ()).wait(|_| false), ErrorKind::Refused, "outdated copy");
+    for is_restored in [false, true] {
+        let (old, [archive, outdated]) = (Cluster::start(1, |_| ()), <[TestArchive; 2]>::default());
+        submit(&old, 1, b"a");
+        archive.start(&old.configs[0], |_| ()).catch_up();
+        copy(&archive, &outdated);
+        if is_restored {
+            archive.restore(&old.configs[0], |options| options.into = Some(9)).unwrap();
+        } else {
+            admin(&old).create_group(9, 0).unwrap();
+        }
+        let index = submit(&old, 9, b"b");
+        archive.start(&old.configs[0], |_| ()).catch_up();
+        archive.runtime.block_on(log(&old, 9).truncate(index + 1)).unwrap();
+        check_error(outdated.start(&old.configs[0], |_| ()).wait(|_| false), ErrorKind::Refused, "outdated copy");
+    }
 }
 
 #[test]

@@ -60,6 +60,10 @@ impl ClusterClaim {
         self.due.is_some_and(|due| due <= Instant::now())
     }
 
+    pub(super) fn is_made(&self) -> bool {
+        self.due.is_none()
+    }
+
     /// The catalogs decide between two new archives. An archive that has groups continues without them.
     pub(super) async fn make(&mut self, claim: Claim, is_new: bool) -> Result<()> {
         let cause = match claim_catalogs(&self.cluster, Some(claim)).await {

@@ -33,13 +33,13 @@ pub(super) async fn claimed_state(group: GroupId, source: &Source, claim: Claim,
     Ok(state)
 }
 
-/// For a group whose claim is ahead of this archive. Fails if the log no longer has the difference.
-pub(super) fn check_outdated(group: GroupId, state: &GroupState, archived_end: u64) -> Result<()> {
+/// For a group whose claim is ahead of this archive. `breaks_promise`: there would be a gap, and none is allowed.
+pub(super) fn check_outdated(group: GroupId, archived_end: u64, breaks_promise: bool) -> Result<()> {
     let text = "this is an outdated copy of the archive, or has lost its newest objects";
-    if state.bounds.first_index <= archived_end {
+    if !breaks_promise {
         tracing::warn!(
             group,
-            "{text}: archiving the entries again. Keep the other copy for its points and dropped groups"
+            "{text}: archiving what the log still has. Keep the other copy for its points and dropped groups"
         );
         return Ok(());
     }

@@ -21,7 +21,7 @@ use super::{COMMANDS_IN_FLIGHT, Key, Round, RunOptions, is_fatal, log_ends};
 use crate::bucket::Bucket;
 use crate::clock::{Now, Support};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{Change, Coverage, Name, Record, Time};
+use crate::format::{Absences, Change, Coverage, Name, Record, Time};
 use crate::history::{Draft, History};
 use crate::state::{Group, State};
 use crate::survey::{Logs, Survey, connect};
@@ -172,14 +172,16 @@ impl Archiver {
         let is_forced = has_seen_all && self.lag.reached().is_none();
         let half_restored =
             BTreeSet::from_iter(self.logs.values().filter(|log| log.backup.is_restoring).map(|log| log.group));
-        if !records.is_empty() || is_forced || half_restored != self.state.half_restored {
+        let inherit_claim = self.state.absences.inherit_claim || has_seen_all && self.cluster_claim.is_made();
+        let absences = Absences { half_restored, inherit_claim };
+        if !records.is_empty() || is_forced || absences != self.state.absences {
             let [archived, surveyed] =
                 [self.lag.reached(), has_seen_all.then_some(started)].map(|at| at.map(|at| now.before(at)));
             let draft = Draft {
                 records: &records,
                 now: Some(now),
                 coverage: Coverage { archived, surveyed },
-                half_restored: Some(half_restored),
+                absences: Some(absences),
                 floor: 0,
                 is_forced,
             };
@@ -304,7 +306,7 @@ impl Archiver {
         let mut changes = Vec::new();
         // A group that has inherited the claim is archived from its first entry, even if that is truncated by now.
         let has_inherited =
-            self.state.timeline.complete().is_some() && log.is_some_and(|log| log.backup.lag_seconds.is_some());
+            self.state.absences.inherit_claim && log.is_some_and(|log| log.backup.lag_seconds.is_some());
         let start = match known {
             Some(_) => since,
             None if has_inherited => {
@@ -315,13 +317,10 @@ impl Archiver {
             }
             None => state.bounds.first_index,
         };
-        // A restore explains a late beginning.
-        let archived_end = known.map_or(start, |known| known.entries.end);
-        if self.blocks_writes
-            && !(state.is_restoring && archived_end == 1)
-            && self.is_overtaken(&state, archived_end).await?
-        {
-            check_outdated(id, &state, archived_end)?;
+        // Restored entries were never claimed.
+        let archived_end = known.map_or(start, |known| known.entries.end).max(restored_end.unwrap_or(0));
+        if self.is_overtaken(&state, archived_end).await? {
+            check_outdated(id, archived_end, self.blocks_writes && state.bounds.first_index > archived_end)?;
         }
         if Instant::now() < until && !state.has_large_entries && !self.backlog.is_full() {
             match copier.copy_cached(key, start..state.bounds.next_index, asked).await {
