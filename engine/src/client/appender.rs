@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::flow::ordered::{Ordered, Sent};
-use super::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX, MERGED_BYTES_MAX};
+use super::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX};
 use super::leaders::{LeaderWatch, Search};
 use super::protocol::{ReplyV1, Request};
 use super::retry::Deadline;
@@ -49,9 +49,7 @@ pub struct Appender {
     session: u64,
     /// The sequence number of the first unacknowledged entry.
     unsettled: u64,
-    /// The batches that were never sent.
-    queued: VecDeque<(Entries, Calls)>,
-    sent: Ordered<Calls>,
+    flow: Ordered<Calls>,
     /// For each batch in flight: the request's id, and the response once it has come.
     requests: VecDeque<(u64, Option<ReplyV1>)>,
     search: Search,
@@ -102,10 +100,10 @@ impl Client {
     /// If `sequence` is 0.
     pub fn appender(&self, group: GroupId, session: u64, sequence: u64) -> Appender {
         assert!(sequence > 0, "sequences count from 1");
-        let mut sent = Ordered::new(BATCHES_MAX);
+        let mut flow = Ordered::new(BATCHES_MAX);
         if !self.leaders.contains_key(&group) {
             // The first batch finds the leader alone.
-            sent.go_back(Duration::ZERO, 0);
+            flow.go_back(Duration::ZERO, 0);
         }
         Appender {
             cluster: self.cluster.clone(),
@@ -113,8 +111,7 @@ impl Client {
             group,
             session,
             unsettled: sequence,
-            queued: VecDeque::new(),
-            sent,
+            flow,
             requests: VecDeque::new(),
             search: Search::new(self.leaders.get(&group).copied(), self.candidates()),
             link: None,
@@ -134,7 +131,7 @@ impl Appender {
     /// As for [`Client::append`]. The entries stay queued, like all other unacknowledged entries.
     pub fn append(&mut self, entries: &Entries) -> Result<Vec<Appended>, ClientError> {
         self.take(entries);
-        self.run(Duration::MAX, |appender| !appender.has_full_batch())
+        self.run(Duration::MAX, |appender| !appender.flow.has_full_batch())
     }
 
     /// Waits until another batch is committed, for at most about `limit`.
@@ -161,7 +158,7 @@ impl Appender {
 
     /// Whether all appended entries are known to be committed.
     pub fn is_settled(&self) -> bool {
-        self.queued.is_empty() && self.sent.batches.is_empty()
+        self.flow.is_empty()
     }
 
     /// Gives up and returns the unacknowledged entries, in order. If the last error was [`ClientError::SessionExpired`]
@@ -169,8 +166,8 @@ impl Appender {
     /// you append them in another session, wait until this one has ended and check the log.
     #[doc(alias = "into_unacknowledged")]
     pub fn into_unsettled(self) -> Vec<Entries> {
-        let sent = self.sent.batches.into_iter().map(|batch| Arc::unwrap_or_clone(batch.entries));
-        sent.chain(self.queued.into_iter().map(|(entries, _)| entries)).collect()
+        let sent = self.flow.batches.into_iter().map(|batch| Arc::unwrap_or_clone(batch.entries));
+        sent.chain(self.flow.queued.into_iter().map(|(entries, _)| entries)).collect()
     }
 
     /// Makes progress until `is_done`, for at most about `limit`.
@@ -182,7 +179,7 @@ impl Appender {
         }
         if outcome.is_err() {
             // The next call gets the full timeout again.
-            self.sent.extend_timeouts(self.now_ns(), self.now_ns());
+            self.flow.extend_timeouts(self.now_ns(), self.now_ns());
         }
         self.returned_ns = now_ns();
         outcome.map(|()| std::mem::take(&mut self.acknowledged))
@@ -192,31 +189,25 @@ impl Appender {
         now_ns() - self.outside_ns
     }
 
-    /// Adds entries to the open batch, or starts a new one.
     fn take(&mut self, entries: &Entries) {
-        match self.queued.back_mut() {
+        match self.flow.open_batch(entries.body_bytes()) {
             _ if entries.is_empty() => {}
-            Some((open, calls)) if open.body_bytes() + entries.body_bytes() <= MERGED_BYTES_MAX => {
+            Some((open, calls)) => {
                 open.append(entries);
                 calls.push(entries.len() as u32);
             }
-            _ => self.queued.push_back((entries.clone(), vec![entries.len() as u32])),
+            None => self.flow.queued.push_back((entries.clone(), vec![entries.len() as u32])),
         }
     }
 
-    fn has_full_batch(&self) -> bool {
-        self.queued.len() > 1 || self.queued.front().is_some_and(|(next, _)| next.body_bytes() >= MERGED_BYTES_MAX)
-    }
-
     fn due_ns(&self) -> Option<u64> {
-        let next = self.sent.repeated().map(|batch| &*batch.entries).or(self.queued.front().map(|(next, _)| next))?;
         // The upload of a large entry would skip other responses.
-        self.sent.due_ns(Some(self.has_full_batch())).filter(|_| self.requests.is_empty() || !next.is_large())
+        self.flow.due_ns(|entries, _| entries.is_large())
     }
 
     /// The time since the last commit, while there are batches to commit.
     fn waited(&self) -> Duration {
-        Duration::from_nanos(self.sent.batches.front().map_or(0, |_| self.now_ns() - self.sent.progress_ns()))
+        Duration::from_nanos(self.flow.batches.front().map_or(0, |_| self.now_ns() - self.flow.progress_ns()))
     }
 
     fn deadline(&self) -> Deadline {
@@ -225,7 +216,7 @@ impl Appender {
 
     /// Waits up to `limit` for a response or for the next attempt, and makes that attempt if it is due.
     fn step(&mut self, limit: Duration) -> Result<(), ClientError> {
-        let wake_ns = self.due_ns().into_iter().chain(self.sent.attempt_deadline_ns(self.attempt_timeout)).min();
+        let wake_ns = self.due_ns().into_iter().chain(self.flow.attempt_deadline_ns(self.attempt_timeout)).min();
         let limit = limit.min(Duration::from_nanos(wake_ns.unwrap_or(0).saturating_sub(self.now_ns())));
         if self.requests.is_empty() {
             std::thread::sleep(limit.min(self.deadline().left()));
@@ -247,11 +238,8 @@ impl Appender {
     }
 
     fn send(&mut self) -> Result<(), ClientError> {
-        if self.sent.repeated().is_none()
-            && let Some((entries, calls)) = self.queued.pop_front()
-        {
-            self.sent.push(entries, calls, self.now_ns());
-        }
+        // The timeout also runs while no node can be reached.
+        self.flow.prepare_attempt(self.now_ns());
         let (group, deadline) = (self.group, self.deadline());
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
@@ -260,10 +248,10 @@ impl Appender {
             client.watch = Some(LeaderWatch::new(&self.search, &self.cluster, group));
             (self.search.leader, self.link) = (Some(node), Some((node, client)));
         }
-        let ahead: usize = self.sent.batches.range(..self.requests.len()).map(|batch| batch.entries.len()).sum();
+        let ahead: usize = self.flow.batches.range(..self.requests.len()).map(|batch| batch.entries.len()).sum();
         let session = Some((self.session, self.unsettled + ahead as u64));
         // Even a failed send may reach the node.
-        let entries = Arc::make_mut(&mut self.sent.begin_attempt(self.now_ns()).entries);
+        let entries = Arc::make_mut(&mut self.flow.begin_attempt(self.now_ns()).entries);
         let (_, client) = self.link.as_mut().expect("it is connected");
         client.set_deadline(deadline);
         // A node is not silent while nothing is asked of it.
@@ -285,7 +273,7 @@ impl Appender {
     }
 
     fn receive(&mut self, limit: Duration) -> Result<(), ClientError> {
-        let is_overdue = self.sent.attempt_deadline_ns(self.attempt_timeout) <= Some(self.now_ns());
+        let is_overdue = self.flow.attempt_deadline_ns(self.attempt_timeout) <= Some(self.now_ns());
         let deadline = self.deadline();
         let (_, client) = self.link.as_mut().expect("requests are in flight");
         client.set_deadline(deadline);
@@ -312,7 +300,7 @@ impl Appender {
     fn go_back(&mut self, pause: Duration) {
         self.link.take_if(|(node, _)| self.search.leader != Some(*node));
         self.requests.clear();
-        self.sent.go_back(pause, self.now_ns());
+        self.flow.go_back(pause, self.now_ns());
     }
 
     fn take_responses(&mut self) -> Result<(), ClientError> {
@@ -327,7 +315,7 @@ impl Appender {
                 }
             };
             self.requests.pop_front();
-            let count = self.sent.on_committed(self.now_ns()).entries.len() as u32;
+            let count = self.flow.on_committed(self.now_ns()).entries.len() as u32;
             self.acknowledged.push(Appended { sequence: self.unsettled, count, committed });
             self.unsettled += u64::from(count);
         }
@@ -336,7 +324,7 @@ impl Appender {
 
     /// Handles the failure of the oldest batch.
     fn pause_after(&mut self, reply: &ReplyV1) -> Result<Duration, ClientError> {
-        let (deadline, oldest) = (self.deadline(), &mut self.sent.batches[0]);
+        let (deadline, oldest) = (self.deadline(), &mut self.flow.batches[0]);
         oldest.open_attempts -= u32::from(reply.has_no_effect());
         let is_in_doubt = oldest.open_attempts > 0;
         match reply {
@@ -354,12 +342,12 @@ impl Appender {
     /// Splits the oldest batch into its calls: an earlier run of the session has committed some of them.
     fn split_oldest(&mut self) {
         self.go_back(Duration::ZERO);
-        let Some(Sent { entries, tag: calls, open_attempts, .. }) = self.sent.batches.pop_front() else { return };
+        let Some(Sent { entries, tag: calls, open_attempts, .. }) = self.flow.batches.pop_front() else { return };
         let mut end = entries.len();
         for count in calls.into_iter().rev() {
             let call = entries.slice(end - count as usize..end);
             end -= call.len();
-            self.sent.batches.push_front(Sent::new(call, vec![count], open_attempts));
+            self.flow.batches.push_front(Sent::new(call, vec![count], open_attempts));
         }
     }
 }

@@ -228,7 +228,7 @@ impl AsyncClient {
             Some(id) => {
                 let submission = Submission::new(group, id, entries, submitting::UNKNOWN_ANSWER_BYTES);
                 // Box this large future, so that it does not inflate the common path's future.
-                self.background.enter(Box::pin(submission.run(&self.router, deadline))).await?
+                self.background.enter(Box::pin(submission.run(&self.router, deadline))).await?.0
             }
         };
         let answers = answers.into_iter().map(|answer| match answer {

@@ -5,15 +5,13 @@ pub(super) mod ordered;
 
 use std::time::Duration;
 
-pub(super) use self::depth::{Depth, LATENCY_MAX};
+pub(crate) use self::depth::{Depth, LATENCY_MAX};
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
 
 /// Calls share a batch up to half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 pub(crate) const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// One round trip's worth of batches travels to the leader, while another occupies the leader's slots.
 pub(crate) const BATCHES_MAX: usize = 2 * WINDOW_SLOTS as usize;
-/// Each batch takes one of the leader's slots, which all senders share.
-const SPREAD_BATCHES_MAX: usize = 24;
 /// The timeout for one attempt at one node.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time without a byte from a node, a client asks the other nodes whether they have elected a successor.
@@ -26,11 +24,4 @@ pub(crate) const RETRY_NS: u64 = 20_000_000;
 /// The backoff after a failed attempt, given the node's hint or 0.
 pub(super) fn backoff(after_ms: u32) -> Duration {
     Duration::from_millis(after_ms.min(1000).into()).max(Duration::from_nanos(RETRY_NS))
-}
-
-/// The time between batches that are not full. On a long link, they are spread over the round trip. On a short one, which
-/// has a round trip of 0 here, such a batch waits for a response instead.
-pub(crate) fn spacing_ns(round_trip_ns: u64, in_flight: usize, depth: usize) -> Option<u64> {
-    let shares = SPREAD_BATCHES_MAX.min(depth);
-    (round_trip_ns > 0 && in_flight < shares).then(|| round_trip_ns.div_ceil(shares as u64))
 }

@@ -60,6 +60,7 @@ impl Client {
         group: GroupId,
         send: impl Fn(&mut Self, NodeId) -> Result<ReplyV1, ClientError>,
     ) -> Result<(ReplyV1, bool), ClientError> {
+        use ReplyV1::{Committed, Duplicate, OutOfSession, SessionExpired};
         let mut search = Search::new(self.leaders.remove(&group), self.candidates());
         let mut unknown = false;
         self.begin_call(self.timeout).retry(|_| {
@@ -71,12 +72,7 @@ impl Client {
             let reply = connected.and_then(|_| send(self, node).inspect_err(|_| unknown = true));
             self.connections.values_mut().for_each(|connection| connection.watch = None);
             let pause = match reply {
-                Ok(
-                    reply @ (ReplyV1::Committed { .. }
-                    | ReplyV1::Duplicate
-                    | ReplyV1::SessionExpired
-                    | ReplyV1::OutOfSession),
-                ) => {
+                Ok(reply @ (Committed { .. } | Duplicate | SessionExpired | OutOfSession)) => {
                     self.leaders.insert(group, node);
                     return Ok((reply, unknown));
                 }
@@ -95,10 +91,11 @@ impl Client {
 }
 
 /// The state of a leader search: picks the next node to try, and remembers the last error.
+#[derive(Default)]
 pub(super) struct Search {
     pub(super) leader: Option<NodeId>,
     /// The nodes to try while the leader is unknown, the next one first.
-    candidates: VecDeque<NodeId>,
+    candidates: Vec<NodeId>,
     /// Nodes that do not know the group.
     without: BTreeSet<NodeId>,
     /// The node of the last attempt.
@@ -111,15 +108,7 @@ pub(super) struct Search {
 
 impl Search {
     pub(super) fn new(leader: Option<NodeId>, candidates: Vec<NodeId>) -> Self {
-        Self {
-            leader,
-            candidates: candidates.into(),
-            without: BTreeSet::new(),
-            current: 0,
-            failures: 0,
-            successor: Arc::default(),
-            last: "no node was contacted".into(),
-        }
+        Self { leader, candidates, last: "no node was contacted".into(), ..Self::default() }
     }
 
     pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {
@@ -127,10 +116,7 @@ impl Search {
         self.candidates.extend(cluster.members.iter().skip(self.candidates.len()).map(|member| member.node));
         let node = self.leader.unwrap_or(self.candidates[0]);
         self.current = node;
-        if let Some(position) = self.candidates.iter().position(|other| *other == node) {
-            self.candidates.remove(position);
-            self.candidates.push_back(node);
-        }
+        self.candidates.sort_by_key(|other| *other == node);
         node
     }
 
@@ -203,17 +189,15 @@ pub(super) struct LeaderWatch {
     others: Client,
     group: GroupId,
     due: Instant,
+    /// The timeout for one of the others, which may be frozen too. It doubles while none responds.
+    patience: Duration,
     successor: Arc<AtomicU64>,
 }
 
 impl LeaderWatch {
     pub(super) fn new(search: &Search, cluster: &Connector, group: GroupId) -> Box<Self> {
-        Box::new(Self {
-            others: cluster.client(),
-            successor: Arc::clone(&search.successor),
-            group,
-            due: Instant::now() + SILENCE,
-        })
+        let (successor, due) = (Arc::clone(&search.successor), Instant::now() + SILENCE);
+        Box::new(Self { others: cluster.client(), group, due, patience: SILENCE / 2, successor })
     }
 
     pub(super) fn on_progress(&mut self) {
@@ -226,7 +210,8 @@ impl LeaderWatch {
         }
         let mut others = self.others.candidates().into_iter().filter(|node| *node != silent);
         let view =
-            others.find_map(|node| self.others.group_info(node, self.group, deadline.share(2 * SILENCE)).ok()?);
+            others.find_map(|node| self.others.group_info(node, self.group, deadline.share(self.patience)).ok()?);
+        self.patience = if view.is_some() { self.patience } else { (2 * self.patience).min(2 * SILENCE) };
         self.due = Instant::now() + PROBE_INTERVAL / 2;
         let successor = view.map(|view| view.leader).filter(|leader| ![0, silent].contains(leader));
         successor.inspect(|node| self.successor.store(*node, Ordering::Relaxed))

@@ -1,9 +1,12 @@
 //! A cause has one error kind and one effect, through a handle and through both clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use synod::client::{AsyncClient, Client};
-use synod::{CommittedBatch, Entries, Error, ErrorKind, MachineError, MembershipChange, Options, StateMachine};
+use synod::{
+    CommittedBatch, Entries, Error, ErrorKind, MachineError, MembershipChange, Options, RequestId, StateMachine,
+};
 use synod_sim::{Cluster, PATIENCE};
 
 /// All calls are refused with this kind, and without an effect.
@@ -52,6 +55,26 @@ async fn handles_and_clients_report_refusals_alike() {
     refused!(NotFound; blocking.append(11, session, 1, &entry));
     refused!(Conflict; blocking.append(1, session, 5, &entry));
     refused!(TooLarge; node.submit(1, &huge, PATIENCE).await, client.submit(1, &huge).await);
+}
+
+#[tokio::test]
+async fn handles_and_clients_report_closed_logs_and_outages_alike() {
+    let mut cluster = Cluster::start(2, |config| config.groups = 3);
+    let (node, client) = (cluster.node(1).clone(), AsyncClient::new(cluster.configs[0].cluster()).unwrap());
+    let id = RequestId { client: 1, sequence: 2 };
+    client.submit_once(3, id, b"x").await.unwrap();
+    refused!(ErrorKind::IdReused; node.submit_once(3, id, b"y", PATIENCE).await, client.submit_once(3, id, b"y").await);
+    node.open_log(1).seal().await.unwrap();
+    node.open_log(2).exclusive_writer().await.unwrap();
+    for (group, kind) in [(1, ErrorKind::Sealed), (2, ErrorKind::Fenced)] {
+        refused!(kind; node.submit(group, b"x", PATIENCE).await, client.submit(group, b"x").await);
+        refused!(kind; node.open_log(group).writer().await, client.open_log(group).writer().await);
+    }
+
+    cluster.stop_node(2);
+    let timeout = Duration::from_millis(300);
+    let client = client.with_timeout(timeout);
+    refused!(ErrorKind::Unavailable; node.open_log(3).with_timeout(timeout).seal().await, client.open_log(3).seal().await);
 }
 
 struct Refusing;

@@ -243,7 +243,7 @@ fn a_session_goes_on_where_an_earlier_life_has_stopped() {
     let mut appender = client.appender(1, SESSION, 1);
     // They become one batch, which can no longer be committed.
     calls.iter().for_each(|call| appender.take(call));
-    assert_eq!(appender.queued.len(), 1);
+    assert_eq!(appender.flow.queued.len(), 1);
     let told = appender.flush().unwrap();
     let all: Vec<Vec<u8>> = calls.iter().flat_map(|call| call.iter().map(<[u8]>::to_vec)).collect();
     check(&log.lock().unwrap(), &told, &all);
@@ -272,7 +272,7 @@ fn an_ended_session_gives_back_what_is_not_committed() {
             });
         })];
         let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
-        [b"a", b"b", b"c"].iter().for_each(|entry| appender.queued.push_back((entries(&[*entry]), vec![1])));
+        [b"a", b"b", b"c"].iter().for_each(|entry| appender.flow.queued.push_back((entries(&[*entry]), vec![1])));
         match appender.flush() {
             Err(ClientError::SessionExpired { perhaps_committed, .. }) => assert_eq!(perhaps_committed, lost),
             other => panic!("{other:?}"),
@@ -305,7 +305,9 @@ fn what_is_refused_for_good_is_told_when_all_before_it_is_committed() {
         });
     })];
     let mut appender = client_of(&[&nodes[0]]).appender(1, SESSION, 1);
-    [&b"a"[..], b"b", b"bad", b"c"].iter().for_each(|entry| appender.queued.push_back((entries(&[entry]), vec![1])));
+    [&b"a"[..], b"b", b"bad", b"c"]
+        .iter()
+        .for_each(|entry| appender.flow.queued.push_back((entries(&[entry]), vec![1])));
     for _ in 0..2 {
         let error = appender.flush().unwrap_err().to_string();
         assert!(error.contains("refuses the entry"), "{error}");

@@ -35,6 +35,8 @@ const EXPECTED_ANSWERS_BYTES_MAX: usize = 1 << 20;
 /// The queues of idle groups are evicted once there are this many queues.
 const GROUPS_MAX: usize = 1 << 16;
 
+type Outcome = Result<Answered, CallError>;
+
 pub(super) struct Batcher {
     router: Arc<Router>,
     queues: Mutex<HashMap<GroupId, Queue>>,
@@ -50,6 +52,7 @@ struct Queue {
     /// One bit for each running sender.
     senders: u64,
     depth: Depth,
+    batch_bytes: usize,
     /// The estimated size of a state machine result: a decaying maximum. Limits the number of entries per batch.
     answer_bytes: usize,
 }
@@ -58,15 +61,11 @@ struct Call {
     entries: Entries,
     deadline: Deadline,
     /// `None` once the caller has its outcome.
-    respond: Option<oneshot::Sender<Result<Answered, CallError>>>,
+    respond: Option<oneshot::Sender<Outcome>>,
     _memory: OwnedSemaphorePermit,
 }
 
 impl Call {
-    fn finish(&mut self, outcome: Result<Answered, CallError>) {
-        let _ = self.respond.take().map(|respond| respond.send(outcome));
-    }
-
     fn is_awaited(&self) -> bool {
         self.respond.as_ref().is_some_and(|respond| !respond.is_closed())
     }
@@ -103,7 +102,7 @@ impl Batcher {
         entries: Entries,
         deadline: Deadline,
         memory: OwnedSemaphorePermit,
-    ) -> Result<Answered, CallError> {
+    ) -> Outcome {
         let (respond, mut outcome) = oneshot::channel();
         let queued = self.enqueue(group, Call { entries, deadline, respond: Some(respond), _memory: memory });
         let outcome = match timeout(deadline.left(), &mut outcome).await {
@@ -164,10 +163,9 @@ impl Batcher {
         let mut entries = Entries::new();
         calls.iter().for_each(|call| entries.append(&call.entries));
         let (answer_bytes, senders) = self.with_queue(group, |queue| (queue.answer_bytes, queue.senders.count_ones()));
-        let mut submission = Submission::new(group, self.next_id(sender), entries, answer_bytes);
-        if sender >= SENDERS {
-            submission.reserve_less();
-        }
+        // Further senders fill a long link. Results may exceed a connection's outbox: a shard has eight times as much room.
+        let answer_bytes = if sender < SENDERS { answer_bytes } else { answer_bytes / 8 };
+        let submission = Submission::new(group, self.next_id(sender), entries, answer_bytes);
         let sent_at = Instant::now();
         // A batch in doubt cannot drop its late calls, so it is not sent again for each of them.
         let next_deadline = |calls: &[Call]| {
@@ -180,12 +178,19 @@ impl Batcher {
         };
         while let Some(deadline) = next_deadline(&calls) {
             let error = match submission.run(&self.router, deadline).await {
-                Ok(Answered { committed, answers }) => {
+                Ok((Answered { committed, answers }, connection)) => {
                     self.with_queue(group, |queue| {
                         queue.observe(&answers);
+                        queue.batch_bytes = connection.window.batch_bytes();
                         queue.depth.on_response(senders as usize - 1, sent_at.elapsed());
                     });
-                    complete_calls(&mut calls, committed, answers);
+                    let mut answers = answers.into_iter();
+                    finish(&mut calls, Some(committed), |call, own| {
+                        Some(Ok(Answered {
+                            committed: own?,
+                            answers: answers.by_ref().take(call.entries.len()).collect(),
+                        }))
+                    });
                     break;
                 }
                 Err(error) => error,
@@ -198,7 +203,11 @@ impl Batcher {
             let is_final = !deadline.has_passed() && !deadline.is_too_close(Duration::MAX);
             let is_late =
                 |other: Deadline| other.has_passed() || other.is_too_close(deadline.left().saturating_add(PAUSE));
-            fail(&mut calls, &error, |call| is_final || is_late(call.deadline));
+            let error_at =
+                |own: Option<_>| Err(if own.is_some() { CallError::answer_lost(own) } else { error.clone() });
+            finish(&mut calls, error.committed(), |call, own| {
+                (is_final || is_late(call.deadline)).then(|| error_at(own))
+            });
             if !submission.may_have_taken_effect() {
                 return vec![calls];
             }
@@ -219,6 +228,7 @@ impl Queue {
         Self {
             calls: BTreeMap::new(),
             senders: 0,
+            batch_bytes: MERGED_BYTES_MAX,
             depth: Depth::new(SENDERS..=SENDERS_MAX),
             answer_bytes: UNKNOWN_ANSWER_BYTES,
         }
@@ -236,7 +246,7 @@ impl Queue {
             && let Some(next) = self.calls.first_entry()
         {
             (count, bytes) = (count + next.get().entries.len(), bytes + next.get().entries.body_bytes());
-            if !calls.is_empty() && (bytes > MERGED_BYTES_MAX || count * self.answer_bytes > EXPECTED_ANSWERS_BYTES_MAX)
+            if !calls.is_empty() && (bytes > self.batch_bytes || count * self.answer_bytes > EXPECTED_ANSWERS_BYTES_MAX)
             {
                 break;
             }
@@ -255,27 +265,15 @@ impl Queue {
     }
 }
 
-/// Pairs each call with its own range of the batch's indexes.
-fn positions(calls: &mut [Call], batch: Committed) -> impl Iterator<Item = (&mut Call, Committed)> {
-    calls.iter_mut().scan(batch.first_index, move |next_index, call| {
-        let committed = Committed { first_index: *next_index, count: call.entries.len() as u32, ..batch };
-        *next_index = next_index.saturating_add(committed.count.into());
-        Some((call, committed))
-    })
-}
-
-fn complete_calls(calls: &mut [Call], batch: Committed, answers: Vec<Answer>) {
-    let mut answers = answers.into_iter();
-    for (call, committed) in positions(calls, batch) {
-        call.finish(Ok(Answered { committed, answers: answers.by_ref().take(committed.count as usize).collect() }));
-    }
-}
-
-fn fail(calls: &mut [Call], error: &CallError, has_ended: impl Fn(&Call) -> bool) {
-    match error.committed() {
-        Some(batch) => positions(calls, batch)
-            .filter(|(call, _)| has_ended(call))
-            .for_each(|(call, committed)| call.finish(Err(CallError::answer_lost(Some(committed))))),
-        None => calls.iter_mut().filter(|call| has_ended(call)).for_each(|call| call.finish(Err(error.clone()))),
+/// Finishes the calls that `outcome` decides. It gets each call's own range of the batch's indexes, if those are known.
+fn finish(
+    calls: &mut [Call],
+    mut rest: Option<Committed>,
+    mut outcome: impl FnMut(&Call, Option<Committed>) -> Option<Outcome>,
+) {
+    for call in calls {
+        let own = rest.map(|rest| Committed { count: call.entries.len() as u32, ..rest });
+        rest = own.map(|own| Committed { first_index: own.first_index.saturating_add(own.count.into()), ..own });
+        let _ = outcome(call, own).and_then(|outcome| call.respond.take()?.send(outcome).ok());
     }
 }

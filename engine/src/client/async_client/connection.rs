@@ -81,10 +81,8 @@ enum State {
 
 pub(super) type PendingResponse = oneshot::Receiver<Result<Response, Lost>>;
 
-struct Outgoing {
-    body: Vec<u8>,
-    waiter: Waiter,
-}
+/// With the request's body.
+type Outgoing = (Vec<u8>, Waiter);
 
 struct Waiter {
     respond: oneshot::Sender<Result<Response, Lost>>,
@@ -104,7 +102,7 @@ pub(super) struct Reservation {
 
 #[derive(Clone)]
 pub(super) struct Connection {
-    member: Member,
+    pub(super) member: Member,
     requests: mpsc::UnboundedSender<Outgoing>,
     responses: Arc<Semaphore>,
     pub(super) window: Arc<Window>,
@@ -188,9 +186,15 @@ impl Connection {
         Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - received_ns), ..terms })
     }
 
-    /// Sends a request; `wait` is its node-side timeout.
-    pub(super) async fn send(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
-        self.start(reservation, body, wait)?.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
+    /// Sends a request at once; `wait` is its node-side timeout.
+    pub(super) fn send(
+        &self,
+        reservation: Reservation,
+        body: Vec<u8>,
+        wait: Duration,
+    ) -> impl Future<Output = Result<Response, Lost>> {
+        let pending = self.start(reservation, body, wait);
+        async { pending?.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure()))) }
     }
 
     /// Sends a stream's read, if there is room. The node queues only one such response at a time, which fits into
@@ -200,15 +204,10 @@ impl Connection {
         self.start(Reservation { _response: permit, request: None }, request.encode(), Duration::ZERO).ok()
     }
 
-    pub(super) fn start(
-        &self,
-        reservation: Reservation,
-        body: Vec<u8>,
-        wait: Duration,
-    ) -> Result<PendingResponse, Lost> {
+    fn start(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<PendingResponse, Lost> {
         let (respond, response) = oneshot::channel();
         let waiter = Waiter { respond, wait, arrived: None, request_bytes: body.len(), reservation };
-        self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
+        self.requests.send((body, waiter)).map_err(|_| Lost::Unsent(self.failure()))?;
         Ok(response)
     }
 
@@ -281,7 +280,7 @@ impl Callers {
             let _ = waiter.respond.send(Err(Lost::InFlight(error.clone())));
         }
         self.queue.close();
-        while let Some(Outgoing { waiter, .. }) = self.queue.recv().await {
+        while let Some((_, waiter)) = self.queue.recv().await {
             let _ = waiter.respond.send(Err(Lost::Unsent(error.clone())));
         }
     }
@@ -345,7 +344,7 @@ impl<'a> Task<'a> {
             self.tick()?;
         }
         while let Poll::Ready(outgoing) = self.callers.queue.poll_recv(context) {
-            let Some(Outgoing { body, waiter }) = outgoing else { return Poll::Ready(Ok(())) };
+            let Some((body, waiter)) = outgoing else { return Poll::Ready(Ok(())) };
             (self.last_tag, self.idle_ticks) = (self.last_tag + 1, 0);
             self.queue_request(&body);
             self.callers.in_flight.insert(self.last_tag, waiter);
@@ -417,12 +416,12 @@ impl<'a> Task<'a> {
         if tag == PING {
             return self.on_pong(&response);
         } else if tag == FRAGMENT {
-            self.callers.window.on_progress();
+            self.callers.window.on_progress(now_ns());
         }
         if let Some(waiter) = self.callers.in_flight.remove(&tag) {
             if let Response::Submit(SubmitResponse::Executed(..) | SubmitResponse::Log(LogOutcome::Done(_))) = response
             {
-                waiter.reservation.request.iter().for_each(InFlight::on_committed);
+                waiter.reservation.request.iter().for_each(|request| request.on_committed(now_ns()));
             }
             let _ = waiter.respond.send(Ok(response));
         }

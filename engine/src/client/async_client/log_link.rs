@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::MutexGuard;
 
 use super::CallError;
-use super::connection::{Connection, Lost, PendingResponse, Purpose};
+use super::connection::{Connection, Lost, Purpose};
 use super::routing::Router;
 use crate::api::batch::Entries;
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
@@ -54,26 +55,30 @@ impl ClientLink {
         }
     }
 
-    async fn start(
+    /// Sends a call, and keeps `outcome` true in case this future is cancelled.
+    async fn attempt(
         &self,
-        connection: &Connection,
-        call: LogCall,
-        entries: &Entries,
-    ) -> Result<PendingResponse, CallError> {
-        let response_bytes = match call.operation {
-            Operation::Backup(BackupCall::State { since }) if since < 1 << 63 => {
-                REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
-            }
-            Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
-            _ => 0,
-        };
+        to: &Connection,
+        (call, entries): (LogCall, &Entries),
+        turn: Option<MutexGuard<'_, ()>>,
+        outcome: &mut Option<LogOutcome>,
+    ) -> Result<LogOutcome, CallError> {
         let reservation =
-            self.under_backpressure(connection, connection.reserve(entries.body_bytes(), response_bytes)).await?;
-        if !call.operation.only_reads() && !connection.terms()?.knows_uids {
-            return Err(connection.older_release());
+            self.under_backpressure(to, to.reserve(entries.body_bytes(), response_bytes(call.operation))).await?;
+        if !call.operation.only_reads() && !to.terms()?.knows_uids {
+            return Err(to.older_release());
         }
-        let body = encode_log_call(self.group, &call, entries);
-        Ok(connection.start(reservation, body, Duration::from_nanos(call.wait_ns()))?)
+        let response =
+            to.send(reservation, encode_log_call(self.group, &call, entries), Duration::from_nanos(call.wait_ns()));
+        *outcome = Some(LogOutcome::Unknown);
+        drop(turn);
+        Ok(match if entries.is_large() { self.under_backpressure(to, response).await } else { response.await } {
+            Ok(Response::Submit(SubmitResponse::Log(outcome))) => outcome,
+            Ok(Response::V1(ReplyV1::Rejected { .. })) => LogOutcome::retry("the node is overloaded or stopping"),
+            Ok(Response::V1(ReplyV1::Failed { text })) => return Err(CallError::reported(to.member.node, &text)),
+            Err(Lost::Unsent(error)) => return Err(error),
+            Ok(_) | Err(Lost::InFlight(_)) => LogOutcome::Unknown,
+        })
     }
 }
 
@@ -93,44 +98,37 @@ impl Link for ClientLink {
     fn call(&self, call: LogCall, entries: Arc<Entries>) -> BoxFuture<'_, LogOutcome> {
         Box::pin(async move {
             let turn = if entries.is_empty() { None } else { Some(self.order.lock().await) };
-            let node = match self.router.preferred_node(self.group).await {
-                Ok(node) => node,
-                Err(Failure::Transient(error, _)) => return LogOutcome::retry(error),
-                Err(Failure::Final(error)) => return without_effect(0, &error),
-            };
             // A connection for submissions needs the role `write`.
             let purpose = if call.operation.only_reads() { Purpose::Reads } else { Purpose::Submissions };
-            let attempt = async {
-                let to = self.router.connection(node, self.group, purpose)?;
-                let mut successor = pin!(self.router.successor(self.group, node, &to));
-                let response = to.until(&mut successor, self.start(&to, call, &entries)).await??;
-                drop(turn);
-                let response = async {
-                    if entries.is_large() { self.under_backpressure(&to, response).await } else { response.await }
-                };
-                let response = to.until(successor, response).await.ok().and_then(Result::ok);
-                Ok(response.map_or(LogOutcome::Unknown, |response| outcome_in(node, response)))
+            let mut outcome = None;
+            let attempt = async |to: Connection| {
+                let ended = self.attempt(&to, (call, &entries), turn, &mut outcome).await;
+                match outcome.insert(ended.unwrap_or_else(|error| without_effect(to.member.node, &error))) {
+                    // Only backpressure names a delay, and another node would not help against it.
+                    LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. } => {
+                        Err(Failure::transient(CallError::timed_out(self.group)))
+                    }
+                    _ => Ok(()),
+                }
             };
-            let outcome = attempt.await.unwrap_or_else(|error| without_effect(node, &error));
-            // Only backpressure names a delay, and another node would not help against it.
-            if matches!(outcome, LogOutcome::NotLeader(_) | LogOutcome::Unknown | LogOutcome::Retry { after_ms: 0, .. })
-            {
-                self.router.avoid(self.group, node);
+            match (self.router.attempt(self.group, purpose, attempt).await, outcome) {
+                (Err(Failure::Transient(error, _)), None) => LogOutcome::retry(error),
+                (Err(Failure::Final(error)), None) => without_effect(0, &error),
+                (_, outcome) => outcome.expect("an attempt that ends has an outcome"),
             }
-            outcome
         })
     }
 }
 
-fn outcome_in(node: NodeId, response: Result<Response, Lost>) -> LogOutcome {
-    match response {
-        Ok(Response::Submit(SubmitResponse::Log(outcome))) => outcome,
-        Ok(Response::V1(ReplyV1::Rejected { .. })) => {
-            LogOutcome::retry(format_args!("node {node} is overloaded or stopping"))
+fn response_bytes(operation: Operation) -> usize {
+    match operation {
+        Operation::Backup(BackupCall::State { since })
+            if since < u64::MAX && operation.refused_checksum().is_none() =>
+        {
+            REQUEST_CLIENTS_MAX * REQUEST_BYTES as usize
         }
-        Ok(Response::V1(ReplyV1::Failed { text })) => without_effect(node, &CallError::reported(node, &text)),
-        Err(Lost::Unsent(error)) => without_effect(node, &error),
-        Ok(_) | Err(Lost::InFlight(_)) => LogOutcome::Unknown,
+        Operation::Backup(BackupCall::Download { .. }) => PULL_BYTES_MAX as usize,
+        _ => 0,
     }
 }
 

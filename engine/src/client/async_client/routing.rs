@@ -51,10 +51,6 @@ impl Route {
     fn best(&self, age_max: Duration) -> Option<NodeId> {
         lock(&self.nodes).as_ref().filter(|(_, found)| found.elapsed() < age_max)?.0.first().copied()
     }
-
-    fn avoid(&self, is_useless: impl Fn(NodeId) -> bool) {
-        lock(&self.nodes).iter_mut().for_each(|(nodes, _)| nodes.retain(|node| !is_useless(*node)));
-    }
 }
 
 /// One node's view of a group.
@@ -83,13 +79,8 @@ impl Router {
         Self { pool: Arc::clone(&self.pool), zone: Some(zone.into()), routes: Mutex::default(), ..*self }
     }
 
-    /// The node for a group's next attempt.
-    pub(super) async fn preferred_node(&self, group: GroupId) -> Attempted<NodeId> {
-        self.next_node(group, &self.route(group), ROUTE_TTL).await
-    }
-
     /// Waits until `node` is silent, and the other nodes no longer take it for the group's leader.
-    pub(super) async fn successor(&self, group: GroupId, node: NodeId, connection: &Connection) {
+    async fn successor(&self, group: GroupId, node: NodeId, connection: &Connection) {
         loop {
             connection.silence().await;
             if Box::pin(self.next_node(group, &self.route(group), PROBE_INTERVAL)).await.is_ok_and(|next| next != node)
@@ -108,11 +99,6 @@ impl Router {
         self.pool.nodes()
     }
 
-    /// Sends a group's next attempts to other nodes.
-    pub(super) fn avoid(&self, group: GroupId, node: NodeId) {
-        self.route(group).avoid(|other| other == node);
-    }
-
     pub(super) fn connection(&self, node: NodeId, group: GroupId, purpose: Purpose) -> Result<Connection, CallError> {
         self.pool.connection(node, group, purpose)
     }
@@ -125,21 +111,30 @@ impl Router {
         deadline: Deadline,
         attempt: impl Fn(Connection) -> F,
     ) -> Result<T, CallError> {
-        let (route, attempt) = (&self.route(group), &attempt);
-        let at_next_node = || async move {
-            let node = self.next_node(group, route, ROUTE_TTL).await?;
-            let outcome = match self.pool.connection(node, group, purpose) {
-                Ok(to) => to.until(self.successor(group, node, &to), attempt(to.clone())).await,
-                Err(error) => Err(error),
-            };
-            let outcome = outcome.unwrap_or_else(|error| Err(Failure::transient(error)));
-            if let Err(Failure::Transient(error, _)) = &outcome {
-                // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
-                route.avoid(|other| other == node || error.kind() == ErrorKind::NotFound);
-            }
-            outcome
+        deadline.retry_async(|| self.attempt(group, purpose, &attempt), || CallError::timed_out(group)).await
+    }
+
+    /// Makes an attempt at the best node, and cancels it if that node falls silent and has a successor.
+    pub(super) async fn attempt<T, F: Future<Output = Attempted<T>>>(
+        &self,
+        group: GroupId,
+        purpose: Purpose,
+        attempt: impl FnOnce(Connection) -> F,
+    ) -> Attempted<T> {
+        let route = self.route(group);
+        let node = self.next_node(group, &route, ROUTE_TTL).await?;
+        let outcome = match self.pool.connection(node, group, purpose) {
+            Ok(to) => to.until(self.successor(group, node, &to), attempt(to.clone())).await,
+            Err(error) => Err(error),
         };
-        deadline.retry_async(at_next_node, || CallError::timed_out(group)).await
+        let outcome = outcome.unwrap_or_else(|error| Err(Failure::transient(error)));
+        if let Err(Failure::Transient(error, _)) = &outcome
+            && let Some((nodes, _)) = &mut *lock(&route.nodes)
+        {
+            // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
+            nodes.retain(|other| *other != node && error.kind() != ErrorKind::NotFound);
+        }
+        outcome
     }
 
     /// Whether the group can be dropped, and its id reused.

@@ -11,7 +11,7 @@ use super::connection::{Connection, Lost, Purpose, SMALL_BYTES};
 use super::routing::{Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
-use crate::api::outcome::{Committed, GroupId, Overload, Rejection};
+use crate::api::outcome::{Committed, GroupId, Rejection};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::client::ErrorKind;
 use crate::client::flow::{ATTEMPT_TIMEOUT, backoff};
@@ -20,6 +20,7 @@ use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::client::retry::{Deadline, Failure};
 use crate::client::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
+use crate::codec::wire::forwarding::Obstacle;
 
 /// The estimated size of a state machine's result when none has been observed.
 pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;
@@ -59,13 +60,8 @@ impl Submission {
         Self { group, id, entries, reserved_bytes, progress: Mutex::default() }
     }
 
-    /// For a batch that fills a long link. Results may exceed a connection's outbox: a shard has eight times as much room.
-    pub(super) fn reserve_less(&mut self) {
-        self.reserved_bytes /= 8;
-    }
-
     /// Retries until `deadline`. May be called again after an error, with a later deadline.
-    pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<Answered, CallError> {
+    pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<(Answered, Connection), CallError> {
         let attempt = |connection| self.attempt(router, connection, deadline);
         let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
         outcome.map_err(|error| match *lock(&self.progress) {
@@ -114,7 +110,12 @@ impl Submission {
         progress.uid.take_if(|_| may_rebind).is_some()
     }
 
-    async fn attempt(&self, router: &Router, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
+    async fn attempt(
+        &self,
+        router: &Router,
+        connection: Connection,
+        deadline: Deadline,
+    ) -> Attempted<(Answered, Connection)> {
         let uid = self.bind(router, &connection).await?;
         let reservation =
             connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
@@ -151,7 +152,7 @@ impl Submission {
         let failure = |error| if has_waited { Failure::transient(error) } else { Failure::Final(error) };
         Err(match response.map_err(|lost| Failure::transient(lost.into()))? {
             Response::Submit(SubmitResponse::Executed(committed, answers)) if answers.len() == self.entries.len() => {
-                return Ok(Answered { committed, answers });
+                return Ok((Answered { committed, answers }, connection));
             }
             Response::Submit(SubmitResponse::AnswersLost(committed)) => {
                 let earlier = lock(&self.progress).committed.replace(committed);
@@ -159,20 +160,14 @@ impl Submission {
                 let error = CallError::answer_lost(committed);
                 if earlier.is_some() { failure(error) } else { Failure::transient(error) }
             }
-            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => {
-                failure(CallError::new(ErrorKind::NeedsUpgrade, SubmitError::NeedsUpgrade(node)))
-            }
-            Response::Submit(SubmitResponse::IdReused) => {
-                CallError::new(ErrorKind::IdReused, SubmitError::IdReused).into()
-            }
-            Response::Submit(SubmitResponse::IdOutdated) => {
-                CallError::new(ErrorKind::Other, SubmitError::IdOutdated).into()
-            }
+            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => failure(like(SubmitError::NeedsUpgrade(node))),
+            Response::Submit(SubmitResponse::IdReused) => like(SubmitError::IdReused).into(),
+            Response::Submit(SubmitResponse::IdOutdated) => like(SubmitError::IdOutdated).into(),
             Response::V1(ReplyV1::Rejected { rejection: RejectionV1::GroupDropped, .. }) if self.unbind(router) => {
                 Failure::Transient(CallError::no_group(self.group), Duration::ZERO)
             }
-            Response::V1(FENCED) => CallError::new(ErrorKind::Fenced, SubmitError::Fenced).into(),
-            Response::V1(SEALED) => CallError::new(ErrorKind::Sealed, SubmitError::Sealed).into(),
+            Response::V1(FENCED) => like(SubmitError::Fenced).into(),
+            Response::V1(SEALED) => like(SubmitError::Sealed).into(),
             Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(self.group, rejection),
             Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(self.group)),
             response => Failure::transient(connection.unexpected(&response)),
@@ -202,17 +197,21 @@ fn not_connected(error: CallError) -> Failure<CallError> {
     }
 }
 
+/// The same kind as at a handle.
+fn like(error: SubmitError) -> CallError {
+    CallError::new(error.kind(), error)
+}
+
 fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
     let unavailable = |reason| Failure::transient(CallError::new(ErrorKind::Unavailable, reason));
     match rejection {
-        RejectionV1::Refused => CallError::new(ErrorKind::Refused, Rejection::Refused).into(),
+        RejectionV1::Refused => like(Rejection::Refused.into()).into(),
         RejectionV1::TooLarge => CallError::too_large().into(),
-        RejectionV1::GroupDropped => CallError::new(ErrorKind::NotFound, Rejection::GroupDropped).into(),
+        RejectionV1::GroupDropped => like(Rejection::GroupDropped.into()).into(),
         RejectionV1::UnknownGroup => Failure::transient(CallError::no_group(group)),
         RejectionV1::Overloaded { what, retry_after_ms } => {
-            let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
-            let error = CallError::new(ErrorKind::Overloaded, Rejection::Overloaded { what, retry_after_ms });
-            Failure::Transient(error, backoff(retry_after_ms))
+            let (error, _) = Obstacle::Overloaded(what, retry_after_ms).error_and_delay();
+            Failure::Transient(like(error), backoff(retry_after_ms))
         }
         RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
         RejectionV1::NotLeader | RejectionV1::HandleClosed => {

@@ -49,6 +49,11 @@ impl Window {
         *lock(&self.state)
     }
 
+    /// A batch may exceed the window. With many connections on one slow link, full batches would add seconds to its queue.
+    pub(super) fn batch_bytes(&self) -> usize {
+        (self.state().limit / 3).clamp(BYTES_MIN, MERGED_BYTES_MAX)
+    }
+
     pub(super) async fn enter(self: &Arc<Self>, bytes: usize) -> InFlight {
         let _turn = self.turn.lock().await;
         let is_full = |state: State| state.bytes >= state.limit.max(BYTES_MIN);
@@ -61,8 +66,8 @@ impl Window {
     }
 
     /// A part of a large entry has arrived.
-    pub(super) fn on_progress(&self) {
-        lock(&self.state).progress_ns = now_ns();
+    pub(super) fn on_progress(&self, now_ns: u64) {
+        lock(&self.state).progress_ns = now_ns;
     }
 
     /// Handles a pong. If the ping has overtaken all entries in flight, they wait for their group and not for the link,
@@ -81,8 +86,8 @@ impl Window {
 }
 
 impl InFlight {
-    pub(super) fn on_committed(&self) {
-        let (mut state, now_ns) = (lock(&self.window.state), now_ns());
+    pub(super) fn on_committed(&self, now_ns: u64) {
+        let mut state = lock(&self.window.state);
         (state.progress_ns, state.latency) = (now_ns, Duration::from_nanos(now_ns - self.sent_ns));
         let fitting = (self.load as f64 * LATENCY_MAX.div_duration_f64(state.latency).min(GROWTH_MAX)) as usize;
         state.limit = if state.latency < LATENCY_MAX { state.limit.max(fitting) } else { state.limit.min(fitting) }
@@ -96,5 +101,39 @@ impl Drop for InFlight {
         (state.bytes, state.ended) = (state.bytes - self.bytes, state.ended + 1);
         drop(state);
         self.window.room.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Fills the window, and returns the requests.
+    fn fill(window: &Arc<Window>) -> Vec<InFlight> {
+        Vec::from_iter(std::iter::from_fn(|| window.enter(window.batch_bytes()).now_or_never()))
+    }
+
+    #[test]
+    fn the_window_holds_about_a_second_of_the_link() {
+        let window = Arc::<Window>::default();
+        for bytes_per_s in [4 << 20, 128 << 10, 16 << 20] {
+            for request in (0..8).flat_map(|_| fill(&window)) {
+                request.on_committed(request.sent_ns + (request.load * 1_000_000_000 / bytes_per_s) as u64);
+            }
+            let load = fill(&window).pop().unwrap().load;
+            assert!((bytes_per_s * 9 / 10..bytes_per_s * 3 / 2).contains(&load), "{load} at {bytes_per_s}");
+        }
+    }
+
+    #[test]
+    fn entries_that_wait_for_their_group_leave_room_for_others() {
+        let window = Arc::<Window>::default();
+        let _blocked = fill(&window);
+        window.on_pong(window.state(), 2 * LATENCY_MAX);
+        assert!(fill(&window).is_empty());
+        window.on_pong(window.state(), Duration::ZERO);
+        assert!(!fill(&window).is_empty());
     }
 }

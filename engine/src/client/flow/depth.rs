@@ -1,10 +1,16 @@
-//! Sizes a client's pipeline of full-sized requests to the link: `docs/internals/flow_control.md`.
+//! Sizes a sender's pipeline of full-sized requests to the link: `docs/internals/flow_control.md`.
 //!
 //! The *base* is a request's latency without queueing. The depth doubles per round trip until responses take twice as
 //! long, which is at twice the bandwidth-delay product. So a slow link or disk does not deepen the pipeline.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
+
+use super::BATCHES_MAX;
+use crate::api::limits::POSITIONS_MAX;
+
+/// Each batch takes one of the leader's slots, which all senders share.
+const SPREAD_BATCHES_MAX: usize = 24;
 
 /// With a shorter base, the least depth fills the link.
 const LONG_BASE: Duration = Duration::from_millis(5);
@@ -19,6 +25,12 @@ pub(crate) struct Depth {
     base: Duration,
 }
 
+impl Default for Depth {
+    fn default() -> Self {
+        Self::new(POSITIONS_MAX..=BATCHES_MAX)
+    }
+}
+
 impl Depth {
     pub(crate) fn new(limits: RangeInclusive<usize>) -> Self {
         Self { requests: *limits.start(), limits, base: Duration::MAX }
@@ -28,9 +40,15 @@ impl Depth {
         self.requests
     }
 
-    /// The base, or 0 if the link is short.
-    pub(super) fn long_base_ns(&self) -> u64 {
-        if (LONG_BASE..Duration::MAX).contains(&self.base) { self.base.as_nanos() as u64 } else { 0 }
+    /// The time between the newest batch in flight and the next; `None` if that waits for a response. On a long link,
+    /// batches that are not full are spread over the round trip.
+    pub(crate) fn spacing_ns(&self, in_flight: usize, is_full: bool) -> Option<u64> {
+        if is_full {
+            return (in_flight < self.requests).then_some(0);
+        }
+        let (shares, is_long) =
+            (SPREAD_BATCHES_MAX.min(self.requests), (LONG_BASE..Duration::MAX).contains(&self.base));
+        (is_long && in_flight < shares).then(|| (self.base.as_nanos() as u64).div_ceil(shares as u64))
     }
 
     /// A request that was sent behind `ahead` others got its response after `took`.

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Depth, spacing_ns};
+use super::{Depth, MERGED_BYTES_MAX};
 use crate::api::batch::Entries;
 use crate::api::limits::POSITIONS_MAX;
 
@@ -28,6 +28,9 @@ impl<T> Sent<T> {
 }
 
 pub(crate) struct Ordered<T> {
+    /// The batches that were never sent.
+    pub(crate) queued: VecDeque<(Entries, T)>,
+    pub(crate) merged_bytes_max: usize,
     /// Batches may be inserted or removed directly only while none is in flight.
     pub(crate) batches: VecDeque<Sent<T>>,
     in_flight: usize,
@@ -41,8 +44,9 @@ pub(crate) struct Ordered<T> {
 
 impl<T> Ordered<T> {
     pub(crate) fn new(batches_max: usize) -> Self {
-        let depth = Depth::new(POSITIONS_MAX..=batches_max);
-        Self { batches: VecDeque::new(), in_flight: 0, depth, retry_ns: None, progress_ns: 0, attempt_ns: 0 }
+        let (depth, merged_bytes_max) = (Depth::new(POSITIONS_MAX..=batches_max), MERGED_BYTES_MAX);
+        let (queued, batches, in_flight, retry_ns, progress_ns, attempt_ns) = Default::default();
+        Self { queued, merged_bytes_max, batches, in_flight, depth, retry_ns, progress_ns, attempt_ns }
     }
 
     /// How many batches, from the oldest on, await an outcome.
@@ -50,32 +54,43 @@ impl<T> Ordered<T> {
         self.in_flight
     }
 
-    /// The next batch to resend.
-    pub(crate) fn repeated(&self) -> Option<&Sent<T>> {
-        self.batches.get(self.in_flight)
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.batches.is_empty()
     }
 
-    /// When the next attempt is due; `None` if it waits for an outcome. `is_full` describes the next new batch, if any.
-    pub(crate) fn due_ns(&self, is_full: Option<bool>) -> Option<u64> {
-        let is_full = self.repeated().is_some() || is_full?;
+    /// The last queued batch, if it has room for more.
+    pub(crate) fn open_batch(&mut self, bytes: usize) -> Option<&mut (Entries, T)> {
+        self.queued.back_mut().filter(|(open, _)| open.body_bytes() + bytes <= self.merged_bytes_max)
+    }
+
+    pub(crate) fn has_full_batch(&self) -> bool {
+        self.queued.len() > 1 || self.queued.front().is_some_and(|(next, _)| next.body_bytes() >= self.merged_bytes_max)
+    }
+
+    /// When the next attempt is due; `None` if it waits for an outcome or for entries. Nothing follows a large entry in
+    /// flight, and a batch that `must_lead` waits for the commits of all earlier ones.
+    pub(crate) fn due_ns(&self, must_lead: impl Fn(&Entries, &T) -> bool) -> Option<u64> {
+        let repeated = self.batches.get(self.in_flight).map(|batch| must_lead(&batch.entries, &batch.tag));
+        let must_lead = repeated.or_else(|| self.queued.front().map(|(entries, tag)| must_lead(entries, tag)))?;
         let Some(newest) = self.in_flight.checked_sub(1).map(|last| &self.batches[last]) else {
             return self.retry_ns.or(Some(0));
         };
-        if self.retry_ns.is_some() || self.in_flight >= self.depth.get() || newest.entries.is_large() {
-            return None;
-        }
-        let spacing_ns = || spacing_ns(self.depth.long_base_ns(), self.in_flight, self.depth.get());
-        if is_full { Some(0) } else { Some(newest.sent_ns + spacing_ns()?) }
+        let spacing_ns = self.depth.spacing_ns(self.in_flight, repeated.is_some() || self.has_full_batch())?;
+        (!must_lead && self.retry_ns.is_none() && !newest.entries.is_large()).then_some(newest.sent_ns + spacing_ns)
     }
 
-    pub(crate) fn push(&mut self, entries: Entries, tag: T, now_ns: u64) {
+    /// Closes the next queued batch, unless one is to be resent.
+    pub(crate) fn prepare_attempt(&mut self, now_ns: u64) {
         if self.batches.is_empty() {
             self.progress_ns = now_ns;
         }
-        self.batches.push_back(Sent::new(entries, tag, 0));
+        if self.batches.len() == self.in_flight {
+            self.batches.extend(self.queued.pop_front().map(|(entries, tag)| Sent::new(entries, tag, 0)));
+        }
     }
 
     pub(crate) fn begin_attempt(&mut self, now_ns: u64) -> &mut Sent<T> {
+        self.prepare_attempt(now_ns);
         let batch = &mut self.batches[self.in_flight];
         (batch.open_attempts, batch.sent_ns, batch.ahead) = (batch.open_attempts + 1, now_ns, self.in_flight);
         if self.in_flight == 0 {

@@ -6,7 +6,6 @@
 //! - A batch that was sent never changes its entries or its stamp.
 //! - A batch takes effect only after all earlier ones. So once a batch cannot take effect, no later one can.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::POSITIONS_MAX;
 use crate::api::log::{Bounds, LogError};
 use crate::client::flow::ordered::{Ordered, Sent};
-use crate::client::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX, MERGED_BYTES_MAX, backoff};
+use crate::client::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX, backoff};
 use crate::client::milliseconds;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 
@@ -55,11 +54,9 @@ impl Appendage<'_> {
     }
 }
 
-struct QueuedBatch {
-    entries: Entries,
-    /// The index that a shared writer's first entry must get.
-    expected: Option<u64>,
-    receipt: Arc<Receipt>,
+/// The index that a shared writer's first entry must get.
+fn condition(stamp: Stamp) -> Option<u64> {
+    if let Stamp::Conditional { index, .. } = stamp { Some(index) } else { None }
 }
 
 pub(crate) struct Pipeline {
@@ -68,13 +65,10 @@ pub(crate) struct Pipeline {
     session: u64,
     timeout_ns: u64,
     pub(super) expires_attempts: bool,
-    merged_bytes_max: usize,
-    queued: VecDeque<QueuedBatch>,
-    sent: Ordered<(Stamp, Arc<Receipt>)>,
+    flow: Ordered<(Stamp, Arc<Receipt>)>,
     bytes: usize,
-    /// The numbers of entries that were appended, sent, and committed.
+    /// The numbers of entries that were appended, and committed.
     appended: u64,
-    stamped: u64,
     committed: u64,
     /// A lower bound on the log's next index.
     next_index: u64,
@@ -98,12 +92,9 @@ impl Pipeline {
             session,
             timeout_ns: u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX),
             expires_attempts: true,
-            merged_bytes_max: MERGED_BYTES_MAX,
-            queued: VecDeque::new(),
-            sent: Ordered::new(batches_max),
+            flow: Ordered::new(batches_max),
             bytes: 0,
             appended: 0,
-            stamped: 0,
             committed: 0,
             next_index: opened_at.next_index,
             linger_until_ns: 0,
@@ -116,8 +107,9 @@ impl Pipeline {
     }
 
     #[cfg(feature = "simulation")]
-    pub(crate) fn with_batch_bytes(self, merged_bytes_max: usize) -> Self {
-        Self { merged_bytes_max, ..self }
+    pub(crate) fn with_batch_bytes(mut self, merged_bytes_max: usize) -> Self {
+        self.flow.merged_bytes_max = merged_bytes_max;
+        self
     }
 
     /// The memory of the uncommitted entries.
@@ -136,22 +128,18 @@ impl Pipeline {
     }
 
     fn doubt_after(&self, error: &LogError) -> Option<LogError> {
-        self.sent
-            .batches
-            .front()
-            .filter(|oldest| oldest.open_attempts > 0)
-            .map(|_| LogError::OutcomeUnknown(error.to_string()))
+        let is_in_doubt = self.flow.batches.front().is_some_and(|oldest| oldest.open_attempts > 0);
+        is_in_doubt.then(|| LogError::OutcomeUnknown(error.to_string()))
     }
 
     /// Once no append is outstanding: how many of them are in the log.
     pub(crate) fn settled(&self) -> Option<Result<u64, LogError>> {
-        (self.queued.is_empty() && self.sent.batches.is_empty())
-            .then(|| self.doubt.clone().map_or(Ok(self.committed), Err))
+        self.flow.is_empty().then(|| self.doubt.clone().map_or(Ok(self.committed), Err))
     }
 
     /// If this is false, the driver must drop the outcomes that it still awaits.
     pub(crate) fn awaits_outcomes(&self) -> bool {
-        self.sent.in_flight() > 0
+        self.flow.in_flight() > 0
     }
 
     /// The tasks whose commits have resolved.
@@ -169,30 +157,26 @@ impl Pipeline {
     }
 
     /// Queues entries within one batch. Also returns whether a call may have become due earlier.
-    pub(crate) fn append(&mut self, mut expected: Option<u64>, new: Appendage<'_>) -> Result<(Commit, bool), LogError> {
+    pub(crate) fn append(&mut self, expected: Option<u64>, new: Appendage<'_>) -> Result<(Commit, bool), LogError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        // Every batch of an exclusive writer names its index anyway.
-        if let Some(expected) = expected.take_if(|_| self.session == 0)
-            && expected != self.opened_at.next_index + self.appended
-        {
-            return Err(LogError::UnexpectedIndex { expected });
-        }
-        let joins = self.queued.back().is_some_and(|last| {
-            let follows = expected.is_none()
-                || expected == last.expected.and_then(|first| first.checked_add(last.entries.len() as u64));
-            follows && last.entries.body_bytes() + new.bytes() <= self.merged_bytes_max
+        let (epoch, index) = (self.opened_at.writer_epoch, self.opened_at.next_index + self.appended);
+        let stamp = match (self.session, expected) {
+            (0, Some(expected)) if expected != index => return Err(LogError::UnexpectedIndex { expected }),
+            (0, _) => Stamp::Exclusive { epoch, index },
+            (session, None) => Stamp::Session { session, sequence: 1 + self.appended },
+            (session, Some(index)) => Stamp::Conditional { session, index },
+        };
+        let joins = self.flow.open_batch(new.bytes()).is_some_and(|(open, (first, _))| {
+            let end = condition(*first).and_then(|first| first.checked_add(open.len() as u64));
+            condition(stamp).is_none_or(|index| Some(index) == end)
         });
         if !joins {
-            self.queued.push_back(QueuedBatch {
-                entries: self.spare.take().unwrap_or_default(),
-                expected,
-                receipt: Arc::default(),
-            });
+            self.flow.queued.push_back((self.spare.take().unwrap_or_default(), (stamp, Arc::default())));
             self.bytes += BATCH_OVERHEAD_BYTES + 4;
         }
-        let QueuedBatch { entries, receipt, .. } = self.queued.back_mut().expect("a batch is open");
+        let (entries, (_, receipt)) = self.flow.queued.back_mut().expect("a batch is open");
         let position = entries.len();
         match new {
             Appendage::One(entry) => entries.append_one(entry),
@@ -203,73 +187,55 @@ impl Pipeline {
     }
 
     pub(super) fn lingers(&self) -> bool {
-        self.linger_until_ns > 0 && !self.queued.is_empty()
+        self.linger_until_ns > 0 && !self.flow.queued.is_empty()
     }
 
     /// Ends the next batch's lingering if a task waits for it, or for the writer. Otherwise such a task wakes `driver`.
     pub(super) fn hurry(&mut self, owner_waits: bool, driver: &Waker) {
-        if self.lingers() && (owner_waits || self.queued[0].receipt.is_awaited(driver)) {
+        if self.lingers()
+            && (owner_waits || self.flow.queued.front().is_some_and(|(_, (_, next))| next.is_awaited(driver)))
+        {
             self.linger_until_ns = 0;
         }
-    }
-
-    fn has_full_batch(&self) -> bool {
-        self.queued.len() > 1
-            || self.queued.front().is_some_and(|next| next.entries.body_bytes() >= self.merged_bytes_max)
     }
 
     /// When the next call is due; `None` if it waits for an outcome or an append.
     fn call_due_ns(&self) -> Option<u64> {
         // A conditional batch has no sequence number, so it must not overtake a lost batch.
-        let next = self.queued.front().filter(|next| next.expected.is_none() || self.sent.batches.is_empty());
-        let due_ns = self.sent.due_ns(next.map(|_| self.has_full_batch()))?;
-        Some(if self.sent.batches.is_empty() && !self.has_full_batch() { self.linger_until_ns } else { due_ns })
+        let due_ns = self.flow.due_ns(|_, (stamp, _)| condition(*stamp).is_some())?;
+        Some(if self.flow.batches.is_empty() && !self.flow.has_full_batch() { self.linger_until_ns } else { due_ns })
     }
 
     pub(crate) fn next_call(&mut self, now_ns: u64) -> Option<(LogCall, Arc<Entries>)> {
         self.call_due_ns().filter(|due_ns| *due_ns <= now_ns)?;
-        if self.sent.repeated().is_none() {
-            // The group would take such a batch for a retry of an earlier one.
-            if let Some(expected) = self.queued[0].expected.filter(|index| *index < self.next_index) {
-                self.fail(LogError::UnexpectedIndex { expected });
-                return None;
-            }
-            self.stamp_next(now_ns);
+        let first = self.flow.queued.front().filter(|_| self.flow.batches.is_empty());
+        // The group would take such a batch for a retry of an earlier one.
+        if let Some(expected) = first.and_then(|(_, (stamp, _))| condition(*stamp)).filter(|at| *at < self.next_index) {
+            self.fail(LogError::UnexpectedIndex { expected });
+            return None;
         }
-        let batch = self.sent.begin_attempt(now_ns);
+        let batch = self.flow.begin_attempt(now_ns);
         let (stamp, entries) = (batch.tag.0, Arc::clone(&batch.entries));
         Some((self.call(Operation::Append(stamp), ATTEMPT_TIMEOUT + entries.transfer_time()), entries))
-    }
-
-    fn stamp_next(&mut self, now_ns: u64) {
-        let QueuedBatch { entries, expected, receipt } = self.queued.pop_front().expect("a call is due");
-        let Bounds { writer_epoch: epoch, next_index, .. } = self.opened_at;
-        let stamp = match (self.session, expected) {
-            (0, _) => Stamp::Exclusive { epoch, index: next_index + self.stamped },
-            (session, None) => Stamp::Session { session, sequence: 1 + self.stamped },
-            (session, Some(index)) => Stamp::Conditional { session, index },
-        };
-        self.stamped += entries.len() as u64;
-        self.sent.push(entries, (stamp, receipt), now_ns);
     }
 
     /// Handles the outcome of the oldest call in flight.
     pub(crate) fn on_outcome(&mut self, outcome: LogOutcome, now_ns: u64) {
         assert!(self.awaits_outcomes(), "each outcome has its call");
-        self.sent.batches[0].open_attempts = outcome.attempts_in_doubt(self.sent.batches[0].open_attempts);
+        self.flow.batches[0].open_attempts = outcome.attempts_in_doubt(self.flow.batches[0].open_attempts);
         match outcome {
             LogOutcome::Done(first_index) => self.on_committed(first_index, now_ns),
             LogOutcome::Failed(error) | LogOutcome::Rejected(error) => self.fail(error),
             outcome => {
                 let (obstacle, pause) = obstacle_and_pause(outcome);
                 self.obstacle = Some(obstacle);
-                self.sent.go_back(pause, now_ns);
+                self.flow.go_back(pause, now_ns);
             }
         }
     }
 
     fn on_committed(&mut self, first_index: u64, now_ns: u64) {
-        let Sent { entries, tag: (_, receipt), .. } = self.sent.on_committed(now_ns);
+        let Sent { entries, tag: (_, receipt), .. } = self.flow.on_committed(now_ns);
         self.obstacle = None;
         self.bytes -= BATCH_OVERHEAD_BYTES + entries.body_bytes();
         self.committed += entries.len() as u64;
@@ -282,16 +248,16 @@ impl Pipeline {
 
     /// Time behind other callers' entries causes neither a resend nor a timeout.
     pub(super) fn on_backpressure(&mut self, waited_ns: u64, now_ns: u64) {
-        self.sent.extend_timeouts(waited_ns, now_ns);
+        self.flow.extend_timeouts(waited_ns, now_ns);
     }
 
     fn attempt_deadline_ns(&self) -> Option<u64> {
-        self.sent.attempt_deadline_ns(ATTEMPT_TIMEOUT).filter(|_| self.expires_attempts)
+        self.flow.attempt_deadline_ns(ATTEMPT_TIMEOUT).filter(|_| self.expires_attempts)
     }
 
     fn deadline_ns(&self) -> Option<u64> {
-        (self.failure.is_none() && !self.sent.batches.is_empty())
-            .then(|| self.sent.progress_ns().saturating_add(self.timeout_ns))
+        (self.failure.is_none() && !self.flow.batches.is_empty())
+            .then(|| self.flow.progress_ns().saturating_add(self.timeout_ns))
     }
 
     /// When to call [`Self::expire`] and [`Self::next_call`] again, at the latest.
@@ -317,12 +283,12 @@ impl Pipeline {
     /// Rejects further appends, and resolves all commits. Returns the error of the batches that may still take effect.
     fn stop(&mut self, error: LogError) -> Option<LogError> {
         let doubt = self.doubt_after(&error);
-        for Sent { tag: (_, receipt), .. } in &self.sent.batches {
+        for Sent { tag: (_, receipt), .. } in &self.flow.batches {
             receipt.resolve(Err(doubt.as_ref().unwrap_or(&error).clone()), &mut self.wakers);
         }
-        for batch in self.queued.drain(..) {
-            self.bytes -= BATCH_OVERHEAD_BYTES + batch.entries.body_bytes();
-            batch.receipt.resolve(Err(error.clone()), &mut self.wakers);
+        for (entries, (_, receipt)) in self.flow.queued.drain(..) {
+            self.bytes -= BATCH_OVERHEAD_BYTES + entries.body_bytes();
+            receipt.resolve(Err(error.clone()), &mut self.wakers);
         }
         self.failure = Some(error);
         doubt
@@ -331,7 +297,7 @@ impl Pipeline {
     /// Ends the writer.
     pub(super) fn fail(&mut self, error: LogError) {
         self.doubt = self.stop(error).or(self.doubt.take());
-        (self.sent, self.bytes) = (Ordered::new(POSITIONS_MAX), 0);
+        (self.flow, self.bytes) = (Ordered::new(POSITIONS_MAX), 0);
     }
 }
 
@@ -340,6 +306,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::client::flow::MERGED_BYTES_MAX;
 
     /// A pipeline that has committed one batch at time 0, and the commit of one more entry.
     fn after_batch(entries: usize) -> (Pipeline, Commit) {

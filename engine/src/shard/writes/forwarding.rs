@@ -1,7 +1,7 @@
 //! Forwards entries submitted at any node to the leader: `docs/internals/forwarding.md`.
 //!
-//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by [request
-//! ids](idempotent). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
+//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by request
+//! ids. Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
 //! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
 //! This file sends and receives the messages.
 //!
@@ -10,7 +10,7 @@
 //! - A submitter is bound to one group's uid: its entries never reach the next group with the id.
 
 pub(crate) mod fragments;
-pub(crate) mod idempotent;
+
 mod locator;
 pub(crate) mod relay;
 pub(crate) mod serving;
@@ -18,7 +18,6 @@ pub(crate) mod steps;
 pub(crate) mod submission;
 pub(crate) mod submitter;
 mod submitters;
-mod window;
 
 use std::collections::BTreeMap;
 
@@ -28,13 +27,13 @@ use synod_transport::outbox::Chunk;
 use super::Writes;
 use super::admission::has_queue_memory;
 use crate::api::batch::Entries;
-use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, GroupName, Position, Verdict};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
+use crate::shard::group::GroupIds;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use fragments::Fragments;
@@ -42,7 +41,7 @@ use locator::Locator;
 use relay::Relay;
 use submission::Submission;
 use submitter::{Route, Submitter};
-use submitters::Submitters;
+use submitters::{Submitters, bytes_of};
 
 /// Timeout for the leader's reply to a forwarded batch, and for state machine responses from other nodes.
 const RESPONSE_TIMEOUT_NS: u64 = 1_000_000_000;
@@ -156,11 +155,12 @@ impl Forwarding {
         batch: (u64, u64),
         position: Position,
         mut responses: Vec<Option<Vec<u8>>>,
+        now_ns: u64,
     ) {
         let mut completed = self.completed;
         self.notify(group, |submitter| {
             if uid.is_none_or(|uid| uid == submitter.uid)
-                && let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses)
+                && let Some((callers, created_ns)) = submitter.on_responses(batch, position, &mut responses, now_ns)
             {
                 completed = (completed.0 + callers, created_ns);
             }
@@ -169,38 +169,24 @@ impl Forwarding {
     }
 
     /// The submitter, if any, that awaits the responses to a batch applied here.
-    fn find_watcher(
-        &mut self,
-        (group, uid): (GroupId, u128),
-        session: u64,
-        sequence: u64,
-        position: Position,
-    ) -> Option<SubmitterOrigin> {
-        let keys = (group, 0)..=(group, u64::MAX);
-        if self
-            .submitters
-            .of(group)
-            .any(|submitter| submitter.uid == uid && submitter.on_chosen(session, sequence, position))
+    fn find_watcher(&mut self, ids: &GroupIds, header: (u64, u64), position: Position) -> Option<SubmitterOrigin> {
+        if self.submitters.of(ids.id).any(|submitter| submitter.uid == ids.uid && submitter.on_chosen(header, position))
         {
             return Some(SubmitterOrigin::Here);
         }
-        self.watches
-            .range(keys)
-            .find(|(_, watched)| **watched == session)
-            .map(|((_, connection), _)| SubmitterOrigin::Peer(*connection))
+        let watch = self.watches.range((ids.id, 0)..=(ids.id, u64::MAX)).find(|(_, session)| **session == header.0);
+        watch.map(|((_, connection), _)| SubmitterOrigin::Peer(*connection))
     }
 
     /// Takes over the submitter of a group that migrated from another shard.
     pub(crate) fn adopt(&mut self, group: GroupId, mut submitter: Submitter) {
         submitter.on_migrated();
-        self.submitters.update(group, |submitters| submitters.adopted.push(submitter));
+        self.submitters.update(group, |submitters| submitters.push(submitter));
     }
 
     /// Fails all submissions because the node is stopping.
     pub(crate) fn fail_all(&mut self) {
-        for mut submitters in self.submitters.drain() {
-            submitters.iter_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
-        }
+        self.submitters.drain().for_each(|mut submitter| submitter.fail_all(Rejection::Stopping.into()));
         // A peer may be in the middle of a message.
         *self = Self { number: self.number, fragments: std::mem::take(&mut self.fragments), ..Self::default() };
     }
@@ -230,18 +216,20 @@ impl Writes {
         }
         let bytes = self.forwarding.submitters.bytes();
         self.forwarding.submitters.update(group, |submitters| {
-            let submitter = submitters.own.get_or_insert_with(|| Box::new(Submitter::new(uid)));
-            if submitter.uid != uid && !is(Bug::SubmissionsFollowTheId) {
-                std::mem::replace(&mut **submitter, Submitter::new(uid)).fail_all(Rejection::GroupDropped.into());
-            }
-            if submitter.bytes() + submission.bytes()
-                > GROUP_QUEUE_BYTES_MAX + submitter.window.measured_bytes(cx.now_ns)
-            {
+            let (is_keyed, group_bytes) = (submission.id.is_some(), bytes_of(submitters) + submission.bytes());
+            // The submitters of an earlier group with the id fail in their next step.
+            let is_current = |of: &Submitter| !of.is_adopted && (of.uid == uid || is(Bug::SubmissionsFollowTheId));
+            let i = submitters.iter().position(|of| is_current(of) && of.is_keyed == is_keyed).unwrap_or_else(|| {
+                submitters.reserve_exact(1);
+                submitters.push(Submitter::new(uid, is_keyed));
+                submitters.len() - 1
+            });
+            if submitters.iter().all(|of| group_bytes > of.bytes_max()) {
                 submission.fail(Overload::Group.rejection().into());
-            } else if !has_queue_memory(submitter.bytes() + submission.bytes(), bytes + submission.bytes(), cx) {
+            } else if !has_queue_memory(group_bytes, bytes + submission.bytes(), cx) {
                 submission.fail(Overload::Memory.rejection().into());
             } else {
-                submitter.push(submission, cx.now_ns, idle_ns);
+                submitters[i].push(submission, cx.now_ns, idle_ns);
             }
         });
     }
@@ -260,7 +248,7 @@ fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
 
 /// Asks the connected replicas to report the responses for a submitter's session.
 fn request_watches(group: GroupId, submitter: &mut Submitter, groups: &Groups, peers: &mut Peers) {
-    let Some(session) = submitter.session() else { return };
+    let Some(session) = submitter.session else { return };
     let connection = |peer: usize| {
         let state = &peers[peer];
         Some((peer, state.connection.filter(|_| state.fitness.supports_forwarding())?))

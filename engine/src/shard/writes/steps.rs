@@ -85,7 +85,7 @@ impl Shard {
                         self.writes.finish_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
                     ProposalReply::Watched(watched) => outcome.into_iter().for_each(|committed| {
-                        self.writes.report_responses(&self.groups[idx], &watched, committed, &mut self.peers)
+                        self.writes.report_responses(&self.groups[idx], &watched, committed, &self.cx, &mut self.peers)
                     }),
                 }
             }

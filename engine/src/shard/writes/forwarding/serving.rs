@@ -69,7 +69,7 @@ impl Writes {
             let idx = groups.find(group).filter(|idx| groups[*idx].ids.uid == uid);
             let responses = idx.and_then(|idx| cached_responses(&groups[idx], committed, cx));
             let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_responses((group, uid), &watched, committed, responses.unwrap_or_default(), peers);
+            return self.send_responses((group, uid), &watched, committed, responses.unwrap_or_default(), cx, peers);
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -163,8 +163,7 @@ impl Writes {
         cx: &Context,
     ) -> Option<ProposalRun> {
         let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
-        let origin =
-            self.forwarding.find_watcher((group.ids.id, group.ids.uid), session, sequence, position(committed))?;
+        let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
         mark(Mark::SubmissionWatched);
         group.delivery.responses().expect(committed.first_index, committed.count);
         let reply = ProposalReply::Watched(Box::new(WatchedBatch { origin, session, sequence }));
@@ -177,13 +176,14 @@ impl Writes {
         group: &Group,
         watched: &WatchedBatch,
         committed: Committed,
+        cx: &Context,
         peers: &mut Peers,
     ) {
         let mut responses = group.delivery.responses().take_all(committed);
         if group.has_skipped(committed) {
             responses.clear();
         }
-        self.send_responses((group.ids.id, group.ids.uid), watched, committed, responses, peers);
+        self.send_responses((group.ids.id, group.ids.uid), watched, committed, responses, cx, peers);
     }
 
     fn send_responses(
@@ -192,12 +192,13 @@ impl Writes {
         watched: &WatchedBatch,
         committed: Committed,
         responses: Vec<Option<Vec<u8>>>,
+        cx: &Context,
         peers: &mut Peers,
     ) {
         let (WatchedBatch { origin, session, sequence }, position) = (*watched, position(committed));
         match origin {
             SubmitterOrigin::Here => {
-                self.forwarding.on_responses((id, Some(uid)), (session, sequence), position, responses)
+                self.forwarding.on_responses((id, Some(uid)), (session, sequence), position, responses, cx.now_ns)
             }
             SubmitterOrigin::Peer(connection) => {
                 if let Some(peer) = peers.peer_by_connection(connection) {

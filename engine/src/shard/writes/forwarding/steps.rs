@@ -39,17 +39,15 @@ impl Shard {
             let Some((group, mut submitters)) = all.begin_step() else { return };
             let home = self.cx.placement.shard(group);
             if home != self.cx.shard && self.groups.find(group).is_none() {
-                let all = submitters.own.take().into_iter().chain(submitters.adopted.drain(..).map(Box::new));
-                for submitter in all.filter(|submitter| !submitter.is_idle()) {
-                    forward_calls(group, home, MigrationBody::Submitter(submitter), &mut self.cx);
+                for submitter in submitters.drain(..).filter(|submitter| !submitter.is_idle()) {
+                    forward_calls(group, home, MigrationBody::Submitter(submitter.into()), &mut self.cx);
                 }
             }
-            for submitter in submitters.iter_mut() {
+            for submitter in &mut submitters {
                 self.step_submitter(group, submitter);
                 debug_assert_eq!(submitter.is_idle(), submitter.bytes() == 0);
             }
-            submitters.own.take_if(|own| own.is_idle() && own.session().is_none());
-            submitters.adopted.retain(|adopted| !adopted.is_idle());
+            submitters.retain(|of| !of.is_idle() || of.session.is_some() && !of.is_adopted);
             self.writes.forwarding.submitters.end_step(group, submitters);
         }
     }
@@ -75,14 +73,13 @@ impl Shard {
             return submitter
                 .fail_all(if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped }.into());
         }
-        let idx = self.groups.find(group).filter(|_| !self.cx.is_witness());
-        submitter.idempotent.finish(
-            |committed| idx.is_none_or(|idx| has_applied(&self.groups[idx], committed, &self.applier)),
-            |committed| cached_responses(&self.groups[idx?], committed, &self.cx),
-        );
-        let local = idx.map(|idx| &self.groups[idx]);
+        let local = self.groups.find(group).filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
         let (has_replica, votes) = (local.is_some(), local.is_some_and(|local| local.replica.votes()));
-        submitter.fail_lost(|session, sequence, since_ns| match local {
+        let applied = |committed| {
+            let cached = || local.and_then(|local| cached_responses(local, committed, &self.cx)).unwrap_or_default();
+            local.is_none_or(|local| has_applied(local, committed, &self.applier)).then(cached)
+        };
+        submitter.settle(applied, |(session, sequence), since_ns| match local {
             Some(local) => local.apply.sessions.has_committed(session ^ local.kind.session_id_prefix(), sequence, 1),
             None => since_ns + timeout_ns <= now_ns,
         });
@@ -110,7 +107,7 @@ impl Shard {
         if let Some(leader) = outdated {
             submitter.fail_unsent(SubmitError::NeedsUpgrade(leader.node), |submission| submission.entries.is_large());
         }
-        submitter.window.adapt(self.peers.longest_round_trip_ns(), now_ns);
+        submitter.is_distant = self.peers.longest_round_trip_ns() > 0;
         // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
             && let Some((attempt, entries)) =
@@ -170,7 +167,8 @@ impl Shard {
                 }
             }
             ForwardMessage::Applied { session, sequence, position } => {
-                self.writes.forwarding.on_responses((group, uid), (session, sequence), position, unpack_answers(&tail));
+                let responses = unpack_answers(&tail);
+                self.writes.forwarding.on_responses((group, uid), (session, sequence), position, responses, now_ns);
             }
             ForwardMessage::Call { number, call } => {
                 let (entries, caller) = (tail, Caller::Peer(connection, number));

@@ -1,4 +1,5 @@
-//! One node's submissions to one group: batched, sequenced in a session, and retried until their outcome is known.
+//! One node's submissions to one group, retried until their outcome is known. They are batched and sequenced in a
+//! session. Those with request ids have their own, *keyed* submitter: each is a batch, which may be retried in any order.
 //!
 //! Does no I/O: the caller supplies the route to the leader, sends the attempts, and passes in the replies.
 //!
@@ -6,28 +7,32 @@
 //! - A sequence number is reused for other entries only after a leader has confirmed that no attempt with it can take
 //!   effect, at an epoch no lower than that of any attempt.
 //! - Every submission completes exactly once.
-//! - Batches are in flight only within a session, and in sequence order.
+//! - Unless they are keyed, batches are in flight only within a session, and in sequence order.
 //! - `queued_bytes` and `in_flight_bytes` are exact sums.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::RESPONSE_TIMEOUT_NS;
-use super::idempotent::IdempotentRequests;
 use super::submission::Submission;
-use super::window::SubmitWindow;
 use crate::api::batch::Entries;
-use crate::api::limits::BATCH_ENTRIES_MAX;
+use crate::api::limits::{BATCH_ENTRIES_MAX, GROUP_QUEUE_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::client::flow::{MERGED_BYTES_MAX, RETRY_NS};
+use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::groups::prefetch::{fetch_end, fetch_one, fetch_start};
 use crate::shard::writes::proposals::rewind;
-use crate::state::requests::RequestKey;
+
+/// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
+const PARTIAL_BATCHES_MAX: usize = 2;
+const KEYED_BATCHES_MAX: usize = 64;
+
+type Responses = Vec<Option<Vec<u8>>>;
 
 /// How to reach a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,12 +42,15 @@ pub(crate) struct Route {
     pub(super) epoch: u64,
 }
 
-/// Submissions that were merged and assigned sequence numbers.
-struct SequencedBatch {
-    sequence: u64,
+#[derive(Default)]
+struct Batch {
+    /// The session and the first sequence number, or a request id.
+    header: (u64, u64),
     count: u32,
     submissions: SmallVec<[Submission; 1]>,
     created_ns: u64,
+    /// The batches that were in flight then.
+    ahead: usize,
     /// The number of the latest send attempt; 0 once that has failed.
     attempt: u64,
     /// Send attempts that may have taken effect, or still may.
@@ -50,10 +58,13 @@ struct SequencedBatch {
     /// When to resend the batch.
     due_ns: u64,
     state: BatchState,
+    /// A keyed batch's responses may come from the leader, before this node has applied it.
+    responses: Responses,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum BatchState {
+    #[default]
     Open,
     /// A leader reported the batch committed, at this local time.
     Committed(Option<Position>, u64),
@@ -61,7 +72,11 @@ enum BatchState {
     Applying(Position),
 }
 
-impl SequencedBatch {
+impl Batch {
+    fn is_open(&self) -> bool {
+        self.state == BatchState::Open
+    }
+
     /// Each submission with its position in the log, if known.
     fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
         let mut position = match self.state {
@@ -79,9 +94,23 @@ impl SequencedBatch {
 
     /// Fails the submissions that `matches` selects: outcome unknown, or committed with the response lost.
     pub(super) fn fail_matching(&mut self, matches: impl Fn(&Submission) -> bool) {
-        let is_open = self.state == BatchState::Open;
+        let is_open = self.is_open();
         for (submission, committed) in self.positions().filter(|(submission, _)| matches(submission)) {
             submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
+        }
+    }
+
+    fn complete(&mut self, responses: Responses) {
+        if responses.len() != self.count as usize {
+            return self.fail_matching(|_| true);
+        }
+        let mut responses = responses.into_iter();
+        for (submission, committed) in self.positions() {
+            let own = responses.by_ref().take(submission.entries.len());
+            match submission.reply.take().zip(committed) {
+                Some((reply, committed)) => reply.succeed(committed, own),
+                None => own.for_each(drop),
+            }
         }
     }
 
@@ -90,25 +119,25 @@ impl SequencedBatch {
     }
 }
 
-#[derive(Clone, Copy)]
-struct SubmitterSession {
-    id: u64,
-    next_sequence: u64,
-    /// The highest leader epoch of any send attempt in this session.
-    highest_epoch: u64,
-}
-
 #[derive(Default)]
 pub(crate) struct Submitter {
     /// The group that all submissions are for.
     pub(super) uid: u128,
+    pub(super) is_keyed: bool,
+    /// Has migrated from another shard: takes no new submissions, and is dropped once drained.
+    pub(super) is_adopted: bool,
+    /// Whether the shard has a long link. Otherwise a batch's latency is due to load, and adds no depth.
+    pub(super) is_distant: bool,
     queue: VecDeque<Submission>,
-    in_flight: VecDeque<SequencedBatch>,
+    in_flight: VecDeque<Batch>,
     /// Memory used by queued and by in-flight submissions.
     queued_bytes: usize,
     in_flight_bytes: usize,
-    pub(super) window: SubmitWindow,
-    session: Option<SubmitterSession>,
+    depth: Depth,
+    pub(super) session: Option<u64>,
+    next_sequence: u64,
+    /// The highest leader epoch of any send attempt in this session.
+    highest_epoch: u64,
     /// The number of the last attempt to open a session.
     opening: u64,
     /// The route of the last send attempt.
@@ -123,25 +152,23 @@ pub(crate) struct Submitter {
     used_ns: u64,
     /// The connections to replicas that report the state machine's responses for the session.
     pub(super) watching: Vec<u64>,
-    /// The submissions with request ids, which need no session.
-    pub(super) idempotent: IdempotentRequests,
 }
 
 impl Submitter {
-    pub(super) fn new(uid: u128) -> Self {
-        Self { uid, ..Self::default() }
+    pub(super) fn new(uid: u128, is_keyed: bool) -> Self {
+        Self { uid, is_keyed, ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.queued_bytes + self.in_flight_bytes + self.idempotent.bytes()
+        self.queued_bytes + self.in_flight_bytes
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.in_flight.is_empty() && self.idempotent.is_empty()
+        self.queue.is_empty() && self.in_flight.is_empty()
     }
 
-    pub(crate) fn session(&self) -> Option<u64> {
-        self.session.map(|session| session.id)
+    pub(super) fn bytes_max(&self) -> usize {
+        GROUP_QUEUE_BYTES_MAX + (self.depth.get() - POSITIONS_MAX) * MERGED_BYTES_MAX
     }
 
     pub(super) fn prefetch_queues(&self) {
@@ -156,10 +183,7 @@ impl Submitter {
     /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
     /// of a retried batch unknown.
     pub(crate) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
-        if let Some(key) = submission.id {
-            return self.idempotent.push(key, submission);
-        }
-        if self.queue.is_empty() && self.in_flight.is_empty() {
+        if self.is_idle() {
             (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
             if now_ns - self.used_ns >= idle_ns {
                 self.forget_session();
@@ -173,24 +197,22 @@ impl Submitter {
     }
 
     fn forget_session(&mut self) {
-        (self.session, self.opening, self.paused_until_ns) = (None, 0, 0);
+        (self.session, self.next_sequence, self.highest_epoch, self.opening, self.paused_until_ns) = (None, 1, 0, 0, 0);
         self.watching.clear();
     }
 
     /// Called after the group migrated. Batches sent from the old shard may still arrive, even after newer ones.
     pub(super) fn on_migrated(&mut self) {
-        (self.route, self.opening) = (None, 0);
-        self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
+        (self.route, self.opening, self.is_adopted) = (None, 0, true);
+        self.highest_epoch += u64::from(!self.is_keyed || self.in_flight.iter().any(|batch| batch.open_attempts > 0));
         self.in_flight.iter_mut().for_each(|batch| batch.attempt = 0);
         self.watching.clear();
-        self.idempotent.on_migrated();
     }
 
     /// Records that no leader is reachable, perhaps because the group `lacks_state`.
     pub(super) fn on_no_route(&mut self, lacks_state: bool) {
         let reason = if lacks_state { Overload::Machine.rejection() } else { Rejection::NotLeader { leader: None } };
         self.timeout_error = Some(reason.into());
-        self.idempotent.on_no_route(reason);
     }
 
     /// The next batch to send to the leader. A batch without a reply is resent after `timeout_ns`.
@@ -201,27 +223,24 @@ impl Submitter {
         now_ns: u64,
         timeout_ns: u64,
     ) -> Option<(Attempt, Entries)> {
-        if let Some(attempt) = self.idempotent.next_attempt(route, number, now_ns, timeout_ns) {
-            return Some(attempt);
-        }
         if self.route.replace(route) != Some(route) {
             (self.paused_until_ns, self.timeout_error) = (0, None);
-            self.in_flight.iter_mut().for_each(|batch| batch.due_ns = 0);
-            if is(Bug::ForwardedEntriesRepeat) {
-                self.requeue(self.in_flight.iter().take_while(|batch| batch.state != BatchState::Open).count());
+            self.in_flight.iter_mut().for_each(|batch| (batch.attempt, batch.due_ns) = (0, 0));
+            if is(Bug::ForwardedEntriesRepeat) && !self.is_keyed {
+                self.requeue(self.in_flight.iter().take_while(|batch| !batch.is_open()).count());
                 self.session.take_if(|_| self.in_flight.is_empty());
             }
         }
-        let Some(SubmitterSession { id, .. }) = self.session else {
+        if self.session.is_none() && !self.is_keyed {
             debug_assert!(self.in_flight.is_empty(), "batches are in flight only within a session");
             let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
             return is_due.then(|| {
                 (self.opening, self.paused_until_ns) = (number, now_ns + timeout_ns);
                 (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
             });
-        };
+        }
         let i = self.due_batch(now_ns)?;
-        self.session.iter_mut().for_each(|session| session.highest_epoch = session.highest_epoch.max(route.epoch));
+        self.highest_epoch = self.highest_epoch.max(route.epoch);
         let batch = &mut self.in_flight[i];
         if batch.open_attempts > 0 {
             mark(Mark::SubmissionRepeated);
@@ -231,32 +250,32 @@ impl Submitter {
         let mut entries = Entries::new();
         entries.bytes.reserve(batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum());
         batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
-        Some((Attempt { number, epoch: route.epoch, session: id, sequence: batch.sequence }, entries))
+        Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
     }
 
     /// The position of the first batch due for a retry, or else of a newly formed batch.
     fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
-        for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.state == BatchState::Open) {
+        for (i, batch) in self.in_flight.iter().enumerate().filter(|(_, batch)| batch.is_open()) {
             if batch.due_ns <= now_ns {
                 return Some(i);
-            } else if batch.attempt == 0 || batch.submissions[0].entries.is_large() {
+            } else if !self.is_keyed && (batch.attempt == 0 || batch.submissions[0].entries.is_large()) {
                 // This batch is backing off, or travels in fragments. Sending later batches would leave a sequence gap.
                 return None;
             }
         }
-        let (batches, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
-        let age_ns = self.in_flight.back().map_or(0, |newest| now_ns.saturating_sub(newest.created_ns));
-        let has_room = if is_full {
-            self.window.admits_full(batches, self.in_flight_bytes, now_ns)
-        } else {
-            self.window.admits_partial(batches, age_ns)
-        };
+        let (ahead, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
+        let has_room = ahead < if self.is_keyed { KEYED_BATCHES_MAX } else { PARTIAL_BATCHES_MAX }
+            || self
+                .depth
+                .spacing_ns(ahead, is_full)
+                .is_some_and(|ns| self.in_flight[ahead - 1].created_ns + ns <= now_ns);
         if !has_room || now_ns < self.paused_until_ns {
             return None;
         }
-        let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
+        let first = self.queue.pop_front()?;
+        let header = first.id.map_or_else(|| (self.session.expect("it is open"), self.next_sequence), |id| id.header());
         let (mut count, mut bytes, is_unmergeable) =
-            (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable);
+            (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable || self.is_keyed);
         let mut submissions = SmallVec::from_buf([first]);
         while let Some(next) = self.queue.front().filter(|next| !is_unmergeable && !next.is_unmergeable)
             && count + next.entries.len() <= BATCH_ENTRIES_MAX
@@ -265,17 +284,15 @@ impl Submitter {
             (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
             submissions.extend(self.queue.pop_front());
         }
-        let (sequence, count, state) = (session.next_sequence, count as u32, BatchState::Open);
-        session.next_sequence += u64::from(count);
-        let (created_ns, attempt, open_attempts, due_ns) = (now_ns, 0, 0, 0);
-        let batch = SequencedBatch { sequence, count, submissions, created_ns, attempt, open_attempts, due_ns, state };
+        self.next_sequence += count as u64;
+        let batch = Batch { header, count: count as u32, submissions, created_ns: now_ns, ahead, ..Default::default() };
         let bytes = batch.bytes();
         (self.queued_bytes, self.in_flight_bytes) = (self.queued_bytes - bytes, self.in_flight_bytes + bytes);
         debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
-        debug_assert!(self.in_flight.back().is_none_or(|last| last.sequence + u64::from(last.count) <= sequence));
+        debug_assert!(self.in_flight.back().is_none_or(|last| self.is_keyed || last.header < header));
         rewind(&mut self.in_flight);
         self.in_flight.push_back(batch);
-        Some(self.in_flight.len() - 1)
+        Some(ahead)
     }
 
     /// Handles the leader's reply to a forwarded batch. Ignores replies to all but the latest send attempt.
@@ -284,8 +301,6 @@ impl Submitter {
             return;
         } else if attempt == self.opening {
             return self.on_opened(verdict, now_ns);
-        } else if self.idempotent.on_verdict(attempt, verdict, now_ns) {
-            return;
         }
         if matches!(verdict, Verdict::Committed(_)) {
             // Later attempts have waited behind this one, which is no sign of their loss.
@@ -293,28 +308,40 @@ impl Submitter {
                 later.due_ns = later.due_ns.max(now_ns + RESPONSE_TIMEOUT_NS);
             }
         }
-        let is_open = |batch: &SequencedBatch| batch.state == BatchState::Open;
-        let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else {
+        let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && batch.is_open()) else {
             return;
         };
         debug_assert!(self.in_flight[i].open_attempts > 0);
-        let is_latest_epoch =
-            self.session.zip(self.route).is_some_and(|(session, route)| session.highest_epoch == route.epoch);
+        let is_latest_epoch = self.route.is_some_and(|route| route.epoch == self.highest_epoch);
+        let is_next = self.is_keyed || !self.in_flight.range(..i).any(Batch::is_open);
         match verdict {
-            Verdict::Committed(position) => self.set_state(i, BatchState::Committed(*position, now_ns)),
-            Verdict::Rejected(obstacle)
-                if (is_latest_epoch || obstacle.closes_log()) && !self.in_flight.range(..i).any(is_open) =>
-            {
-                self.on_rejected(i, obstacle, now_ns);
+            Verdict::Rejected(obstacle) if is_next && (is_latest_epoch || obstacle.closes_log()) => {
+                if self.is_keyed {
+                    self.on_request_rejected(i, obstacle.error_and_delay(), now_ns)
+                } else {
+                    self.on_rejected(i, obstacle, now_ns)
+                }
             }
-            Verdict::SessionExpired if i == 0 => self.on_expired(),
-            Verdict::IdReused | Verdict::IdOutdated => {}
-            Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
+            Verdict::IdReused if self.is_keyed => self.remove(i).submissions[0].fail(SubmitError::IdReused),
+            Verdict::IdOutdated if self.is_keyed => self.remove(i).submissions[0].fail(SubmitError::IdOutdated),
+            Verdict::Committed(position) if !self.is_keyed => {
+                self.set_state(i, BatchState::Committed(*position, now_ns))
+            }
+            Verdict::SessionExpired if !self.is_keyed && i == 0 => self.on_expired(),
+            _ => {
                 let batch = &mut self.in_flight[i];
-                batch.open_attempts -= u32::from(*verdict != Verdict::Retry);
+                batch.open_attempts -= u32::from(!matches!(verdict, Verdict::Retry | Verdict::Committed(_)));
                 (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
             }
         }
+    }
+
+    /// A keyed batch fails or backs off alone: the obstacle may not concern other clients' ids.
+    fn on_request_rejected(&mut self, i: usize, (error, pause_ns): (SubmitError, Option<u64>), now_ns: u64) {
+        let Some(pause_ns) = pause_ns else { return self.remove(i).submissions[0].fail(error) };
+        let batch = &mut self.in_flight[i];
+        (batch.attempt, batch.open_attempts, batch.due_ns) = (0, 0, now_ns + pause_ns.max(RETRY_NS));
+        self.timeout_error = Some(error);
     }
 
     fn on_opened(&mut self, verdict: &Verdict, now_ns: u64) {
@@ -323,7 +350,7 @@ impl Submitter {
         match verdict {
             Verdict::Committed(Some((id, _))) => {
                 self.forget_session();
-                self.session = Some(SubmitterSession { id: *id, next_sequence: 1, highest_epoch: 0 });
+                self.session = Some(*id);
             }
             Verdict::Rejected(obstacle) => self.on_obstacle(obstacle, now_ns),
             _ => {}
@@ -338,7 +365,7 @@ impl Submitter {
 
     /// Handles a definite rejection: batch `i` will never take effect, and so neither will later batches.
     fn on_rejected(&mut self, i: usize, obstacle: &Obstacle, now_ns: u64) {
-        debug_assert!(self.in_flight.iter().position(|batch| batch.state == BatchState::Open) == Some(i));
+        debug_assert!(self.in_flight.iter().position(Batch::is_open) == Some(i));
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.in_flight[i].submissions;
         if matches!(obstacle, Obstacle::Refused(_) | Obstacle::TooLarge) && !is(Bug::SubmissionsFailTogether) {
@@ -348,12 +375,9 @@ impl Submitter {
             (Obstacle::Refused(positions), all) => {
                 let mut end = 0;
                 for submission in all {
-                    let begin = end;
+                    let refused = positions.get(positions.partition_point(|position| *position < end));
                     end += submission.entries.len() as u32;
-                    if positions
-                        .get(positions.partition_point(|position| *position < begin))
-                        .is_some_and(|position| *position < end)
-                    {
+                    if refused.is_some_and(|position| *position < end) {
                         submission.fail(Rejection::Refused.into());
                     }
                 }
@@ -369,9 +393,9 @@ impl Submitter {
     fn on_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
         match obstacle.error_and_delay() {
             (error, Some(pause_ns)) => (self.timeout_error, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
-            (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_unsent(error, |_| true),
-            // A request id may have taken effect in an earlier call, so those submissions still go to the leader.
-            (error, None) if obstacle.closes_log() => self.fail_queued(error, |_| true),
+            (error, None) if obstacle.closes_log() || *obstacle == Obstacle::GroupDropped => {
+                self.fail_unsent(error, |_| true)
+            }
             (_, None) => {}
         }
     }
@@ -389,13 +413,13 @@ impl Submitter {
     fn requeue(&mut self, i: usize) {
         for batch in self.in_flight.drain(i..).rev() {
             self.in_flight_bytes -= batch.bytes();
-            self.session.iter_mut().for_each(|session| session.next_sequence = batch.sequence);
+            self.next_sequence = batch.header.1;
             for submission in batch.submissions.into_iter().rev().filter(|submission| submission.reply.is_some()) {
                 self.queued_bytes += submission.bytes();
                 self.queue.push_front(submission);
             }
         }
-        debug_assert_eq!(self.in_flight_bytes, self.in_flight.iter().map(SequencedBatch::bytes).sum::<usize>());
+        debug_assert_eq!(self.in_flight_bytes, self.in_flight.iter().map(Batch::bytes).sum::<usize>());
         debug_assert_eq!(self.queued_bytes, self.queue.iter().map(Submission::bytes).sum::<usize>());
     }
 
@@ -406,80 +430,83 @@ impl Submitter {
         self.forget_session();
     }
 
-    /// The position of a batch in flight.
-    fn find(&self, session: u64, sequence: u64) -> Option<usize> {
-        self.in_flight.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
-    }
-
     /// Called when a batch takes effect in the local log. Returns whether the batch is this submitter's.
-    pub(crate) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
-        match RequestKey::of(session, sequence) {
-            Some(key) => self.idempotent.has(key),
-            None => self.find(session, sequence).map(|i| self.set_state(i, BatchState::Applying(position))).is_some(),
+    pub(crate) fn on_chosen(&mut self, header: (u64, u64), position: Position) -> bool {
+        let found = self.in_flight.iter().position(|batch| batch.header == header);
+        if let Some(i) = found.filter(|_| !self.is_keyed) {
+            self.set_state(i, BatchState::Applying(position));
         }
+        found.is_some()
     }
 
     /// Called when a replica has applied a batch; `responses` is empty if the responses were too large. If the batch is
     /// in this session, completes it and returns its number of calls and its creation time.
     pub(super) fn on_responses(
         &mut self,
-        (session, sequence): (u64, u64),
+        header: (u64, u64),
         position: Position,
-        responses: &mut Vec<Option<Vec<u8>>>,
+        responses: &mut Responses,
+        now_ns: u64,
     ) -> Option<(u32, u64)> {
-        if let Some(key) = RequestKey::of(session, sequence) {
-            self.idempotent.on_responses(key, position, responses);
+        if self.is_keyed {
+            for batch in self.in_flight.iter_mut().filter(|batch| batch.header == header && batch.responses.is_empty())
+            {
+                (batch.state, batch.responses, self.timeout_error) =
+                    (BatchState::Applying(position), responses.clone(), None);
+            }
             return None;
         }
-        let i = self.find(session, sequence)?;
+        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
         self.set_state(i, BatchState::Applying(position));
         let mut batch = self.remove(i);
-        if responses.len() != batch.count as usize {
-            batch.fail_matching(|_| true);
+        if self.is_distant && batch.open_attempts == 1 && !batch.submissions[0].entries.is_large() {
+            self.depth.on_response(batch.ahead, Duration::from_nanos(now_ns.saturating_sub(batch.created_ns)));
         }
-        let mut responses = responses.drain(..);
-        for (submission, committed) in batch.positions() {
-            let own = responses.by_ref().take(submission.entries.len());
-            match submission.reply.take().zip(committed) {
-                Some((reply, committed)) => reply.succeed(committed, own),
-                None => own.for_each(drop),
-            }
-        }
-        debug_assert!(batch.submissions.iter().all(|submission| submission.reply.is_none()));
+        batch.complete(std::mem::take(responses));
+
         Some((batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns))
     }
 
-    fn remove(&mut self, i: usize) -> SequencedBatch {
+    fn remove(&mut self, i: usize) -> Batch {
         let batch = self.in_flight.remove(i).expect("the position is valid");
-        let bytes = batch.bytes();
-        self.in_flight_bytes -= bytes;
-        self.window.on_completed(bytes);
+        self.in_flight_bytes -= batch.bytes();
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
     }
 
-    /// Fails committed batches whose responses will never arrive. `is_lost` takes session, sequence and commit time.
-    pub(super) fn fail_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
-        let Some(session) = self.session() else { return };
-        let is_lost = |batch: &SequencedBatch| match batch.state {
-            BatchState::Committed(_, since_ns) => is_lost(session, batch.sequence, since_ns),
-            BatchState::Open | BatchState::Applying(_) => false,
+    /// Completes the committed batches that get no further event. `applied` gives a keyed batch's cached responses, if any,
+    /// once this node has applied it. `is_lost` tells by header and commit time that a session's responses will never come.
+    pub(super) fn settle(
+        &mut self,
+        applied: impl Fn(Committed) -> Option<Responses>,
+        is_lost: impl Fn((u64, u64), u64) -> bool,
+    ) {
+        let is_keyed = self.is_keyed;
+        let ended = |(i, batch): (usize, &Batch)| match batch.state {
+            BatchState::Applying((slot, first_index)) if is_keyed => {
+                Some((i, applied(Committed { slot, first_index, count: batch.count })?))
+            }
+            BatchState::Committed(_, since_ns) if is_lost(batch.header, since_ns) => Some((i, Vec::new())),
+            _ => None,
         };
-        while let Some(i) = self.in_flight.iter().position(is_lost) {
-            self.remove(i).fail_matching(|_| true);
+        while let Some((i, cached)) = self.in_flight.iter().enumerate().find_map(ended) {
+            let received = std::mem::take(&mut self.in_flight[i].responses);
+            self.remove(i).complete(if received.is_empty() { cached } else { received });
             self.watching.clear();
         }
     }
 
     /// Fails the submissions that have timed out.
     pub(crate) fn expire(&mut self, now_ns: u64) {
-        self.idempotent.expire(now_ns);
         if now_ns < self.deadline_ns {
             return;
         }
         let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
         let error = self.timeout_error.unwrap_or(Overload::Wait.rejection().into());
-        self.fail_queued(error, is_late);
+        self.fail_unsent(error, is_late);
+        while let Some(mut batch) = self.take_keyed(|batch| is_late(&batch.submissions[0])) {
+            batch.fail_matching(is_late);
+        }
         self.in_flight.iter_mut().for_each(|batch| batch.fail_matching(is_late));
         let unfinished = || {
             self.in_flight.iter().flat_map(|batch| &batch.submissions).filter(|submission| submission.reply.is_some())
@@ -488,30 +515,33 @@ impl Submitter {
             unfinished().chain(&self.queue).map(|submission| submission.deadline_ns).min().unwrap_or(u64::MAX);
         if unfinished().next().is_some() {
             return;
-        } else if self.in_flight.iter().any(|batch| batch.state == BatchState::Open) {
+        } else if self.in_flight.iter().any(Batch::is_open) {
             return self.abandon_in_flight();
         }
         self.in_flight.clear();
         self.in_flight_bytes = 0;
     }
 
-    fn fail_queued(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
+    fn take_keyed(&mut self, matches: impl Fn(&Batch) -> bool) -> Option<Batch> {
+        self.in_flight.iter().position(|batch| self.is_keyed && matches(batch)).map(|i| self.remove(i))
+    }
+
+    /// Rejects the submissions that `matches` selects, unless they may take effect.
+    pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: impl Fn(&Submission) -> bool) {
+        while let Some(mut batch) =
+            self.take_keyed(|of| of.is_open() && of.open_attempts == 0 && matches(&of.submissions[0]))
+        {
+            batch.submissions[0].fail(error);
+        }
         self.queue.iter_mut().filter(|submission| matches(submission)).for_each(|submission| submission.fail(error));
         self.queue.retain(|submission| submission.reply.is_some());
         self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
-    }
-
-    /// Rejects the submissions that `matches` selects, unless they were sent.
-    pub(super) fn fail_unsent(&mut self, error: SubmitError, matches: fn(&Submission) -> bool) {
-        self.fail_queued(error, matches);
-        self.idempotent.fail_unsent(error, matches);
     }
 
     /// Fails all submissions, queued and in flight.
     pub(crate) fn fail_all(&mut self, error: SubmitError) {
         self.fail_unsent(error, |_| true);
         self.abandon_in_flight();
-        self.idempotent.fail_matching(|_| true);
         assert!(self.is_idle() && self.bytes() == 0);
     }
 }

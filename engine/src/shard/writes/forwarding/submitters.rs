@@ -20,28 +20,14 @@ const POLL_TICKS: usize = 32;
 /// The submitters of this many groups are prefetched together.
 const PREFETCHED: usize = 16;
 
-/// One group's submitters.
-#[derive(Default)]
-pub(super) struct GroupSubmitters {
-    /// Takes new submissions.
-    pub(super) own: Option<Box<Submitter>>,
-    /// Migrated from another shard, and dropped once drained.
-    pub(super) adopted: Vec<Submitter>,
-}
-
-impl GroupSubmitters {
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Submitter> {
-        self.own.as_deref_mut().into_iter().chain(&mut self.adopted)
-    }
-
-    fn bytes(&self) -> usize {
-        self.own.as_deref().into_iter().chain(&self.adopted).map(Submitter::bytes).sum()
-    }
+/// The memory of one group's submitters.
+pub(super) fn bytes_of(submitters: &[Submitter]) -> usize {
+    submitters.iter().map(Submitter::bytes).sum()
 }
 
 #[derive(Default)]
 struct Scheduled {
-    submitters: GroupSubmitters,
+    submitters: Vec<Submitter>,
     is_due: bool,
     is_polled: bool,
 }
@@ -73,7 +59,7 @@ impl Submitters {
 
     /// The groups with outstanding submissions.
     pub(super) fn busy_groups(&self) -> impl Iterator<Item = GroupId> {
-        self.polled.iter().copied().filter(|group| self.by_group[group].submitters.bytes() > 0)
+        self.polled.iter().copied().filter(|group| bytes_of(&self.by_group[group].submitters) > 0)
     }
 
     pub(super) fn contains(&self, group: GroupId) -> bool {
@@ -86,11 +72,11 @@ impl Submitters {
     }
 
     /// Changes a group's submitters, and schedules their step: in this turn if they have submissions.
-    pub(super) fn update(&mut self, group: GroupId, change: impl FnOnce(&mut GroupSubmitters)) {
+    pub(super) fn update(&mut self, group: GroupId, change: impl FnOnce(&mut Vec<Submitter>)) {
         let entry = self.by_group.entry(group).or_default();
-        self.bytes -= entry.submitters.bytes();
+        self.bytes -= bytes_of(&entry.submitters);
         change(&mut entry.submitters);
-        let bytes = entry.submitters.bytes();
+        let bytes = bytes_of(&entry.submitters);
         self.bytes += bytes;
         if bytes > 0 && !std::mem::replace(&mut entry.is_due, true) {
             self.due.push_back(group);
@@ -102,12 +88,12 @@ impl Submitters {
 
     /// Schedules the next groups for a step. A group without submissions gets a last one, which may free its state.
     pub(super) fn poll(&mut self) {
-        debug_assert_eq!(self.bytes, self.by_group.values().map(|entry| entry.submitters.bytes()).sum::<usize>());
+        debug_assert_eq!(self.bytes, self.by_group.values().map(|entry| bytes_of(&entry.submitters)).sum::<usize>());
         let count = self.polled.len().div_ceil(POLL_TICKS).max(POLLS_MIN).min(self.polled.len());
         for _ in 0..count {
             let group = self.polled.pop_front().expect("the count is within the queue");
             let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
-            entry.is_polled = entry.submitters.bytes() > 0;
+            entry.is_polled = bytes_of(&entry.submitters) > 0;
             self.polled.extend(entry.is_polled.then_some(group));
             if !std::mem::replace(&mut entry.is_due, true) {
                 self.due.push_back(group);
@@ -127,7 +113,7 @@ impl Submitters {
         if !groups.are_many() || self.by_group.is_empty() || !step.is_multiple_of(PREFETCHED) {
             return;
         }
-        let own = |group| self.by_group.get(&group)?.submitters.own.as_deref();
+        let own = |group| self.by_group.get(&group)?.submitters.first();
         let submitters = SmallVec::<[_; PREFETCHED]>::from_iter(ids.take(PREFETCHED).filter_map(own));
         submitters.iter().for_each(|submitter| fetch_one(*submitter));
         submitters.iter().for_each(|submitter| submitter.prefetch_queues());
@@ -135,18 +121,18 @@ impl Submitters {
     }
 
     /// Takes out the submitters that are due next, until [`Self::end_step`].
-    pub(super) fn begin_step(&mut self) -> Option<(GroupId, GroupSubmitters)> {
+    pub(super) fn begin_step(&mut self) -> Option<(GroupId, Vec<Submitter>)> {
         let group = self.due.pop_front()?;
         let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
-        self.bytes -= entry.submitters.bytes();
+        self.bytes -= bytes_of(&entry.submitters);
         Some((group, std::mem::take(&mut entry.submitters)))
     }
 
-    pub(super) fn end_step(&mut self, group: GroupId, submitters: GroupSubmitters) {
+    pub(super) fn end_step(&mut self, group: GroupId, submitters: Vec<Submitter>) {
         let entry = self.by_group.get_mut(&group).expect("a scheduled group has an entry");
-        self.bytes += submitters.bytes();
+        self.bytes += bytes_of(&submitters);
         (entry.submitters, entry.is_due) = (submitters, false);
-        if !entry.is_polled && entry.submitters.own.is_none() {
+        if !entry.is_polled && entry.submitters.is_empty() {
             self.by_group.remove(&group);
         }
     }
@@ -156,8 +142,8 @@ impl Submitters {
         self.by_group.retain(|group, entry| entry.is_due || entry.is_polled || !is_gone(*group));
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = GroupSubmitters> {
-        std::mem::take(self).by_group.into_values().map(|entry| entry.submitters)
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Submitter> {
+        std::mem::take(self).by_group.into_values().flat_map(|entry| entry.submitters)
     }
 }
 
@@ -171,7 +157,7 @@ mod tests {
     fn step(all: &mut Submitters, finish: bool) -> Vec<GroupId> {
         let next = || {
             let (group, submitters) = all.begin_step()?;
-            all.end_step(group, if finish { GroupSubmitters::default() } else { submitters });
+            all.end_step(group, if finish { Vec::new() } else { submitters });
             Some(group)
         };
         std::iter::from_fn(next).collect()
@@ -182,7 +168,10 @@ mod tests {
         let (mut all, groups) = (Submitters::default(), Vec::from_iter(0..4096));
         for group in groups.iter().chain(&groups) {
             let submission = Submission::new(Entries::one(b"x").unwrap(), 1, SubmitReply::One(Box::new(drop)));
-            all.update(*group, |submitters| submitters.own.get_or_insert_default().push(submission, 0, 1));
+            all.update(*group, |submitters| {
+                submitters.resize_with(1, Submitter::default);
+                submitters[0].push(submission, 0, 1);
+            });
         }
         assert_eq!(step(&mut all, false), groups);
         for share in groups.chunks(groups.len() / POLL_TICKS) {
