@@ -93,7 +93,7 @@ fn submit(
                 Some(id) => node.submit_once(group, id, entry, timeout),
             };
             if !MAY_REFUSE.load(Ordering::Relaxed) {
-                return permit.run_submission(completion, submit(node, entry));
+                return permit.run_submission(completion, || submit(node, entry));
             }
             let (node, entry) = (node.clone(), entry.to_vec());
             permit.run_with_data(entry.len(), completion, async move {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{Either, select};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::boundary::lock;
 use crate::completion::{Callback, synod_completion};
@@ -28,6 +28,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The memory of the calls that await their callbacks, and roughly that of one call without its data.
 const BACKLOG_BYTES: usize = 128 << 20;
 const CALL_BYTES: usize = 2 << 10;
+/// Likewise, for a node's submission, whose entry counts towards the node's own limits.
+const SUBMISSION_BYTES: usize = 384;
 
 /// The timers of callers that block. A callback thread may itself be waiting for such a caller.
 static TIMERS: PerProcess<Runtime> =
@@ -132,9 +134,7 @@ impl Permit<'_> {
         if completion.blocks() {
             return self.block_on(call).map(Some);
         }
-        let memory = Arc::clone(&self.executor.backlog)
-            .try_acquire_many_owned((bytes + CALL_BYTES).min(BACKLOG_BYTES) as u32)
-            .map_err(|_| synod_error::new(SYNOD_ERROR_OVERLOADED, "128 MiB of calls await their callbacks"))?;
+        let memory = self.reserve(bytes + CALL_BYTES)?;
         let mut callback = Callback::new(completion);
         self.spawn(call.map(move |outcome| {
             // The callback may make the next call.
@@ -144,12 +144,23 @@ impl Permit<'_> {
         Ok(None)
     }
 
+    fn reserve(&self, bytes: usize) -> Fallible<OwnedSemaphorePermit> {
+        Arc::clone(&self.executor.backlog)
+            .try_acquire_many_owned(bytes.min(BACKLOG_BYTES) as u32)
+            .map_err(|_| synod_error::new(SYNOD_ERROR_OVERLOADED, "128 MiB of calls await their callbacks"))
+    }
+
     /// Like [`Self::run`], but cheaper.
-    pub(crate) fn run_submission(self, completion: synod_completion, submitted: Submitted) -> Fallible<Option<Value>> {
+    pub(crate) fn run_submission(
+        self,
+        completion: synod_completion,
+        submit: impl FnOnce() -> Submitted,
+    ) -> Fallible<Option<Value>> {
         if completion.blocks() {
-            return self.block_on(submitted.map_ok(Value::Executed).err_into()).map(Some);
+            return self.block_on(submit().map_ok(Value::Executed).err_into()).map(Some);
         }
-        self.executor.submissions.add(submitted, Callback::new(completion));
+        let memory = self.reserve(SUBMISSION_BYTES)?;
+        self.executor.submissions.add((submit(), Callback::new(completion), memory));
         Ok(None)
     }
 

@@ -5,16 +5,19 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 use synod::{Executed, Pending, SubmitError};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::boundary::lock;
 use crate::completion::Callback;
 use crate::result::Value;
 
 pub(crate) type Submitted = Pending<Result<Executed, SubmitError>>;
+/// With its share of the backlog.
+type Call = (Submitted, Callback, OwnedSemaphorePermit);
 
 #[derive(Default)]
 struct Work {
-    calls: Vec<(Submitted, Callback)>,
+    calls: Vec<Call>,
     woken_slots: Vec<usize>,
     /// Wakes the callback thread, if it has seen all other work.
     waker: Option<Waker>,
@@ -25,8 +28,8 @@ struct Work {
 pub(crate) struct Inbox(Arc<Mutex<Work>>);
 
 impl Inbox {
-    pub(crate) fn add(&self, submitted: Submitted, callback: Callback) {
-        self.post(|work| work.calls.push((submitted, callback)));
+    pub(crate) fn add(&self, call: Call) {
+        self.post(|work| work.calls.push(call));
     }
 
     fn post(&self, change: impl FnOnce(&mut Work)) {
@@ -52,7 +55,7 @@ pub(crate) struct Submissions {
     inbox: Inbox,
     /// Takes turns with the inbox's buffers.
     work: Work,
-    slots: Vec<(Option<(Submitted, Callback)>, Waker)>,
+    slots: Vec<(Option<Call>, Waker)>,
     free_slots: Vec<usize>,
 }
 
@@ -74,11 +77,13 @@ impl Submissions {
             work.woken_slots.push(slot);
         }
         for slot in work.woken_slots.drain(..) {
-            if let (Some((submitted, callback)), waker) = &mut slots[slot]
+            if let (Some((submitted, ..)), waker) = &mut slots[slot]
                 && let Poll::Ready(outcome) = Pin::new(submitted).poll(&mut Context::from_waker(waker))
+                && let Some((_, mut callback, memory)) = slots[slot].0.take()
             {
+                // The callback may make the next call.
+                drop(memory);
                 callback.run(outcome.map(Value::Executed).map_err(Into::into));
-                slots[slot].0 = None;
                 free_slots.push(slot);
             }
         }

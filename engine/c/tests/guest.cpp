@@ -277,6 +277,16 @@ static void backlog() {
     auto submit = [&] { return synod_submit(client.raw(), 1, entry.data(), entry.size(), 200000, synod_then(nullptr, nullptr)); };
     for (int count = 0; count < 127; count++) check(submit());
     assert(fails(SYNOD_ERROR_OVERLOADED, "128 MiB", submit()));
+
+    // A node's submissions count too, also those that only wait for the callback thread.
+    auto node = start({});
+    static std::atomic<bool> is_held{true};
+    auto hold = [](auto...) { while (is_held) usleep(1000); };
+    check(synod_submit(node.raw(), 1, "x", 1, 0, synod_then(hold, nullptr)));
+    synod_error *error = nullptr;
+    for (int count = 0; count < 5000000 && !error; count++) error = synod_submit(node.raw(), 77, "x", 1, 0, synod_then(nullptr, nullptr));
+    is_held = false;
+    assert(fails(SYNOD_ERROR_OVERLOADED, "128 MiB", error));
 }
 
 static void refusals() {

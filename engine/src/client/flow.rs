@@ -25,3 +25,8 @@ pub(crate) const RETRY_NS: u64 = 20_000_000;
 pub(super) fn backoff(after_ms: u32) -> Duration {
     Duration::from_millis(after_ms.min(1000).into()).max(Duration::from_nanos(RETRY_NS))
 }
+
+/// Whether a call that leaves a queue is rejected. Under overload, all calls would otherwise expire on their way.
+pub(crate) fn is_too_late(waited: Duration, left: Duration) -> bool {
+    left < (waited / 4).min(LATENCY_MAX)
+}

@@ -24,7 +24,7 @@ use super::leadership::transfer::{LeaderTransfer, Preference};
 use super::reads::GroupReads;
 use super::storage::records::GroupRecords;
 use super::storage::retention::GroupRetention;
-use super::writes::forwarding::serving::{ForwardedAttempt, WatchedBatch};
+use super::writes::forwarding::serving::ForwardedAttempt;
 use super::writes::large::LargeEntry;
 use super::writes::proposals::GroupProposals;
 use crate::api::batch::Entries;
@@ -63,7 +63,7 @@ pub(crate) enum ProposalReply {
     /// A submitter, on any node, that forwarded the proposal to this leader.
     Forwarded(Box<ForwardedAttempt>),
     /// A forwarding node's submitter that waits for the responses of this replica's state machine.
-    Watched(Box<WatchedBatch>),
+    Watched(Box<ForwardedAttempt>),
 }
 
 impl ProposalReply {

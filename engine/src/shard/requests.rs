@@ -196,7 +196,7 @@ impl Shard {
                 clients.reply_append(connection, request, Err(rejection.into()), cx)
             }
             ProposalReply::Forwarded(forwarded) => {
-                writes.finish_attempt(*forwarded, Err(rejection.into()), cx, groups, peers)
+                writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers)
             }
             reply => reply.reject(rejection),
         }

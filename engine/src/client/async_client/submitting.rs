@@ -5,7 +5,7 @@
 //! rejected or never sent. All attempts that may take effect name one uid, so none reaches a later group with the id.
 
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::connection::{Connection, Lost, Purpose, SMALL_BYTES};
 use super::routing::{Attempted, Router};
@@ -14,7 +14,7 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, Rejection};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::client::ErrorKind;
-use crate::client::flow::{ATTEMPT_TIMEOUT, backoff};
+use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
 use crate::client::message::Response;
 use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::client::retry::{Deadline, Failure};
@@ -116,12 +116,12 @@ impl Submission {
         connection: Connection,
         deadline: Deadline,
     ) -> Attempted<(Answered, Connection)> {
-        let uid = self.bind(router, &connection).await?;
+        let (uid, queued) = (self.bind(router, &connection).await?, Instant::now());
         let reservation =
             connection.reserve(self.entries.body_bytes(), self.reserved_bytes).await.map_err(not_connected)?;
-        // Under overload, the link would otherwise carry only entries that expire on their way.
         let transit = 2 * connection.window.state().latency;
-        if self.entries.body_bytes() > SMALL_BYTES && deadline.is_too_close(transit) {
+        let expires_in_transit = self.entries.body_bytes() > SMALL_BYTES && deadline.is_too_close(transit);
+        if expires_in_transit || is_too_late(queued.elapsed(), deadline.left()) {
             return Err(CallError::overloaded().into());
         }
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.

@@ -116,7 +116,9 @@ impl Shard {
             group.indexes.push(slot, header.slots(), first_index);
             group.expect_responses(slot, value.origin, first_index);
             let committed = Committed { slot: slot.0, first_index, count: header.entries };
-            let watcher = (header.client != 0).then(|| writes.watch_batch(group, header, committed, cx)).flatten();
+            let watcher = (header.client != 0)
+                .then(|| writes.watch_batch(group, (header, value.origin), committed, cx))
+                .flatten();
             if header.part.is_some() {
                 if groups[idx].delivery.machine_next == first_index {
                     applier.replay_to_machine(idx, cx, groups, peers, storage);

@@ -54,6 +54,12 @@ enum SubmitterOrigin {
     Peer(u64),
 }
 
+impl SubmitterOrigin {
+    fn peer(self, peers: &Peers) -> Option<usize> {
+        if let Self::Peer(connection) = self { peers.peer_by_connection(connection) } else { None }
+    }
+}
+
 /// A shard's state for forwarding entries to leaders, and for reporting state machine responses to peers.
 #[derive(Default)]
 pub(crate) struct Forwarding {

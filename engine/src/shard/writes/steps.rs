@@ -81,12 +81,9 @@ impl Shard {
                         committed,
                         answers: self.groups[idx].delivery.responses().take_all(committed),
                     })),
-                    ProposalReply::Forwarded(forwarded) => {
-                        self.writes.finish_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
+                    ProposalReply::Forwarded(forwarded) | ProposalReply::Watched(forwarded) => {
+                        self.writes.finish_attempt(&forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
                     }
-                    ProposalReply::Watched(watched) => outcome.into_iter().for_each(|committed| {
-                        self.writes.report_responses(&self.groups[idx], &watched, committed, &self.cx, &mut self.peers)
-                    }),
                 }
             }
             drop(rest);

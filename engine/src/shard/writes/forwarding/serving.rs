@@ -1,7 +1,7 @@
 //! The replica side of forwarding: the leader proposes a submitter's attempts, and each replica that watches the
 //! submitter's session reports the state machine's responses.
 
-use synod_core::{Body, Slot};
+use synod_core::{Ballot, Body, Slot};
 
 use super::{SubmitterOrigin, send_forwarding, send_forwarding_with};
 use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
@@ -23,7 +23,7 @@ use crate::state::kind::is_session;
 use crate::state::payload::BatchHeader;
 use crate::state::requests::RequestStatus;
 
-/// A forwarded batch that this node has accepted as leader.
+/// A batch whose submitter awaits this leader's verdict, or this replica's responses.
 pub(crate) struct ForwardedAttempt {
     pub(super) origin: SubmitterOrigin,
     pub(super) group: GroupId,
@@ -31,14 +31,8 @@ pub(crate) struct ForwardedAttempt {
     pub(super) attempt: Attempt,
     /// The positions of the entries that `before_propose` rejected.
     pub(in crate::shard::writes) refused: Vec<u32>,
-}
-
-/// A batch whose state machine responses a forwarding node awaits.
-#[derive(Clone, Copy)]
-pub(crate) struct WatchedBatch {
-    origin: SubmitterOrigin,
-    session: u64,
-    sequence: u64,
+    /// The state machine's responses are reported, which make a verdict needless.
+    pub(super) is_watched: bool,
 }
 
 impl Group {
@@ -58,18 +52,28 @@ impl Writes {
     /// Reports the outcome of a forwarded batch to its sender.
     pub(crate) fn finish_attempt(
         &mut self,
-        forwarded: ForwardedAttempt,
+        of: &ForwardedAttempt,
         outcome: Outcome,
         cx: &Context,
         groups: &Groups,
         peers: &mut Peers,
     ) {
-        let ForwardedAttempt { origin, group, uid, attempt, refused } = forwarded;
-        if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
-            let idx = groups.find(group).filter(|idx| groups[*idx].ids.uid == uid);
-            let responses = idx.and_then(|idx| cached_responses(&groups[idx], committed, cx));
-            let watched = WatchedBatch { origin, session: attempt.session, sequence: attempt.sequence };
-            return self.send_responses((group, uid), &watched, committed, responses.unwrap_or_default(), cx, peers);
+        let ForwardedAttempt { origin, group, uid, attempt, ref refused, is_watched } = *of;
+        if let Some(committed) = outcome.ok().filter(|_| is_watched || attempt.request().is_some()) {
+            let local = groups.find(group).map(|idx| &groups[idx]).filter(|local| local.ids.uid == uid);
+            let responses = local.and_then(|local| match is_watched {
+                true => Some(local.delivery.responses().take_all(committed)).filter(|_| !local.has_skipped(committed)),
+                false => cached_responses(local, committed, cx),
+            });
+            let (Attempt { session, sequence, .. }, position, responses) =
+                (attempt, position(committed), responses.unwrap_or_default());
+            if origin == SubmitterOrigin::Here {
+                self.forwarding.on_responses((group, Some(uid)), (session, sequence), position, responses, cx.now_ns);
+            } else if let Some(peer) = origin.peer(peers) {
+                let message = ForwardMessage::Applied { session, sequence, position };
+                send_forwarding_with(peer, (group, uid), &message, &pack_answers(&responses), peers);
+            }
+            return;
         }
         let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
         let verdict = match outcome {
@@ -82,7 +86,7 @@ impl Writes {
                     rejected(Obstacle::Overloaded(what as u8, retry_after_ms))
                 }
                 Rejection::Refused => {
-                    rejected(closure(group, origin, groups, peers).unwrap_or(Obstacle::Refused(refused)))
+                    rejected(closure(group, origin, groups, peers).unwrap_or(Obstacle::Refused(refused.clone())))
                 }
                 Rejection::TooLarge => rejected(Obstacle::TooLarge),
                 Rejection::GroupDropped => rejected(Obstacle::GroupDropped),
@@ -92,18 +96,8 @@ impl Writes {
                 | Rejection::Stopping => Verdict::NotLeader,
             },
         };
-        let verdict = if verdict == Verdict::Retry && has_expired(group, attempt, groups) {
-            Verdict::SessionExpired
-        } else {
-            verdict
-        };
-        if origin == SubmitterOrigin::Here && outcome.is_ok() && self.forwarding.verdicts.is_empty() {
-            // The submitter is still in the CPU's cache. A rejection must queue: it may come during the submitter's own
-            // step, in which no event reaches the submitter.
-            return self
-                .forwarding
-                .notify(group, |submitter| submitter.on_verdict(attempt.number, &verdict, cx.now_ns));
-        }
+        let is_expired = verdict == Verdict::Retry && has_expired(group, attempt, groups);
+        let verdict = if is_expired { Verdict::SessionExpired } else { verdict };
         self.send_verdict(origin, group, attempt.number, verdict, peers);
     }
 
@@ -143,22 +137,20 @@ impl Writes {
         verdict: Verdict,
         peers: &mut Peers,
     ) {
-        match origin {
-            SubmitterOrigin::Here => self.forwarding.verdicts.push((group, attempt, verdict)),
-            SubmitterOrigin::Peer(connection) => {
-                if let Some(peer) = peers.peer_by_connection(connection) {
-                    send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
-                }
-            }
+        if origin == SubmitterOrigin::Here {
+            // The submitter may be in its step, in which no event reaches it.
+            self.forwarding.verdicts.push((group, attempt, verdict));
+        } else if let Some(peer) = origin.peer(peers) {
+            send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, peers);
         }
     }
 
     /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
-    /// replica, returns a run that will report them.
+    /// replica, returns a run that will report them, unless the slot's own proposal does.
     pub(crate) fn watch_batch(
         &mut self,
-        group: &Group,
-        header: BatchHeader,
+        group: &mut Group,
+        (header, ballot): (BatchHeader, Ballot),
         committed: Committed,
         cx: &Context,
     ) -> Option<ProposalRun> {
@@ -166,47 +158,17 @@ impl Writes {
         let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
         mark(Mark::SubmissionWatched);
         group.delivery.responses().expect(committed.first_index, committed.count);
-        let reply = ProposalReply::Watched(Box::new(WatchedBatch { origin, session, sequence }));
+        let own = group.proposals.in_flight.front_mut().filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
+        if let Some(ProposalRun { reply: ProposalReply::Forwarded(own), .. }) = own.and_then(|of| of.runs.first_mut())
+            && [own.origin, origin] == [SubmitterOrigin::Here; 2]
+        {
+            own.is_watched = true;
+            return None;
+        }
+        let (group, uid, attempt) = (group.ids.id, group.ids.uid, Attempt { number: 0, epoch: 0, session, sequence });
+        let watched = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: true };
+        let reply = ProposalReply::Watched(watched.into());
         Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
-    }
-
-    /// Reports the responses that a forwarding node awaits, once the state machine has applied the batch.
-    pub(crate) fn report_responses(
-        &mut self,
-        group: &Group,
-        watched: &WatchedBatch,
-        committed: Committed,
-        cx: &Context,
-        peers: &mut Peers,
-    ) {
-        let mut responses = group.delivery.responses().take_all(committed);
-        if group.has_skipped(committed) {
-            responses.clear();
-        }
-        self.send_responses((group.ids.id, group.ids.uid), watched, committed, responses, cx, peers);
-    }
-
-    fn send_responses(
-        &mut self,
-        (id, uid): (GroupId, u128),
-        watched: &WatchedBatch,
-        committed: Committed,
-        responses: Vec<Option<Vec<u8>>>,
-        cx: &Context,
-        peers: &mut Peers,
-    ) {
-        let (WatchedBatch { origin, session, sequence }, position) = (*watched, position(committed));
-        match origin {
-            SubmitterOrigin::Here => {
-                self.forwarding.on_responses((id, Some(uid)), (session, sequence), position, responses, cx.now_ns)
-            }
-            SubmitterOrigin::Peer(connection) => {
-                if let Some(peer) = peers.peer_by_connection(connection) {
-                    let message = ForwardMessage::Applied { session, sequence, position };
-                    send_forwarding_with(peer, (id, uid), &message, &pack_answers(&responses), peers);
-                }
-            }
-        }
     }
 }
 
@@ -242,11 +204,11 @@ pub(super) fn obstacle_to_request(
 
 /// The obstacle if the log is sealed or has an exclusive writer, in a form that the submitter's release knows.
 fn closure(group: GroupId, origin: SubmitterOrigin, groups: &Groups, peers: &Peers) -> Option<Obstacle> {
-    let is_outdated =
-        |connection| peers.peer_by_connection(connection).is_some_and(|peer| !peers[peer].fitness.supports_log_calls());
-    Some(match (groups[groups.find(group)?].apply.control().refusal(0)?, origin) {
-        (_, SubmitterOrigin::Peer(connection)) if is_outdated(connection) => Obstacle::Refused(vec![0]),
-        (LogError::Sealed, _) => Obstacle::Sealed,
+    Some(match groups[groups.find(group)?].apply.control().refusal(0)? {
+        _ if origin.peer(peers).is_some_and(|peer| !peers[peer].fitness.supports_log_calls()) => {
+            Obstacle::Refused(vec![0])
+        }
+        LogError::Sealed => Obstacle::Sealed,
         _ => Obstacle::Fenced,
     })
 }

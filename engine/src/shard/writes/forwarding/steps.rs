@@ -198,10 +198,10 @@ impl Shard {
         let Some(uid) = local.filter(|_| groups.leader_epoch(group) == Some(attempt.epoch)) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         };
-        let forwarded = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new() };
+        let forwarded = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: false };
         let (permit, reply) = match writes.large.budget.admit(&entries) {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
-            Err(rejection) => return writes.finish_attempt(forwarded, Err(rejection.into()), cx, groups, peers),
+            Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
         };
         if let Some((key, idx)) = attempt.request().zip(groups.find(group)) {
             let status = groups[idx].apply.request_status(key);

@@ -51,6 +51,8 @@ pub(crate) struct Submission {
     calls: u32,
     binding: Binding,
     pub(super) deadline_ns: u64,
+    /// Since when it waits behind other submissions, and not for a leader.
+    pub(super) queued_ns: u64,
     /// `None` once the caller has its outcome, such as a timeout.
     pub(super) reply: Option<SubmitReply>,
     /// Must not be merged with other submissions: the leader rejected the merged batch as too large.
@@ -67,6 +69,7 @@ impl Submission {
             calls,
             binding: Binding::default(),
             deadline_ns,
+            queued_ns: 0,
             reply: Some(reply),
             is_unmergeable: false,
             _permit: None,

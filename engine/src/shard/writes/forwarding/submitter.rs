@@ -21,7 +21,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, GROUP_QUEUE_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS};
+use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -182,14 +182,14 @@ impl Submitter {
 
     /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
     /// of a retried batch unknown.
-    pub(crate) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
+    pub(crate) fn push(&mut self, mut submission: Submission, now_ns: u64, idle_ns: u64) {
         if self.is_idle() {
             (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
             if now_ns - self.used_ns >= idle_ns {
                 self.forget_session();
             }
         }
-        self.used_ns = now_ns;
+        (self.used_ns, submission.queued_ns) = (now_ns, now_ns);
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
         self.queued_bytes += submission.bytes();
         rewind(&mut self.queue);
@@ -226,6 +226,7 @@ impl Submitter {
         if self.route.replace(route) != Some(route) {
             (self.paused_until_ns, self.timeout_error) = (0, None);
             self.in_flight.iter_mut().for_each(|batch| (batch.attempt, batch.due_ns) = (0, 0));
+            self.queue.iter_mut().for_each(|submission| submission.queued_ns = now_ns);
             if is(Bug::ForwardedEntriesRepeat) && !self.is_keyed {
                 self.requeue(self.in_flight.iter().take_while(|batch| !batch.is_open()).count());
                 self.session.take_if(|_| self.in_flight.is_empty());
@@ -272,7 +273,13 @@ impl Submitter {
         if !has_room || now_ns < self.paused_until_ns {
             return None;
         }
-        let first = self.queue.pop_front()?;
+        let span = |from: u64, to: u64| Duration::from_nanos(to.saturating_sub(from));
+        let mut first = self.queue.pop_front()?;
+        while is_too_late(span(first.queued_ns, now_ns), span(now_ns, first.deadline_ns)) {
+            self.queued_bytes -= first.bytes();
+            first.fail(self.timeout_error.unwrap_or(Overload::Wait.rejection().into()));
+            first = self.queue.pop_front()?;
+        }
         let header = first.id.map_or_else(|| (self.session.expect("it is open"), self.next_sequence), |id| id.header());
         let (mut count, mut bytes, is_unmergeable) =
             (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable || self.is_keyed);
@@ -301,12 +308,8 @@ impl Submitter {
             return;
         } else if attempt == self.opening {
             return self.on_opened(verdict, now_ns);
-        }
-        if matches!(verdict, Verdict::Committed(_)) {
-            // Later attempts have waited behind this one, which is no sign of their loss.
-            for later in self.in_flight.iter_mut().filter(|batch| batch.attempt > attempt && batch.due_ns > 0) {
-                later.due_ns = later.due_ns.max(now_ns + RESPONSE_TIMEOUT_NS);
-            }
+        } else if matches!(verdict, Verdict::Committed(_)) {
+            self.on_progress(attempt, now_ns);
         }
         let Some(i) = self.in_flight.iter().position(|batch| batch.attempt == attempt && batch.is_open()) else {
             return;
@@ -333,6 +336,13 @@ impl Submitter {
                 batch.open_attempts -= u32::from(!matches!(verdict, Verdict::Retry | Verdict::Committed(_)));
                 (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
             }
+        }
+    }
+
+    /// Later attempts have waited behind this committed one, which is no sign of their loss.
+    fn on_progress(&mut self, attempt: u64, now_ns: u64) {
+        for later in self.in_flight.iter_mut().filter(|batch| batch.attempt > attempt) {
+            later.due_ns = later.due_ns.max(now_ns + RESPONSE_TIMEOUT_NS);
         }
     }
 
@@ -448,6 +458,8 @@ impl Submitter {
         responses: &mut Responses,
         now_ns: u64,
     ) -> Option<(u32, u64)> {
+        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
+        self.on_progress(self.in_flight[i].attempt, now_ns);
         if self.is_keyed {
             for batch in self.in_flight.iter_mut().filter(|batch| batch.header == header && batch.responses.is_empty())
             {
@@ -456,7 +468,6 @@ impl Submitter {
             }
             return None;
         }
-        let i = self.in_flight.iter().position(|batch| batch.header == header)?;
         self.set_state(i, BatchState::Applying(position));
         let mut batch = self.remove(i);
         if self.is_distant && batch.open_attempts == 1 && !batch.submissions[0].entries.is_large() {
@@ -543,5 +554,40 @@ impl Submitter {
         self.fail_unsent(error, |_| true);
         self.abandon_in_flight();
         assert!(self.is_idle() && self.bytes() == 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::submission::SubmitReply;
+    use super::*;
+    use crate::api::submit::RequestId;
+
+    #[test]
+    fn at_five_times_the_capacity_requests_commit_or_are_rejected() {
+        const ROUND_NS: u64 = 20_000_000;
+        let (mut submitter, (sender, outcomes)) = (Submitter::new(0, true), std::sync::mpsc::channel());
+        let (route, mut numbers, mut sent) = (Route { peer: None, epoch: 1 }, 1.., Vec::new());
+        for now_ns in (0..=100).map(|round| round * ROUND_NS) {
+            submitter.expire(now_ns);
+            for Attempt { session, sequence, .. } in sent.drain(..) {
+                submitter.on_responses((session, sequence), (1, 1), &mut vec![None], now_ns);
+            }
+            submitter.settle(|_| Some(Vec::new()), |_, _| false);
+            for client in numbers.by_ref().take(5 * KEYED_BATCHES_MAX) {
+                let (sender, id) = (sender.clone(), RequestId { client: u128::from(client), sequence: 0 });
+                let reply = SubmitReply::One(Box::new(move |outcome| drop(sender.send(outcome))));
+                let submission = Submission::new(Entries::one(b"x").unwrap(), now_ns + 20 * ROUND_NS, reply);
+                submitter.push(submission.with_id(Some(id)), now_ns, u64::MAX);
+            }
+            sent.extend(
+                numbers
+                    .by_ref()
+                    .map_while(|number| Some(submitter.next_attempt(route, number, now_ns, RESPONSE_TIMEOUT_NS)?.0)),
+            );
+        }
+        let (committed, failed): (Vec<_>, Vec<_>) = outcomes.try_iter().partition(Result::is_ok);
+        assert_eq!(committed.len(), 100 * KEYED_BATCHES_MAX);
+        assert!(failed.iter().all(|outcome| *outcome == Err(Overload::Wait.rejection().into())));
     }
 }
