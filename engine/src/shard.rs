@@ -34,12 +34,13 @@ pub(crate) mod peers;
 pub(crate) mod reads;
 pub(crate) mod request;
 pub(crate) mod requests;
+mod steps;
 pub(crate) mod storage;
 pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use synod_core::{Action, Body, MemberId, Message, Record, Replica, Vote};
+use synod_core::{Action, Body, MemberId, Message, Record, RecordSeq, Replica, Slot, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
@@ -387,18 +388,17 @@ impl Shard {
 
     /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
     /// holds the event's values.
+    #[inline(never)]
     fn step_replica(
         &mut self,
         idx: GroupIdx,
         received: &[u8],
         event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>),
     ) {
-        if self.groups[idx].is_vacant() || self.groups[idx].frozen {
-            return;
-        }
+        let Some(replica) = self.groups[idx].live_replica() else { return };
         let mut actions = std::mem::take(&mut self.actions);
         debug_assert!(actions.is_empty(), "the previous event's actions were all performed");
-        event(&mut self.groups[idx].replica, &mut actions);
+        event(replica, &mut actions);
         let mut rearm = false;
         for action in actions.drain(..) {
             self.perform_action(idx, action, received, &mut rearm);
@@ -413,19 +413,7 @@ impl Shard {
     fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
         let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {
-            Action::Persist { seq, chosen, record } => {
-                if let Record::Accept { value, .. } = &record {
-                    catch_up.record_live_traffic(cx);
-                    if let Body::Batch(batch) = &value.body
-                        && !is_command(batch.header().client)
-                    {
-                        writes.on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
-                    }
-                }
-                if let Some(spare) = storage.persist(idx, (seq, chosen), &record, received, cx, groups) {
-                    writes.recycle(spare);
-                }
-            }
+            Action::Persist { seq, chosen, record } => self.persist(idx, (seq, chosen), &record, received),
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
                 storage.send_accept(&mut groups[idx], to, accept, peers)
             }
@@ -470,6 +458,22 @@ impl Shard {
             Action::Reconfigured => on_reconfigured(&groups[idx], cx),
             Action::CaughtUp { learner } => self.promote_learner(idx, learner),
             Action::RestartTimer => *rearm = true,
+        }
+    }
+
+    #[inline(always)]
+    fn persist(&mut self, idx: GroupIdx, header: (RecordSeq, Slot), record: &Record<Payload>, received: &[u8]) {
+        let Self { cx, groups, storage, catch_up, writes, .. } = self;
+        if let Record::Accept { value, .. } = record {
+            catch_up.record_live_traffic(cx);
+            if let Body::Batch(batch) = &value.body
+                && !is_command(batch.header().client)
+            {
+                writes.on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
+            }
+        }
+        if let Some(spare) = storage.persist(idx, header, record, received, cx, groups) {
+            writes.recycle(spare);
         }
     }
 
@@ -589,7 +593,7 @@ impl Shard {
         let progress = CatchUpProgress::from_message(&message, header);
         catch_up.account_learned(&mut groups[idx], progress, bytes, cx);
         pin_if_manual_transfer(&mut groups[idx], &message, peers);
-        self.step_replica(idx, received, |r, out| r.receive(member, message, out));
+        self.receive(idx, (peer, member), message, received);
         self.update_catch_up(idx, member, progress);
         self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
     }
@@ -607,8 +611,7 @@ impl Shard {
             let group = &mut self.groups[idx];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
             group.proposals.record_ack_time(&ack, needed, self.cx.now_ns);
-            let vote = Vote::Accepted { ballot: ack.ballot, up_to: ack.up_to, stable: ack.stable };
-            self.step_replica(idx, &[], |r, out| r.receive_vote(member, vote, out));
+            self.count_vote(idx, member, ack);
             self.leadership.end_lingering(idx, &mut self.groups);
         }
         Ok(())
@@ -664,7 +667,7 @@ impl Shard {
                 self.groups[idx].records.set_durable(seq);
                 if is_awaited {
                     self.groups[idx].proposals.record_durable_time(submitted_ns, self.cx.now_ns);
-                    self.step_replica(idx, &[], |r, out| r.durable(seq, out));
+                    self.count_own_votes(idx, seq);
                 }
                 self.catch_up.restore_state_machine(idx, &mut self.groups);
             }

@@ -22,6 +22,18 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     if bytes.len() < VECTORS_BYTES_MIN { crc32c::crc32c_append(crc, bytes) } else { append_long(crc, bytes) }
 }
 
+/// Like [`crc32c_append`], without a loop.
+#[inline]
+#[allow(unsafe_code)]
+pub fn crc32c_append_array<const N: usize>(crc: u32, bytes: &[u8; N]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the CPU supports SSE4.2.
+        return unsafe { append_short(crc, bytes) };
+    }
+    crc32c_append(crc, bytes)
+}
+
 #[inline(never)]
 fn append_long(crc: u32, bytes: &[u8]) -> u32 {
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
@@ -31,12 +43,14 @@ fn append_long(crc: u32, bytes: &[u8]) -> u32 {
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
-fn append_short(crc: u32, bytes: &[u8]) -> u32 {
-    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u64};
+fn append_short(crc: u32, bytes: impl AsRef<[u8]>) -> u32 {
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
 
-    let (words, rest) = bytes.as_chunks();
+    let (words, rest) = bytes.as_ref().as_chunks();
     let crc = words.iter().fold(u64::from(!crc), |crc, word| _mm_crc32_u64(crc, u64::from_le_bytes(*word)));
-    !rest.iter().fold(crc as u32, |crc, byte| _mm_crc32_u8(crc, *byte))
+    let (half, rest) = rest.as_chunks();
+    let crc = half.first().map_or(crc as u32, |half| _mm_crc32_u32(crc as u32, u32::from_le_bytes(*half)));
+    !rest.iter().fold(crc, |crc, byte| _mm_crc32_u8(crc, *byte))
 }
 
 #[cfg(test)]

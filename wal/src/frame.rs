@@ -15,7 +15,7 @@ use thiserror::Error;
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
-    checksum::{crc32c, crc32c_append},
+    checksum::{crc32c, crc32c_append, crc32c_append_array},
     codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
     planted::{Bug, is},
     record::{
@@ -142,7 +142,8 @@ impl Frame {
         let end = start + record_bytes(body_len);
         self.buf.resize(end);
         self.records += 1;
-        self.records_crc = crc32c_append(self.records_crc, &encoded[RECORD_HEADER_BYTES - 4..]);
+        self.records_crc =
+            crc32c_append_array::<4>(self.records_crc, encoded.last_chunk().expect("a header ends in its CRC"));
         RecordSpan {
             start: start as u32,
             end: end as u32,
@@ -199,6 +200,13 @@ impl SharedFrame {
     /// As [`Frame::push`], and after the seal.
     pub fn push(&self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
         self.building.borrow_mut().as_mut().expect("a sealed frame takes no records").push(header, body)
+    }
+
+    /// Like [`Self::push`], unless the frame would exceed its buffer or `bytes_max`.
+    #[inline]
+    pub fn push_within(&self, bytes_max: usize, header: &RecordHeader, body: &[&[u8]]) -> Option<RecordSpan> {
+        let fits = |frame: &&mut Frame| frame.buf.len() + header.record_bytes() <= bytes_max.min(frame.buf.capacity());
+        Some(self.building.borrow_mut().as_mut().filter(fits)?.push(header, body))
     }
 
     /// Moves the frame to a larger buffer, as [`Frame::grow`] does.

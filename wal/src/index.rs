@@ -63,6 +63,12 @@ impl Index {
         if slot < slots.trimmed_end {
             return;
         }
+        if let (Some((key, chunk)), Some((generation, highest))) = (&mut slots.open, &mut slots.segment)
+            && (*key, *generation) == (slot / CHUNK_SLOTS, place.generation)
+        {
+            *highest = slot.max(*highest);
+            return chunk.set((slot % CHUNK_SLOTS) as usize, PackedLoc::new(place));
+        }
         self.chunks += slots.insert(slot, PackedLoc::new(place));
         if slots.record_segment(place.generation, slot) {
             self.segments.entry(place.generation).or_default().push(uid);

@@ -51,7 +51,7 @@ pub mod segment;
 pub mod writer;
 
 pub use buf::{AlignedBuf, BufPool};
-pub use checksum::crc32c_append;
+pub use checksum::{crc32c_append, crc32c_append_array};
 #[cfg(all(feature = "uring", target_os = "linux"))]
 pub use disk::UringDisk;
 pub use disk::{BlockingDisk, Disk, DiskConfig, FileSource, PortableDisk, SyncMode, flush_tail};

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use thiserror::Error;
 
-use crate::checksum::{crc32c, crc32c_append};
+use crate::checksum::{crc32c, crc32c_append, crc32c_append_array};
 use crate::codec::{is_zero, put, round_up, u16_at, u32_at, u64_at, u128_at};
 
 /// Bytes of a record header.
@@ -81,6 +81,7 @@ impl RecordHeader {
     ///
     /// # Panics
     /// If `body_len` is over [`RECORD_BODY_BYTES_MAX`].
+    #[inline]
     pub fn encode(&self) -> [u8; RECORD_HEADER_BYTES] {
         assert!(self.body_len as usize <= RECORD_BODY_BYTES_MAX, "record body of {} bytes", self.body_len);
         let mut bytes = [0; RECORD_HEADER_BYTES];
@@ -94,7 +95,7 @@ impl RecordHeader {
         }
         put(&mut bytes, 80, self.entries.to_le_bytes());
         put(&mut bytes, 84, self.body_crc.to_le_bytes());
-        let crc = crc32c(&bytes[..92]);
+        let crc = header_crc(&bytes);
         put(&mut bytes, 92, crc.to_le_bytes());
         bytes
     }
@@ -103,11 +104,12 @@ impl RecordHeader {
     ///
     /// # Errors
     /// If there are fewer bytes, the CRC does not match, or a field is out of bounds.
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         if bytes.len() < RECORD_HEADER_BYTES {
             return Err(RecordError::Short { need: RECORD_HEADER_BYTES, have: bytes.len() });
         }
-        if crc32c(&bytes[..92]) != u32_at(bytes, 92) {
+        if header_crc(bytes) != u32_at(bytes, 92) {
             return Err(RecordError::HeaderCrc);
         }
         if u32_at(bytes, 88) != 0 {
@@ -154,6 +156,11 @@ pub const fn record_bytes(body_len: usize) -> usize {
     round_up(RECORD_HEADER_BYTES + body_len, RECORD_ALIGN)
 }
 
+#[inline]
+fn header_crc(header: &[u8]) -> u32 {
+    crc32c_append_array::<92>(0, header.first_chunk().expect("the header is whole"))
+}
+
 /// CRC32C of a body given in several parts.
 pub fn body_crc(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c_append(crc, part))
@@ -195,6 +202,7 @@ impl<'a> Records<'a> {
         Self { bytes, at: 0, bodies: Bodies::Checked }
     }
 
+    #[inline]
     fn record(&self) -> Result<(RecordHeader, &'a [u8], Range<usize>), RecordError> {
         let rest = &self.bytes[self.at..];
         let header = RecordHeader::decode(rest)?;
@@ -218,6 +226,7 @@ impl<'a> Iterator for Records<'a> {
     /// The header, the body, and the byte range of the whole padded record.
     type Item = Result<(RecordHeader, &'a [u8], Range<usize>), RecordError>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at == self.bytes.len() {
             return None;

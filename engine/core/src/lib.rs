@@ -49,7 +49,7 @@ pub use epoch::EpochRun;
 pub use ids::{Ballot, MemberId, ReplicaId, Slot};
 pub use message::{Hint, Message, Vote};
 pub use replica::{Config, Recovered, Replica, Timer};
-pub use replica::{acceptor, election, leader, reconfigure, transfer};
+pub use replica::{acceptor, election, leader, reconfigure, steady, transfer};
 pub use value::{Body, Payload, Value};
 
 #[cfg(test)]

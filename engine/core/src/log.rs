@@ -60,6 +60,7 @@ impl<P: Payload> Log<P> {
     }
 
     /// Appends an entry, or overwrites one that is not chosen yet.
+    #[inline]
     pub(crate) fn put(&mut self, slot: Slot, entry: Entry<P>) {
         assert!(slot > self.chosen, "slot {slot} is chosen and never written again");
         assert!(slot <= self.last().next(), "slot {slot} would leave a gap after {}", self.last());

@@ -20,6 +20,7 @@ use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message, Vote};
 use crate::planted::{Bug, is};
+use crate::steady::Acceptance;
 use crate::value::{Payload, Value};
 
 pub use crate::configuration::VOTERS_MAX;
@@ -28,6 +29,7 @@ pub mod acceptor;
 pub mod election;
 pub mod leader;
 pub mod reconfigure;
+pub mod steady;
 pub mod transfer;
 
 /// A replica's startup parameters.
@@ -276,6 +278,12 @@ impl<P: Payload> Replica<P> {
     /// Handles a message from another replica of the group.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
         self.check_invariants();
+        if let Some((Acceptance { appended, vote, chosen }, batch)) = self.accept_next(from, &message) {
+            let (seq, record) = (appended.seq, appended.record(batch.clone()));
+            out.push(Action::Persist { seq, chosen: appended.chosen, record });
+            out.push(Action::SendAfter { seq, to: from, vote });
+            return out.extend(chosen.map(|up_to| Action::Chosen { up_to }));
+        }
         match message {
             Message::LearnRequest { from: slot, bytes } => {
                 self.report_caught_up(from, slot, out);
@@ -370,7 +378,9 @@ impl<P: Payload> Replica<P> {
     /// Reports that WAL record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
         self.check_invariants();
-        assert!(seq <= self.records, "a record that was never appended cannot be durable");
+        if let Some(tally) = self.count_own_votes(seq) {
+            return out.extend(tally.action());
+        }
         match &mut self.role {
             Role::Leader(_) => self.own_durable(seq, out),
             Role::Candidate(candidate) => {
@@ -476,19 +486,21 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Whether `from` is another replica, and both are voters.
-    fn is_voting_peer(&self, from: MemberId) -> bool {
+    pub(crate) fn is_voting_peer(&self, from: MemberId) -> bool {
         self.electorate.me.is_some_and(|me| me != from) && self.electorate.is_voter(from)
     }
 
     pub(crate) fn persist(&mut self, record: Record<P>, out: Out<'_, P>) -> RecordSeq {
+        let (seq, chosen) = self.next_record();
+        out.push(Action::Persist { seq, chosen, record });
+        seq
+    }
+
+    /// A new record's sequence number, and the chosen prefix that it carries.
+    pub(crate) fn next_record(&mut self) -> (RecordSeq, Slot) {
         self.records.0 += 1;
-        let mut chosen = self.log().chosen();
-        self.chosen_recorded = chosen;
-        if is(Bug::UnchosenIsRecordedChosen) {
-            chosen = self.log().last();
-        }
-        out.push(Action::Persist { seq: self.records, chosen, record });
-        self.records
+        self.chosen_recorded = self.log().chosen();
+        (self.records, if is(Bug::UnchosenIsRecordedChosen) { self.log().last() } else { self.chosen_recorded })
     }
 
     /// The last WAL record's sequence number. Once that record is durable, so is everything appended so far.

@@ -9,6 +9,7 @@ use crate::state::apply::ApplyState;
 use crate::state::payload::Payload;
 
 /// The header for a record of the Paxos core. The body, if any, is the value's batch.
+#[inline(always)]
 pub(crate) fn record_header(uid: u128, chosen: Slot, record: &Record<Payload>) -> RecordHeader {
     match record {
         Record::Promise { ballot } => plain_header(kind::PROMISE, uid, [0, ballot.pack(), 0, 0, chosen.0, 0, 0]),

@@ -99,6 +99,7 @@ pub(crate) struct ValueFields {
 }
 
 /// The header of a record that holds a value. Its numbers: slot, ballot, origin, first, chosen, client, sequence.
+#[inline(always)]
 pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Value<Payload>) -> RecordHeader {
     let (flags, batch) = match &value.body {
         Body::Noop => (NOOP, BatchHeader::default()),

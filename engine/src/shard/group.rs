@@ -432,6 +432,11 @@ impl Group {
         matches!(self.kind, GroupKind::Vacant)
     }
 
+    /// The replica, if it takes events.
+    pub(crate) fn live_replica(&mut self) -> Option<&mut Replica<Payload>> {
+        (!self.is_vacant() && !self.frozen).then_some(&mut self.replica)
+    }
+
     /// The epoch at which this node accepts proposals for the group.
     pub(crate) fn epoch(&self) -> Option<Epoch> {
         self.replica.epoch().map(Epoch)

@@ -4,7 +4,7 @@
 //! persist the state, so that the log before them can be trimmed.
 
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
-use synod_wal::crc32c_append;
+use synod_wal::crc32c_append_array;
 use synod_wal::record::body_crc;
 
 use crate::api::keep::Retention;
@@ -154,6 +154,9 @@ impl ApplyState {
             }
             Body::Batch(batch) => match batch.part {
                 Some(part) => self.apply_part(slot, batch, part, unfinished),
+                None if !self.has_control() && matches!(batch.kind(), BatchKind::Plain) => {
+                    (Effect::Entries { first_index: self.next_index }, batch.crc)
+                }
                 None => (self.sequence(slot, batch), batch.crc),
             },
             Body::Configuration(configuration) => {
@@ -177,7 +180,7 @@ impl ApplyState {
         // There are at most 1024 sessions, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
         link[20..].copy_from_slice(&crc.to_le_bytes());
-        self.chain = crc32c_append(self.chain, &link);
+        self.chain = crc32c_append_array(self.chain, &link);
         effect
     }
 

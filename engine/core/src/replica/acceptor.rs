@@ -22,9 +22,9 @@ pub struct Acceptor<P> {
     pub(crate) promised: Ballot,
     pub(crate) log: Log<P>,
     /// Caches the result of `run_up_to`.
-    run: Option<(Ballot, Slot)>,
+    pub(crate) run: Option<(Ballot, Slot)>,
     /// The gap last reported to the leader, so that a burst of Accepts after it gets one response.
-    gap: Option<(Ballot, Slot)>,
+    pub(crate) gap: Option<(Ballot, Slot)>,
 }
 
 impl<P: Payload> Acceptor<P> {
@@ -67,6 +67,7 @@ impl<P: Payload> Acceptor<P> {
     }
 
     /// Stores a value accepted at `ballot`, which also promises that ballot.
+    #[inline]
     pub(crate) fn accept(&mut self, ballot: Ballot, slot: Slot, value: Value<P>) {
         assert!(ballot >= self.promised, "never accept below the promise");
         debug_assert!(

@@ -23,6 +23,7 @@ use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role, VOTERS_MAX};
+use crate::steady::Appended;
 use crate::value::{Body, Payload, Value};
 
 /// A leader steps down after more than this many consecutive timeouts without progress.
@@ -113,6 +114,24 @@ impl Leader {
     /// Whether the epoch start (initial no-op) is chosen and no configuration change is in progress.
     pub(crate) fn takes_proposals(&self) -> bool {
         self.open && self.next_configuration.is_none() && !self.configuration_proposed
+    }
+
+    pub(crate) fn is_catching_up(&self, index: usize) -> bool {
+        self.peers[index].flow == Flow::CatchingUp
+    }
+
+    /// Counts `slot` as sent to all streaming peers, unless one lacks an earlier slot. Returns a bit for each.
+    #[inline]
+    pub(crate) fn advance_streams(&mut self, slot: Slot, own: usize) -> Option<u16> {
+        let is_stream = |index, peer: &Peer| index != own && peer.flow == Flow::Streaming;
+        if self.peers.iter().enumerate().any(|(index, peer)| is_stream(index, peer) && peer.next != slot) {
+            return None;
+        }
+        let mut streams = 0;
+        for (index, peer) in self.peers.iter_mut().enumerate().filter(|(index, peer)| is_stream(*index, peer)) {
+            (peer.next, streams) = (slot.next(), streams | 1 << index);
+        }
+        Some(streams)
     }
 
     pub(crate) fn pause(&mut self, index: usize) {
@@ -229,28 +248,40 @@ impl<P: Payload> Replica<P> {
         debug_assert!(self.log().chosen() >= self.leader_mut().epoch_start, "batches follow a chosen epoch start");
         let slot = self.log().last().next();
         let origin = self.leader_mut().ballot;
-        self.propose_at(slot, Value { origin, body: Body::Batch(payload) }, out);
+        let (next, value) = (self.propose_next(&payload), Value { origin, body: Body::Batch(payload) });
+        if let Some((appended @ Appended { ballot, first, .. }, voters)) = next {
+            out.push(appended.action(value.clone()));
+            let message = Message::Accept { ballot, first, slot, chosen: self.log().chosen(), value };
+            out.extend(voters.map(|to| Action::Send { to, message: message.clone() }));
+        } else {
+            self.propose_at(slot, value, out);
+        }
         slot
     }
 
     pub(crate) fn propose_at(&mut self, slot: Slot, value: Value<P>, out: Out<'_, P>) {
+        out.push(self.accept_own(slot, value.clone()).action(value));
+        for index in 0..self.electorate.voters.len() {
+            self.send_accepts(index, out);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn accept_own(&mut self, slot: Slot, value: Value<P>) -> Appended {
         let leader = self.leader_mut();
         let (ballot, first) = (leader.ballot, leader.first);
         assert!(slot == leader.proposed.next(), "slots are proposed in order");
         debug_assert!(!value.is_stub(), "a value is proposed with its payload");
         leader.proposed = slot;
         leader.unchosen_bytes += value.bytes();
-        self.acceptor.accept(ballot, slot, value.clone());
-        let seq = self.persist(Record::Accept { slot, ballot, first, value }, out);
+        let appended = self.append(ballot, first, slot, value);
         let chosen = self.log().chosen();
-        self.leader_mut().pending_votes.push_back((seq, slot, chosen));
+        self.leader_mut().pending_votes.push_back((appended.seq, slot, chosen));
         if is(Bug::OwnVoteCountsEarly) {
             let me = self.electorate.index_of(self.electorate.own());
             self.leader_mut().peers[me].acked = slot;
         }
-        for index in 0..self.electorate.voters.len() {
-            self.send_accepts(index, out);
-        }
+        appended
     }
 
     /// Sends a peer its unsent Accepts.
@@ -317,21 +348,14 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(crate) fn on_accepted(&mut self, from: MemberId, ballot: Ballot, up_to: Slot, stable: Slot, out: Out<'_, P>) {
+        if let Some(tally) = self.count_vote(from, ballot, up_to, stable) {
+            return out.extend(tally.action());
+        }
         let index = self.electorate.index_of(from);
-        let chosen = self.log().chosen();
-        let Role::Leader(leader) = &mut self.role else { return };
-        // An acknowledgement of another ballot says nothing about this one.
-        if leader.ballot != ballot || up_to > leader.proposed {
-            mark(Mark::AckStale);
+        if !self.record_vote(index, ballot, up_to, stable) {
             return;
         }
-        let peer = &mut leader.peers[index];
-        peer.acked = peer.acked.max(up_to);
-        peer.stable = peer.stable.max(stable.min(chosen));
-        peer.unavailable &= peer.acked < chosen;
-        let resume = peer.flow == Flow::CatchingUp;
-        let next = peer.acked.next();
-        self.update_low();
+        let (resume, next) = (self.leader_mut().is_catching_up(index), self.leader_mut().peers[index].acked.next());
         self.count_votes(out);
         if resume && matches!(self.role, Role::Leader(_)) {
             mark(Mark::PeerResumes);
@@ -339,7 +363,33 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Returns whether the vote is for this leader's proposals.
+    #[inline]
+    pub(crate) fn record_vote(&mut self, index: usize, ballot: Ballot, up_to: Slot, stable: Slot) -> bool {
+        let chosen = self.log().chosen();
+        let Role::Leader(leader) = &mut self.role else { return false };
+        // An acknowledgement of another ballot says nothing about this one.
+        if leader.ballot != ballot || up_to > leader.proposed {
+            mark(Mark::AckStale);
+            return false;
+        }
+        let peer = &mut leader.peers[index];
+        peer.acked = peer.acked.max(up_to);
+        peer.stable = peer.stable.max(stable.min(chosen));
+        peer.unavailable &= peer.acked < chosen;
+        self.update_low();
+        true
+    }
+
     pub(crate) fn own_durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
+        if self.record_own_votes(seq) {
+            self.count_votes(out);
+        }
+    }
+
+    /// Returns whether any vote has become durable.
+    #[inline]
+    pub(crate) fn record_own_votes(&mut self, seq: RecordSeq) -> bool {
         let index = self.electorate.index_of(self.electorate.own());
         let leader = self.leader_mut();
         let mut advanced = false;
@@ -359,8 +409,8 @@ impl<P: Payload> Replica<P> {
         }
         if advanced {
             self.update_low();
-            self.count_votes(out);
         }
+        advanced
     }
 
     /// Advances the chosen prefix, and sends witnesses the slots that enough non-witness voters now store.
@@ -378,6 +428,15 @@ impl<P: Payload> Replica<P> {
     }
 
     fn choose_acknowledged(&mut self, out: Out<'_, P>) {
+        let Some(up_to) = self.take_acknowledged() else { return };
+        self.choose(up_to, out);
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.open |= up_to >= leader.epoch_start && !leader.configuration_proposed;
+        self.propose_configuration(out);
+    }
+
+    /// Takes the slots that a quorum has acknowledged out of the window. The caller must choose them.
+    pub(crate) fn take_acknowledged(&mut self) -> Option<Slot> {
         debug_assert_eq!(
             self.leader_mut().peers.len(),
             self.electorate.voters.len(),
@@ -388,11 +447,11 @@ impl<P: Payload> Replica<P> {
         // Most votes come too early or too late to choose a slot.
         let votes = self.leader_mut().peers.iter().filter(|peer| peer.acked > chosen).count();
         if votes < quorum && !is(Bug::SameVoteCountsTwice) && !is(Bug::WitnessesAloneChoose) {
-            return;
+            return None;
         }
         let up_to = self.leader_mut().quorum_acked(quorum);
         if up_to <= chosen {
-            return;
+            return None;
         }
         if quorum * 2 <= self.electorate.voters.len() {
             mark(Mark::ChosenByFew);
@@ -406,10 +465,7 @@ impl<P: Payload> Replica<P> {
         debug_assert!(up_to <= leader.proposed, "only this ballot's proposals are chosen at it");
         leader.unchosen_bytes -= bytes;
         debug_assert!(up_to < leader.proposed || leader.unchosen_bytes == 0, "an empty pipeline holds no bytes");
-        self.choose(up_to, out);
-        let Role::Leader(leader) = &mut self.role else { return };
-        leader.open |= up_to >= leader.epoch_start && !leader.configuration_proposed;
-        self.propose_configuration(out);
+        Some(up_to)
     }
 
     fn update_low(&mut self) {

@@ -43,6 +43,11 @@ pub(crate) enum PrefetchFor {
 }
 
 impl PrefetchFor {
+    /// How many steps a stage is ahead of the loop.
+    fn lead(self, stage: usize) -> usize {
+        (self.stages().max(2) - 1 - stage) * STAGE_GROUPS + 1
+    }
+
     fn stages(self) -> usize {
         match self {
             Self::Durable => 1,
@@ -55,16 +60,33 @@ impl PrefetchFor {
 
 impl Groups {
     /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
         if !self.are_many() {
             return;
+        } else if step == 0 {
+            self.prefetch_first(work, &group);
         }
+        // Unrolled, so that each stage compiles to its few instructions.
+        self.prefetch_stage(work, 0, step, &group);
+        self.prefetch_stage(work, 1, step, &group);
+        self.prefetch_stage(work, 2, step, &group);
+        self.prefetch_stage(work, 3, step, &group);
+    }
+
+    #[inline(always)]
+    fn prefetch_stage(&self, work: PrefetchFor, stage: usize, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
+        if stage < work.stages()
+            && let Some(idx) = group(step + work.lead(stage))
+        {
+            self[idx].prefetch(work, stage);
+        }
+    }
+
+    #[inline(never)]
+    fn prefetch_first(&self, work: PrefetchFor, group: &dyn Fn(usize) -> Option<GroupIdx>) {
         for stage in 0..work.stages() {
-            let last = step + (work.stages().max(2) - 1 - stage) * STAGE_GROUPS + 1;
-            for idx in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
-                self[idx].prefetch(work, stage);
-            }
+            (0..work.lead(stage)).map_while(group).for_each(|idx| self[idx].prefetch(work, stage));
         }
     }
 
@@ -87,7 +109,12 @@ impl Groups {
 impl Group {
     #[inline(always)]
     fn prefetch(&self, work: PrefetchFor, stage: usize) {
-        let fields = |from, to| fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
+        // A group is aligned, so the number of lines is a constant.
+        let fields = |from: usize, to: usize| {
+            for line in from / LINE_BYTES..to.div_ceil(LINE_BYTES) {
+                fetch_line(std::ptr::from_ref(self).cast::<u8>().wrapping_add(line * LINE_BYTES));
+            }
+        };
         let log = self.replica.log();
         let payload = |slot| match &log.get(slot)?.value.body {
             Body::Batch(payload) => Some(payload),
@@ -172,19 +199,23 @@ pub(crate) fn fetch_one<T>(item: &T) {
 
 /// Prefetches the cache lines that cover `bytes` bytes from `start`.
 #[inline(always)]
-#[allow(unsafe_code)]
 pub(crate) fn fetch(start: *const u8, bytes: usize) {
-    let skew = start.addr() % LINE_BYTES;
     let mut offset = 0;
-    while offset < skew + bytes {
-        let line = start.wrapping_sub(skew).wrapping_add(offset);
-        #[cfg(target_arch = "x86_64")]
-        // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores invalid addresses.
-        unsafe {
-            std::arch::x86_64::_mm_prefetch(line.cast(), std::arch::x86_64::_MM_HINT_T1);
-        }
-        #[cfg(not(target_arch = "x86_64"))]
-        let _ = line;
+    while offset < bytes {
+        fetch_line(start.wrapping_add(offset));
         offset += LINE_BYTES;
     }
+    fetch_line(start.wrapping_add(bytes.saturating_sub(1)));
+}
+
+#[inline(always)]
+#[allow(unsafe_code)]
+fn fetch_line(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores invalid addresses.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch(address.cast(), std::arch::x86_64::_MM_HINT_T1);
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = address;
 }

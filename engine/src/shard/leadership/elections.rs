@@ -207,6 +207,7 @@ impl Leadership {
         }
     }
 
+    #[inline(never)]
     fn restart_timer(&mut self, idx: GroupIdx, cx: &mut Context, groups: &mut Groups, peers: &Peers) {
         let group = &mut groups[idx];
         let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);

@@ -66,7 +66,7 @@ impl Storage {
 
     /// Records the formats and fence that a record needs, before it is appended. `received` is the buffer with its
     /// value.
-    #[inline]
+    #[inline(always)]
     pub(super) fn guard_record(
         &mut self,
         group: &mut Group,

@@ -242,8 +242,9 @@ impl WalFrames {
 
     /// Appends a record to the open WAL frame.
     pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
-        let open = self.frame_for(header.body_len as usize);
-        let span = open.frame.push(header, body);
+        let pushed = self.open.back().and_then(|open| open.frame.push_within(self.frame_bytes_max, header, body));
+        let span = pushed.unwrap_or_else(|| self.frame_for(header.body_len as usize).frame.push(header, body));
+        let open = self.open.back_mut().expect("a frame has the record");
         open.is_essential = true;
         (open, span)
     }

@@ -117,6 +117,7 @@ impl GroupRecords {
 impl Storage {
     /// Appends a record to the open WAL frame. The frame then holds the record's batch, whose own buffer is returned
     /// for reuse.
+    #[inline(always)]
     pub(crate) fn persist(
         &mut self,
         idx: GroupIdx,
@@ -213,6 +214,12 @@ impl Storage {
                 RecordChunk::Owned(record)
             }
         };
+        self.send_record(group, to, chunk, peers);
+    }
+
+    /// Sends an encoded Accept.
+    #[inline]
+    pub(crate) fn send_record(&mut self, group: &mut Group, to: MemberId, chunk: RecordChunk, peers: &mut Peers) {
         let Some(peer) = peers.peer_of(group, to) else {
             // The voter's node has never connected, or now runs a different replica.
             return group.replica.disconnected(to);

@@ -264,9 +264,7 @@ impl Shard {
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, (count, bytes), rank, times);
         let payload = Payload::new(header, location);
-        self.step_replica(idx, &[], |replica, out| {
-            replica.propose(payload, out);
-        });
+        self.propose_slot(idx, payload);
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
@@ -294,8 +292,6 @@ impl Shard {
         }
         let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, (u32::from(part.is_last()), bytes), rank, times);
-        self.step_replica(idx, &[], |replica, out| {
-            replica.propose(payload, out);
-        });
+        self.propose_slot(idx, payload);
     }
 }
