@@ -17,23 +17,17 @@ mod incarnation;
 mod leaders;
 mod listing;
 pub(crate) mod log;
-pub mod log_requests;
 mod logs;
-pub(crate) mod message;
 mod node_client;
 mod nodes;
 mod old_names;
-pub(crate) mod placement;
+mod placement;
 mod polled_client;
-pub mod protocol;
 mod read_ahead;
-pub(crate) mod read_stream;
+mod read_stream;
 mod refusals;
 mod retry;
-pub(crate) mod roles;
 mod sessions;
-pub(crate) mod submissions;
-pub(crate) mod texts;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -44,6 +38,10 @@ use synod_transport::hello::{Hello, Role};
 pub use crate::api::error::ErrorKind;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, Member};
+use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{ReplyV1, Request};
+pub use crate::protocol::{log_requests, v1 as protocol};
 pub use appender::{Appended, Appender};
 pub use async_client::{AsyncClient, CallError};
 pub use connector::Connector;
@@ -51,12 +49,9 @@ use connector::refusal_in;
 pub use error::ClientError;
 use error::{lost, unexpected};
 use incarnation::ReadEnd;
-use log_requests::{LogReply, LogRequest};
-use message::Response;
 pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
 pub use polled_client::PolledClient;
-use protocol::{ReplyV1, Request};
 use read_ahead::ReadAhead;
 use retry::Deadline;
 
@@ -241,8 +236,8 @@ mod tests {
     use synod_transport::net::socket::Socket;
 
     use super::*;
-    use crate::client::protocol::GroupInfoV1;
     use crate::codec::wire::CLIENT_REPLY;
+    use crate::protocol::v1::GroupInfoV1;
 
     /// A group that node 1 leads.
     pub(super) fn led(group: GroupId) -> GroupInfoV1 {

@@ -94,6 +94,7 @@ pub mod monitoring;
 mod node;
 mod planted;
 mod platform;
+mod protocol;
 mod random;
 mod shard;
 #[cfg(feature = "simulation")]
@@ -137,9 +138,9 @@ pub mod tls {
 pub mod admin {
     pub use crate::api::groups::{DynamicGroup, GroupOutcome, catalog_group};
     pub use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
-    #[doc(inline)]
-    pub use crate::client::log_requests::Cursor;
     pub use crate::config::introductions::{NodeRegistration, RegisterOutcome};
+    #[doc(inline)]
+    pub use crate::protocol::log_requests::Cursor;
     pub use crate::start::{inspect, repair};
 }
 

@@ -40,13 +40,13 @@ use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementOutc
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
-use crate::client::protocol::GroupInfoV1;
 use crate::codec::wire::kind;
 pub use crate::config::introductions::Introductions;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MigratedGroup, MigrationUpdate, apply_migration_update, places, renew_migrated_groups};
 use crate::data_dir::seen::PeerWatermarks;
 pub use crate::log_store::failing::FailingStore;
+use crate::protocol::v1::GroupInfoV1;
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::ClientLiveness;

@@ -23,6 +23,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "codec",
             "data_dir",
             "log_store",
+            "protocol",
             "client",
             "shard",
             "start",

@@ -4,7 +4,7 @@
 //! - Every call gets exactly one response; a dropped [`Responder`] gives the fallback.
 //! - No waker is called or dropped under the lock.
 
-pub(crate) mod relays;
+pub(crate) mod chains;
 
 use std::any::Any;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use std::task::{Poll, Wake, Waker};
 
 use smallvec::SmallVec;
 
-use relays::{Relay, this_thread};
+use chains::{ChainHead, this_thread};
 
 enum Call<T> {
     /// With the caller's waker and thread, once it has polled.
@@ -28,7 +28,7 @@ struct State<T> {
     calls: SmallVec<[Call<T>; 1]>,
     has_expired: bool,
     /// Tasks to wake when any of these callers next polls or drops its future.
-    relayed: Vec<Waker>,
+    chained: Vec<Waker>,
     /// Cancelled by its drop.
     alarm: Option<Box<dyn Any + Send>>,
 }
@@ -53,30 +53,30 @@ impl<T> Responses<T> {
     }
 }
 
-/// Unlocks the state, and wakes the tasks that wait for a relay.
-fn finish_relay<T>(mut state: MutexGuard<'_, State<T>>) {
-    if !state.relayed.is_empty() {
-        let relayed = std::mem::take(&mut state.relayed);
+/// Unlocks the state, and wakes the tasks that wait for their chain.
+fn finish_chain<T>(mut state: MutexGuard<'_, State<T>>) {
+    if !state.chained.is_empty() {
+        let chained = std::mem::take(&mut state.chained);
         drop(state);
-        relayed.into_iter().for_each(Waker::wake);
+        chained.into_iter().for_each(Waker::wake);
     }
 }
 
-impl<T> Relay for Responses<T> {
+impl<T> ChainHead for Responses<T> {
     fn entrust(&self, number: usize, wakers: Vec<Waker>) {
         let mut state = self.lock();
-        if state.relayed.is_empty() {
-            state.relayed = wakers;
+        if state.chained.is_empty() {
+            state.chained = wakers;
         } else {
-            state.relayed.extend(wakers);
+            state.chained.extend(wakers);
         }
         if matches!(state.calls[number], Call::Closed) {
-            finish_relay(state);
+            finish_chain(state);
         }
     }
 
     fn finish(&self) {
-        finish_relay(self.lock());
+        finish_chain(self.lock());
     }
 }
 
@@ -90,7 +90,7 @@ impl<T> Wake for Expiry<T> {
         state.has_expired = true;
         let waiter_of = |call: &mut Call<T>| if let Call::Waiting(waiter) = call { waiter.take() } else { None };
         let waiters = Vec::from_iter(state.calls.iter_mut().filter_map(waiter_of));
-        finish_relay(state);
+        finish_chain(state);
         waiters.into_iter().for_each(|(waker, _)| waker.wake());
     }
 }
@@ -98,7 +98,7 @@ impl<T> Wake for Expiry<T> {
 impl<T: Send + 'static> Responses<T> {
     pub(crate) fn new(fallback: fn() -> T, expected_calls: usize) -> Arc<Self> {
         let calls = SmallVec::with_capacity(expected_calls);
-        let state = State { calls, has_expired: false, relayed: Vec::new(), alarm: None };
+        let state = State { calls, has_expired: false, chained: Vec::new(), alarm: None };
         Arc::new(Self { state: Mutex::new(state), fallback })
     }
 
@@ -133,7 +133,7 @@ impl<T> Response<T> {
         let is_over = has_expired || matches!(call, Call::Ready(_));
         let next = if is_over { Call::Closed } else { Call::Waiting(Some((waker.clone(), this_thread()))) };
         let previous = std::mem::replace(call, next);
-        finish_relay(state);
+        finish_chain(state);
         let value = match previous {
             Call::Ready(value) => value,
             _ if is_over => (responses.fallback)(),
@@ -149,7 +149,7 @@ impl<T> Drop for Response<T> {
         if let Some(responses) = &self.responses {
             let mut state = responses.lock();
             let _previous = std::mem::replace(&mut state.calls(self.number..self.number + 1)[0], Call::Closed);
-            finish_relay(state);
+            finish_chain(state);
         }
     }
 }
@@ -186,7 +186,7 @@ impl<T: Send + 'static> Responder<T> {
         }
         drop(state);
         for (waker, thread, number) in waiters {
-            relays::wake(waker, thread, || (Arc::<Responses<T>>::clone(&self.responses), number));
+            chains::wake(waker, thread, || (Arc::<Responses<T>>::clone(&self.responses), number));
         }
     }
 }
@@ -204,7 +204,7 @@ impl<T: Send + 'static> Drop for Responder<T> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::relays::{RELAY_NS, Relays};
+    use super::chains::{CHAIN_NS, ChainTimeouts};
     use super::*;
 
     const LOST: u32 = 99;
@@ -232,23 +232,23 @@ mod tests {
     #[test]
     fn all_tasks_are_woken_whatever_the_first_one_does() {
         for case in ["polls", "is dropped", "stalls", "stalls while the shard stops"] {
-            let (mut relays, (responses, mut calls, woken)) = (Relays::on_this_thread(), waiting());
-            relays::collect(|| responses.responder(0..20).respond(|position| position));
-            assert_eq!((relays.step(0), woken()), (RELAY_NS, 1));
+            let (mut chains, (responses, mut calls, woken)) = (ChainTimeouts::on_this_thread(), waiting());
+            chains::collect(|| responses.responder(0..20).respond(|position| position));
+            assert_eq!((chains.step(0), woken()), (CHAIN_NS, 1));
             match case {
                 "polls" => assert_eq!(calls[0].poll(Waker::noop()), Poll::Ready(0)),
                 "is dropped" => drop(calls.remove(0)),
-                "stalls" => assert_eq!(relays.step(RELAY_NS), u64::MAX),
-                _ => drop(relays),
+                "stalls" => assert_eq!(chains.step(CHAIN_NS), u64::MAX),
+                _ => drop(chains),
             }
             assert_eq!((woken(), calls.pop().unwrap().poll(Waker::noop())), (20, Poll::Ready(19)), "{case}");
         }
     }
 
     #[test]
-    fn a_caller_that_is_already_gone_relays_nothing() {
-        let (_relays, (responses, mut calls, woken)) = (Relays::on_this_thread(), waiting());
-        relays::collect(|| {
+    fn a_caller_that_is_already_gone_wakes_nobody() {
+        let (_chains, (responses, mut calls, woken)) = (ChainTimeouts::on_this_thread(), waiting());
+        chains::collect(|| {
             responses.responder(0..20).respond(|position| position);
             calls.remove(0);
         });
@@ -259,7 +259,7 @@ mod tests {
     fn a_dropped_responder_and_an_alarm_give_the_fallback_to_unanswered_calls() {
         let (responses, mut calls, woken) = waiting();
         responses.responder(0..10).split().nth(3).unwrap().respond(|_| 7);
-        assert_eq!(woken(), 10, "nothing is relayed from this thread");
+        assert_eq!(woken(), 10, "nothing is chained from this thread");
         responses.expire_by(Waker::wake);
         assert_eq!(woken(), 20);
         for (number, call) in calls.iter_mut().enumerate() {

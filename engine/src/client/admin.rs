@@ -9,16 +9,16 @@ mod forget;
 use std::time::Duration;
 
 use super::error::{failed, unexpected};
-use super::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
-use super::message::Response;
 use super::nodes::membership;
-use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 use super::retry::{Failure, PAUSE};
 use super::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::backup::Claim;
 use crate::api::groups::catalog_group;
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 
 impl Client {
     /// Changes a group's membership if it is still at `version`. Retries across leader changes until the timeout.
@@ -287,10 +287,10 @@ mod tests {
     use super::*;
     use crate::api::groups::GroupError;
     use crate::api::outcome::Rejection;
-    use crate::client::protocol::rejected;
     use crate::client::tests::{client_of, led, serve};
-    use crate::client::texts::MALFORMED;
     use crate::codec::wire::CLIENT_REPLY;
+    use crate::protocol::texts::MALFORMED;
+    use crate::protocol::v1::rejected;
 
     const ADD: MembershipChange = MembershipChange::Add(2);
 

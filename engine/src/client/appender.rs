@@ -9,13 +9,13 @@ use std::time::Duration;
 use super::flow::ordered::{Ordered, Sent};
 use super::flow::{ATTEMPT_TIMEOUT, BATCHES_MAX};
 use super::leaders::{LeaderWatch, Search};
-use super::protocol::{ReplyV1, Request};
 use super::retry::Deadline;
 use super::sessions::append_error;
 use super::{Client, ClientError, Connector, NodeClient};
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::clock::now_ns;
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// Polling for responses takes several system calls, and entries may be small.
 const POLL_INTERVAL_NS: u64 = 200_000;

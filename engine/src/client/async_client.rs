@@ -31,13 +31,13 @@ use super::background::Background;
 use super::budget::Budget;
 use super::log::Log;
 use super::retry::Deadline;
-use super::submissions::{Answer, fits};
 use super::{Connector, DEFAULT_TIMEOUT, lock};
 use crate::api::batch::Entries;
 use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId};
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::api::submit::RequestId;
+use crate::protocol::submissions::{Answer, fits};
 
 /// Approximate memory overhead per submission.
 const OVERHEAD_BYTES: usize = 256;

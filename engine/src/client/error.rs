@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::refusals::refusal_like;
-use super::texts;
 use crate::api::error::ErrorKind;
 use crate::api::groups::name_of;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::time_text;
 use crate::config::{Member, hosts};
+use crate::protocol::message::Response;
+use crate::protocol::texts;
+use crate::protocol::v1::ReplyV1;
 
 impl ErrorKind {
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
@@ -36,6 +38,13 @@ impl ErrorKind {
         ];
         let kind = KINDS.into_iter().find(|(words, _)| text.contains(words)).map(|(_, kind)| kind);
         kind.or_else(|| Some(refusal_like(text)?.kind())).unwrap_or(Self::Other)
+    }
+}
+
+impl Response {
+    /// Whether the node does not support the request, in which case it closes the connection.
+    pub(super) fn is_from_older_release(&self) -> bool {
+        matches!(self, Self::V1(ReplyV1::Failed { text }) if ErrorKind::of_text(text) == ErrorKind::NeedsUpgrade)
     }
 }
 
@@ -165,7 +174,7 @@ mod tests {
     use crate::api::outcome::Rejection;
     use crate::api::placement::PlacementError;
     use crate::api::reads::ReadError;
-    use crate::client::roles::denial;
+    use crate::protocol::roles::denial;
 
     /// Released clients compare whole messages, so the whole messages are frozen.
     #[test]

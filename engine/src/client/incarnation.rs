@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use super::log_requests::{LogReply, LogRequest, WITHOUT_ROOM};
 use super::read_ahead::ReadStart;
 use super::{Client, ClientError, unexpected};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, ReadError};
+use crate::protocol::log_requests::{LogReply, LogRequest, WITHOUT_ROOM};
 
 /// Where the blocking client's last read of a dynamic group ended.
 #[derive(Clone, Copy)]

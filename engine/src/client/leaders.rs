@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use super::error::failed;
 use super::flow::{PROBE_INTERVAL, SILENCE, backoff};
-use super::protocol::{GroupInfoV1, RejectionV1, ReplyV1};
 use super::retry::{Deadline, Failure, PAUSE};
-use super::texts::TOO_LARGE;
 use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind};
 use crate::api::groups::{GroupError, name_of};
 use crate::api::outcome::{GroupId, NodeId, Overload, Rejection};
 use crate::config::Cluster;
+use crate::protocol::texts::TOO_LARGE;
+use crate::protocol::v1::{GroupInfoV1, RejectionV1, ReplyV1};
 
 impl Client {
     /// Finds the leader of a group or catalog that accepts proposals. Returns that node and its view of the group.

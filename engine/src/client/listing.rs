@@ -6,12 +6,12 @@ use std::time::Duration;
 use synod_transport::hello::HelloReply;
 
 use super::error::unexpected;
-use super::message::Response;
-use super::protocol::{ReplyV1, SHARDS};
 use super::{Client, ClientError};
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::SHARDS_MAX;
+use crate::protocol::message::Response;
+use crate::protocol::v1::{ReplyV1, SHARDS};
 
 /// The responses in flight must fit into the node's outbox: this many full pages do.
 pub(super) const PAGES_IN_FLIGHT: usize = 8;

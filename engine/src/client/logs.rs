@@ -5,10 +5,7 @@ use std::time::Duration;
 use super::error::unexpected;
 use super::incarnation::check_uid;
 use super::listing::PAGES_IN_FLIGHT;
-use super::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
-use super::message::Response;
 use super::nodes::take_logs;
-use super::protocol::{ReplyV1, Request};
 use super::read_ahead::ReadStart;
 use super::retry::GRACE;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
@@ -17,6 +14,9 @@ use crate::api::groups::{catalog_number, name_of};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, Consistency};
+use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{ReplyV1, Request};
 
 impl Client {
     /// Reads a group's entries that `node` has applied, starting at `from_index`. Waits up to `wait` for the first.

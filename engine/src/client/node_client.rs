@@ -12,16 +12,16 @@ use super::error::{lost, older_release};
 use super::flow::{Depth, PROBE_INTERVAL};
 use super::leaders::LeaderWatch;
 use super::listing::Shape;
-use super::log_requests::LogRequest;
-use super::message::Response;
-use super::protocol::{ReplyV1, Request};
 use super::retry::Deadline;
-use super::texts::TOO_LARGE;
 use super::{ClientError, Connector};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::{Cluster, Member};
+use crate::protocol::log_requests::LogRequest;
+use crate::protocol::message::Response;
+use crate::protocol::texts::TOO_LARGE;
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// Parts of a large entry in flight. The parts that are read must fit into the node's outbox.
 pub(super) const PARTS_IN_FLIGHT: RangeInclusive<usize> = 4..=24;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::error::unexpected;
 use super::listing::{GROUPS_IN_FLIGHT, PAGES_IN_FLIGHT};
-use super::log_requests::{LogInfo, LogReply, LogRequest, NodeHealth, PeerInfo, ShardStatistics};
-use super::message::Response;
-use super::protocol::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request, SHARDS};
 use super::{CONNECT_TIMEOUT, Client, ClientError};
 use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::introductions::NodeRegistration;
 use crate::config::{Member, hosts};
+use crate::protocol::log_requests::{LogInfo, LogReply, LogRequest, NodeHealth, PeerInfo, ShardStatistics};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request, SHARDS};
 
 /// A node's status report.
 #[derive(Clone, Debug)]

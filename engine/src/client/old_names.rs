@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::log_requests::Cursor;
-use super::protocol::MadeGroupV1;
 use super::{Client, ClientError};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::PlacementCommand;
 use crate::config::Member;
 use crate::config::introductions::NodeRegistration;
+use crate::protocol::log_requests::Cursor;
+use crate::protocol::v1::MadeGroupV1;
 
 #[doc(hidden)]
 impl Client {

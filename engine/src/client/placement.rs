@@ -6,26 +6,17 @@ use std::time::Duration;
 use super::error::unexpected;
 use super::leaders::Search;
 use super::listing::PAGES_IN_FLIGHT;
-use super::log_requests::{LogReply, LogRequest};
-use super::message::Response;
-use super::protocol::{ReplyV1, Request, rejected};
 use super::retry::Failure;
-use super::texts::NO_LEADER;
 use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
-use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementError, PlacementOutcome};
+use crate::api::placement::{GroupLayout, Layout, PlacementCommand};
 use crate::config::SHARDS_MAX;
-
-/// Converts a placement outcome to its response.
-pub(crate) fn reply(outcome: PlacementOutcome) -> ReplyV1 {
-    match outcome {
-        Ok(slot) => ReplyV1::Committed { slot, first_index: 0, count: 0 },
-        Err(PlacementError::Rejected(rejection)) => rejected(rejection),
-        Err(error) => ReplyV1::Failed { text: error.to_string() },
-    }
-}
+use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::texts::NO_LEADER;
+use crate::protocol::v1::{ReplyV1, Request};
 
 impl Client {
     /// Creates a group on some of the nodes, moves a group's replicas, or drains a node: see

@@ -10,11 +10,11 @@ use synod_transport::frame::{Decoder, append_frame, append_frame_with};
 use synod_transport::tls::{Inbox, Session};
 
 use super::error::lost;
-use super::protocol::{ReplyV1, Request, encode_append_with};
 use super::{ClientError, Connector};
 use crate::api::outcome::GroupId;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
+use crate::protocol::v1::{ReplyV1, Request, encode_append_with};
 
 /// A non-blocking connection to one node. Queue requests, [flush](Self::flush) them in one write, and
 /// [receive](Self::receive) when the file descriptor is readable. It neither retries nor follows leaders.

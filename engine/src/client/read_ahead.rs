@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use super::protocol::{ReplyV1, Request};
 use super::read_stream::ReadPipeline;
 use super::retry::Deadline;
 use super::{Client, ClientError, milliseconds};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::CommittedEntries;
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// Where a read starts.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -11,43 +11,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use super::flow::Depth;
-use super::protocol::{ReplyV1, Request};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::CommittedEntries;
+use crate::protocol::streams::{CONTINUES, StreamRead};
+use crate::protocol::v1::{ReplyV1, Request};
 
-/// The top byte of `bytes_max` in a stream's read; the rest is the stream's id. Nodes of release 0.1.0 see a large limit.
-const STREAM_MARK: u32 = 0xa5 << 24;
-const STREAM_ID_MASK: u32 = (1 << 24) - 1;
-/// The `from_index` of every read of a stream but the first. Nodes of release 0.1.0 respond that it is trimmed.
-pub(crate) const CONTINUES: u64 = 0;
 const READS_MAX: usize = 48;
 /// The latency of a shorter response says little about that of a full one.
 const MEASURED_BYTES_MIN: usize = READ_BYTES_MAX / 8;
-
-/// A [`Request::Read`] that belongs to a stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct StreamRead {
-    pub(crate) group: GroupId,
-    pub(crate) stream: u32,
-    pub(crate) from_index: u64,
-}
-
-impl StreamRead {
-    pub(crate) fn of(request: &Request) -> Option<Self> {
-        let Request::Read { group, from_index, bytes_max, wait_ms: 0 } = *request else { return None };
-        (bytes_max & !STREAM_ID_MASK == STREAM_MARK).then_some(Self {
-            group,
-            stream: bytes_max & STREAM_ID_MASK,
-            from_index,
-        })
-    }
-
-    pub(crate) fn request(self) -> Request {
-        let Self { group, stream, from_index } = self;
-        Request::Read { group, from_index, bytes_max: STREAM_MARK | stream & STREAM_ID_MASK, wait_ms: 0 }
-    }
-}
 
 /// One reader's requests in flight on one connection; `T` identifies a request's response.
 pub(super) struct ReadPipeline<T> {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::error::failed;
 use super::flow::ATTEMPT_TIMEOUT;
-use super::protocol::{ReplyV1, Request};
-use super::texts::OUT_OF_SEQUENCE;
 use super::{Client, ClientError};
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId};
+use crate::protocol::texts::OUT_OF_SEQUENCE;
+use crate::protocol::v1::{ReplyV1, Request};
 
 impl Client {
     /// Opens a session in a group and returns its id. A lost response may leave an unused session, which later expires.

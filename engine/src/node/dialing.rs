@@ -22,7 +22,6 @@ use crate::api::calls::RpcError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::client::client_hello;
-use crate::client::log_requests::PeerInfo;
 use crate::clock::{now_ns, time_text};
 use crate::config::Member;
 use crate::config::hosts;
@@ -33,6 +32,7 @@ use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{Mail, MailSender};
 use crate::node::peer_watch::{Line, Watch};
 use crate::node::shard_pairs::Pair;
+use crate::protocol::log_requests::PeerInfo;
 use crate::shard::peers::peer::PeerHello;
 
 /// The first dial exchanges identities and the second confirms them. The third allows for a peer restart in between.

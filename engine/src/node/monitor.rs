@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use super::{Node, Shared, certificates, descriptors};
 use crate::api::outcome::Overload;
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use crate::data_dir::meta::aside_advice;
 use crate::monitoring::reports::Reports;
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
 use crate::node::mailbox::{Mail, MailSender};
+use crate::protocol::log_requests::{LinkHealth, NodeHealth, PeerInfo};
 use crate::shard::request::ShardRequest;
 
 /// Below the one-second default timeout of a Kubernetes probe.

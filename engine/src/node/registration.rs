@@ -8,11 +8,11 @@ use std::sync::{Arc, PoisonError};
 
 use super::{DNS_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
-use crate::client::log_requests::LogReply;
 use crate::config::introductions::{Introductions, NodeRegistration, RegisterError, RegisterOutcome};
 use crate::config::{Config, Member, hosts};
 use crate::node::dialers::{DialerEvent, Dialers};
 use crate::node::mailbox::{Mail, MailSender};
+use crate::protocol::log_requests::LogReply;
 
 /// The callback for a registration's outcome.
 pub(crate) type RegisterReply = Box<dyn FnOnce(RegisterOutcome) + Send>;

@@ -24,7 +24,7 @@ use synod_wal::disk::Disk;
 
 use super::superblock_thread::SuperblockThread;
 use crate::api::outcome::NodeId;
-use crate::api::responses::relays::Relays;
+use crate::api::responses::chains::ChainTimeouts;
 use crate::checkpoint::store::Store;
 use crate::clock::{coarse_ns, now_ns};
 use crate::config::Durability;
@@ -192,7 +192,7 @@ async fn serve(
     })
     .await;
     let mail = Event::new(&reactor, mailbox.signal());
-    let mut relays = Relays::on_this_thread();
+    let mut chains = ChainTimeouts::on_this_thread();
     while driver.end.borrow().is_none() {
         driver.drain_mailbox(&mailbox);
         tasks.run(&driver.spawner);
@@ -202,14 +202,14 @@ async fn serve(
         }
         let until_ns = driver.wake_if_due().min(embedder_tasks.as_ref().map_or(u64::MAX, EmbedderTasks::due_ns));
         let now_ns = now_ns();
-        let time = Duration::from_nanos(until_ns.min(relays.step(now_ns)).saturating_sub(now_ns));
+        let time = Duration::from_nanos(until_ns.min(chains.step(now_ns)).saturating_sub(now_ns));
         if driver.end.borrow().is_none()
             && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.wake.get().proposals)
         {
             driver.finish(Err(format!("the shard's reactor: {error}")));
         }
     }
-    drop((mail, relays));
+    drop((mail, chains));
     // Close the mailbox first: no other thread may wake a task once its executor is gone.
     mailbox.close();
     driver.close();

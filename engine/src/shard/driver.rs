@@ -33,10 +33,10 @@ use super::storage::formats::RecordFormat;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{ShardOf, Target};
 use crate::checkpoint::StoreOp;
-use crate::client::log_requests::ShardStatistics;
-use crate::client::message::Response;
 use crate::config::Config;
 use crate::data_dir::superblock::Superblock;
+use crate::protocol::log_requests::ShardStatistics;
+use crate::protocol::message::Response;
 use crate::state::large::LargeBudget;
 
 /// The tick interval while work is in progress. It drives timeouts.

@@ -26,12 +26,12 @@ use crate::api::outcome::{Epoch, GroupId, NodeId, Outcome, Rejection, TransferEr
 use crate::api::placement::{Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::api::responses::Responder;
-use crate::client::log_requests::{AdminReply, LogReply, LogRequest};
-use crate::client::message::ClientRequest;
-use crate::client::protocol::ReplyV1;
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterOutcome};
 use crate::monitoring::ShardMetrics;
+use crate::protocol::log_requests::{AdminReply, LogReply, LogRequest};
+use crate::protocol::message::ClientRequest;
+use crate::protocol::v1::ReplyV1;
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::LargePermit;
 use crate::state::payload::Payload;

@@ -26,7 +26,7 @@ use super::storage::pins::pause_trimming;
 use crate::api::groups::page_after;
 use crate::api::outcome::{GroupId, Overload, Rejection};
 use crate::api::reads::ReadError;
-use crate::client::log_requests::LogRequest;
+use crate::protocol::log_requests::LogRequest;
 
 impl Shard {
     /// Handles a request about a group, or about this shard; `group` is the number of its

@@ -2,8 +2,8 @@
 
 use super::SimShard;
 use crate::api::outcome::GroupId;
-use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use crate::monitoring::{Metrics, Stage};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use crate::shard::request::ShardRequest;
 
 impl SimShard {

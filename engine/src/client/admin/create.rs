@@ -8,11 +8,11 @@ use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{PlacementCommand, Replicas};
 use crate::client::error::{failed, unexpected};
-use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
-use crate::client::message::Response;
-use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
 use crate::client::retry::{Failure, PAUSE};
 use crate::client::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{MadeGroupV1, ReplyV1, Request};
 use crate::random::random_u128;
 
 /// The result of creating a group.

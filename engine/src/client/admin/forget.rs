@@ -7,12 +7,12 @@ use crate::api::groups::catalog_group;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Layout, NodeLayout};
 use crate::client::error::unexpected;
-use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::client::nodes::membership;
-use crate::client::protocol::{Request, SHARDS};
 use crate::client::retry::{Deadline, Failure, PAUSE};
-use crate::client::texts::OUTCOME_UNKNOWN;
 use crate::client::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
+use crate::protocol::log_requests::{AdminReply, AdminRequest};
+use crate::protocol::texts::OUTCOME_UNKNOWN;
+use crate::protocol::v1::{Request, SHARDS};
 use crate::random::random_u128;
 
 /// The maximum number of groups listed in an error.

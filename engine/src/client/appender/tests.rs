@@ -10,9 +10,9 @@ use synod_transport::net::listen::ServingListener;
 
 use super::*;
 use crate::api::outcome::Overload;
-use crate::client::protocol::RejectionV1;
 use crate::client::tests::{client_of, serve};
 use crate::codec::wire::CLIENT_REPLY;
+use crate::protocol::v1::RejectionV1;
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{SequenceCheck, Sessions};
 

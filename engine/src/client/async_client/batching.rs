@@ -23,7 +23,7 @@ use crate::api::submit::RequestId;
 use crate::client::ErrorKind;
 use crate::client::flow::{Depth, MERGED_BYTES_MAX};
 use crate::client::retry::{Deadline, GRACE, PAUSE};
-use crate::client::submissions::Answer;
+use crate::protocol::submissions::Answer;
 use crate::random::random_u128;
 
 const SENDERS: usize = 4;

@@ -24,15 +24,15 @@ use crate::api::outcome::GroupId;
 use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
 use crate::client::flow::SILENCE;
-use crate::client::message::Response;
-use crate::client::protocol::{ReplyV1, Request};
 use crate::client::retry::GRACE;
-use crate::client::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
 use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
 use crate::codec::wire::log_calls::LogOutcome;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
+use crate::protocol::message::Response;
+use crate::protocol::submissions::{KNOWS_UIDS, RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms, fragments};
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// The limit on the expected bytes of outstanding responses.
 const RESPONSES_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::client::error::unexpected;
-use crate::client::texts::REFUSED;
 use crate::client::{ClientError, ErrorKind};
+use crate::protocol::texts::REFUSED;
 
 /// Why an [`AsyncClient`](super::AsyncClient) call failed. The client has already retried where that could help.
 #[derive(Clone, Debug, thiserror::Error)]

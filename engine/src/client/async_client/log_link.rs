@@ -19,13 +19,13 @@ use crate::client::ErrorKind;
 use crate::client::budget::Budget;
 use crate::client::flow::PROBE_INTERVAL;
 use crate::client::log::Link;
-use crate::client::message::Response;
-use crate::client::protocol::ReplyV1;
 use crate::client::retry::Failure;
-use crate::client::submissions::{SubmitResponse, encode_log_call};
 use crate::clock::now_ns;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LogCall, LogOutcome, Operation};
+use crate::protocol::message::Response;
+use crate::protocol::submissions::{SubmitResponse, encode_log_call};
+use crate::protocol::v1::ReplyV1;
 
 pub(super) struct ClientLink {
     router: Arc<Router>,

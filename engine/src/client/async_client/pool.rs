@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Purpose};
 use super::{CallError, lock};
 use crate::api::outcome::{GroupId, NodeId};
-use crate::client::log_requests::PeerInfo;
 use crate::client::{ClientError, Connector};
 use crate::config::{Member, hosts};
+use crate::protocol::log_requests::PeerInfo;
 
 /// Reconnect backoff: for this long after a connection closes, calls fail with its error.
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);

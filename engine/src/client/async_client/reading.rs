@@ -16,13 +16,13 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::client::flow::{ATTEMPT_TIMEOUT, Depth};
 use crate::client::incarnation::{check_uid, uid_request};
-use crate::client::log_requests::{LogInfo, LogReply};
-use crate::client::message::Response;
 use crate::client::node_client::PARTS_IN_FLIGHT;
-use crate::client::protocol::{ReplyV1, Request};
 use crate::client::read_stream::ReadPipeline;
 use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::{ClientError, ErrorKind, milliseconds};
+use crate::protocol::log_requests::{LogInfo, LogReply};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// A subscription's long-poll timeout. An abandoned poll stays on the node for this long.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);

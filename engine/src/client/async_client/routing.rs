@@ -13,12 +13,12 @@ use crate::api::groups::{CATALOG_IDS_START, catalog_group};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Layout;
 use crate::client::flow::PROBE_INTERVAL;
-use crate::client::log_requests::{LogReply, LogRequest};
-use crate::client::message::Response;
-use crate::client::protocol::{ReplyV1, Request};
 use crate::client::retry::{Deadline, Failure};
 use crate::client::{Connector, ErrorKind};
 use crate::config::SHARDS_MAX;
+use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::message::Response;
+use crate::protocol::v1::{ReplyV1, Request};
 
 /// A route's time to live, so that calls follow leader changes and leave a partitioned node.
 const ROUTE_TTL: Duration = Duration::from_secs(5);

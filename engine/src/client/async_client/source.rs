@@ -20,7 +20,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// The group with this [uid](crate::client::log_requests::LogInfo::uid).
+    /// The group with this [uid](crate::protocol::log_requests::LogInfo::uid).
     pub fn new(client: &AsyncClient, group: GroupId, uid: u128) -> Self {
         Self { client: client.clone(), group, uid, log: client.open_log(group).bound_to(uid) }
     }

@@ -15,12 +15,12 @@ use crate::api::outcome::{Committed, GroupId, Rejection};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::client::ErrorKind;
 use crate::client::flow::{ATTEMPT_TIMEOUT, backoff, is_too_late};
-use crate::client::message::Response;
-use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::client::retry::{Deadline, Failure};
-use crate::client::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 use crate::codec::wire::forwarding::Obstacle;
+use crate::protocol::message::Response;
+use crate::protocol::submissions::{Answer, FENCED, SEALED, SubmitRequest, SubmitResponse, Terms};
+use crate::protocol::v1::{RejectionV1, ReplyV1};
 
 /// The estimated size of a state machine's result when none has been observed.
 pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Handle, POLL_PAUSE, Pending, answered, nanoseconds};
 use crate::api::outcome::{GroupId, NodeId, TransferError};
 use crate::api::shard_map::Target;
-use crate::client::protocol::{GroupInfoV1, ReplyV1};
+use crate::protocol::v1::{GroupInfoV1, ReplyV1};
 use crate::shard::request::{Callback, ShardRequest};
 
 /// # Leaders

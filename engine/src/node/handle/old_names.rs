@@ -10,9 +10,9 @@ use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Rejection, TransferError};
 use crate::api::placement::{PlacementCommand, PlacementOutcome};
 use crate::api::reads::ReadError;
-use crate::client::log_requests::Cursor;
 use crate::config::Member;
 use crate::config::introductions::{NodeRegistration, RegisterOutcome};
+use crate::protocol::log_requests::Cursor;
 
 impl Failure for String {
     fn of(error: Error) -> Self {

@@ -8,8 +8,8 @@ use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
-use crate::client::submissions::fits;
 use crate::clock::now_ns;
+use crate::protocol::submissions::fits;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 

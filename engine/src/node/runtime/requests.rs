@@ -8,12 +8,12 @@ use crate::api::error::Error;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{LogReply, LogRequest, ShardStatistics};
-use crate::client::message::{ClientRequest, Response};
-use crate::client::protocol::rejected;
 use crate::data_dir::pins::CursorUpdate;
 use crate::node::mailbox::Mail;
 use crate::node::registration::{RegistrarMessage, StatusQuery};
+use crate::protocol::log_requests::{LogReply, LogRequest, ShardStatistics};
+use crate::protocol::message::{ClientRequest, Response};
+use crate::protocol::v1::rejected;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::requests::translation::ClientCaller;
 

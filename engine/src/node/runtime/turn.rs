@@ -7,7 +7,7 @@ use synod_wal::ops::{DiskDone, DiskOp};
 use super::Driver;
 use super::disk::on_disk;
 use crate::api::binding::Binding;
-use crate::api::responses::relays;
+use crate::api::responses::chains;
 use crate::clock::now_ns;
 use crate::data_dir::meta;
 use crate::data_dir::pins::CursorUpdate;
@@ -59,7 +59,7 @@ impl Driver {
         let mut shard = self.shard.borrow_mut();
         shard.set_now(now_ns());
         // The full event loop turn will report any failure.
-        relays::collect(|| shard.complete()).is_ok() && shard.has_completed()
+        chains::collect(|| shard.complete()).is_ok() && shard.has_completed()
     }
 
     /// Returns whether the turn ended at [`WRITES_PER_TURN_MAX`], with work left.
@@ -72,7 +72,7 @@ impl Driver {
             shard.set_now(now_ns());
             // Twice at most: for a frame, and for its votes if the write completes at once.
             may_flush_first &= writes < 2 && shard.flushes_first();
-            if !may_flush_first && let Err(reason) = relays::collect(|| shard.complete()) {
+            if !may_flush_first && let Err(reason) = chains::collect(|| shard.complete()) {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }

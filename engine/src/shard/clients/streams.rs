@@ -1,4 +1,4 @@
-//! Serves a connection's [streams of reads](crate::client::read_stream).
+//! Serves a connection's [streams of reads](crate::protocol::streams).
 //!
 //! Invariant: one read is served at a time, and only after the previous response has left the outbox. So a client can
 //! fill a long link without using more of the node's memory.
@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
-use crate::client::protocol::ReplyV1;
-use crate::client::read_stream::{CONTINUES, StreamRead};
+use crate::protocol::streams::{CONTINUES, StreamRead};
+use crate::protocol::v1::ReplyV1;
 
 /// Streams per connection. A new one replaces the least recently used.
 const STREAMS_MAX: usize = 64;

@@ -8,10 +8,10 @@ use super::Clients;
 use crate::api::limits::CLIENT_OUTBOX_BYTES_MAX;
 use crate::api::outcome::ExecutedBatch;
 use crate::api::submit::SubmitError;
-use crate::client::message::Response;
-use crate::client::protocol::{ReplyV1, rejected};
-use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, FENCED, RESPONSE_BYTES_MAX, SEALED, SubmitResponse};
 use crate::codec::wire::CLIENT_REPLY;
+use crate::protocol::message::Response;
+use crate::protocol::submissions::{ANSWERS_BYTES_MAX, Answer, FENCED, RESPONSE_BYTES_MAX, SEALED, SubmitResponse};
+use crate::protocol::v1::{ReplyV1, rejected};
 
 /// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;

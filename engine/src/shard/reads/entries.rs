@@ -11,7 +11,7 @@ use synod_wal::ops::DiskError;
 use super::Reads;
 use crate::api::batch::Entries;
 use crate::api::reads::{CommittedEntries, ReadError};
-use crate::client::protocol::ReplyV1;
+use crate::protocol::v1::ReplyV1;
 use crate::shard::apply::reassembly::part_payload;
 use crate::shard::clients::Clients;
 use crate::shard::clients::sending::UNCOUNTED_BYTES;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::client::protocol::ReplyV1;
+use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::{ClientLiveness, Clients};
 use crate::shard::context::Context;
 use crate::shard::group::Group;

@@ -6,7 +6,7 @@ use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::placement::{PlacementCommand, PlacementError, Replicas};
-use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;

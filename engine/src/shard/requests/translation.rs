@@ -6,11 +6,10 @@ use crate::api::limits::READ_BYTES_MAX;
 use crate::api::outcome::Rejection;
 use crate::api::reads::{ReadError, ReadPoint};
 use crate::api::shard_map::Target;
-use crate::client::log_requests::{LogReply, LogRequest};
-use crate::client::message::{ClientRequest, Response};
-use crate::client::placement;
-use crate::client::protocol::{ReplyV1, Request};
-use crate::client::submissions::{SubmitRequest, SubmitResponse};
+use crate::protocol::log_requests::{LogReply, LogRequest};
+use crate::protocol::message::{ClientRequest, Response};
+use crate::protocol::submissions::{SubmitRequest, SubmitResponse};
+use crate::protocol::v1::{ReplyV1, Request, placement_reply};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::clients::submissions::submit_response;
@@ -233,7 +232,7 @@ fn translate_log(request: LogRequest, caller: ClientCaller, cx: &Context) -> Sha
             reply: caller.proposal_reply(),
         },
         LogRequest::Place { order, wait_ms } => {
-            let reply = caller.callback_with(|outcome| Response::V1(placement::reply(outcome)));
+            let reply = caller.callback_with(|outcome| Response::V1(placement_reply(outcome)));
             ShardRequest::Place { order, wait_ns: nanoseconds(wait_ms), reply }
         }
         LogRequest::DropGroup { group, uid, wait_ms } => {

@@ -21,9 +21,9 @@ use synod_wal::recover::is_lost;
 
 use super::Storage;
 use crate::api::reads::ReadError;
-use crate::client::texts::NO_GOOD_COPY;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
+use crate::protocol::texts::NO_GOOD_COPY;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;

@@ -12,7 +12,7 @@ use super::retention::TrimBlocker;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::client::protocol::ReplyV1;
+use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::Clients;
 use crate::shard::context::Context;
 use crate::shard::group::Group;

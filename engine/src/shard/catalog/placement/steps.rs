@@ -18,10 +18,10 @@ use crate::api::placement::{
     GroupLayout, Layout, Move, NodeLayout, PlacementCommand, PlacementError, PlacementOutcome, Policy, Replicas,
 };
 use crate::api::reads::ReadError;
-use crate::client::texts::ALREADY_MOVING;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::planted::{Bug, is};
+use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;

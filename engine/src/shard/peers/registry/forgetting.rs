@@ -2,9 +2,9 @@
 
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
-use crate::client::log_requests::AdminReply;
 use crate::config::introductions::{NodeRegistration, RegisterError};
 use crate::planted::{Bug, is};
+use crate::protocol::log_requests::AdminReply;
 use crate::shard::context::Context;
 use crate::shard::peers::Peers;
 use crate::shard::request::{AdminResult, Notice, retry};

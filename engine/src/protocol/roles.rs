@@ -3,9 +3,9 @@
 use synod_transport::tls::Access;
 
 use super::log_requests::{AdminRequest, LogRequest};
-use super::protocol::Request;
 use super::submissions::SubmitRequest;
 use super::texts::DENIED;
+use super::v1::Request;
 use crate::codec::wire::log_calls::{BackupCall, Operation, Stamp};
 use crate::state::backup::RESTORER;
 

@@ -1,7 +1,7 @@
 //! Requests added after the first release: log retention and status, reader cursors, peers, health and placement.
 //!
-//! Programs written for the first release match exhaustively on [`Request`](super::protocol::Request) and
-//! [`ReplyV1`](super::protocol::ReplyV1), so those are frozen and new messages are defined here. They use the same wire
+//! Programs written for the first release match exhaustively on [`Request`](super::v1::Request) and
+//! [`ReplyV1`](super::v1::ReplyV1), so those are frozen and new messages are defined here. They use the same wire
 //! frames and request header, `[operation u8][0 x 7][group u64]`, with operations from 100 up. A node of the first
 //! release responds with "malformed request" and closes the connection.
 //!
@@ -14,7 +14,7 @@ mod statistics;
 
 use std::time::Duration;
 
-use super::protocol::SHARDS;
+use super::v1::SHARDS;
 use crate::api::backup::BackupStatus;
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, NodeId, Overload};
@@ -41,7 +41,7 @@ const ADMIN: u8 = 120;
 const STATISTICS: u8 = 121;
 const PLACE_READER_BY_UID: u8 = 122;
 
-pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
+pub(crate) const MAGIC: [u8; 8] = *b"SYNODLOG";
 /// As `after` in a [`LogRequest::Logs`] for one group: omit [`LogInfo::room_bytes`], which takes a scan of all groups.
 pub(crate) const WITHOUT_ROOM: GroupId = GroupId::MAX;
 const DONE: u64 = 1;
@@ -79,7 +79,7 @@ pub fn check_reader_name(name: &str) -> Result<(), String> {
 #[non_exhaustive]
 pub enum LogRequest {
     /// Set a group's retention policy. Send it to the group's leader. The response is a
-    /// [`ReplyV1`](super::protocol::ReplyV1), as for an append without entries.
+    /// [`ReplyV1`](super::v1::ReplyV1), as for an append without entries.
     Keep {
         /// The group.
         group: GroupId,
@@ -141,7 +141,7 @@ pub enum LogRequest {
         count: u32,
     },
     /// Drop a group only if it has this uid. Send it to the leader of the group's catalog. The response is as for
-    /// [`Request::DropGroup`](super::protocol::Request::DropGroup). If it lists a group with a different uid, that
+    /// [`Request::DropGroup`](super::v1::Request::DropGroup). If it lists a group with a different uid, that
     /// group now has the id, and nothing was dropped.
     DropGroup {
         /// The group.
@@ -152,7 +152,7 @@ pub enum LogRequest {
         wait_ms: u32,
     },
     /// Temporarily retain a group's log on the node, as far as space allows: see
-    /// [`Client::hold_log`](super::Client::hold_log). The response is [`LogReply::Logs`].
+    /// [`Client::hold_log`](crate::client::Client::hold_log). The response is [`LogReply::Logs`].
     Hold {
         /// The group.
         group: GroupId,
@@ -626,15 +626,15 @@ fn optional_flag(number: u64) -> Option<bool> {
     number.checked_sub(1).map(|flag| flag > 0)
 }
 
-pub(super) fn split_u128(uid: u128) -> [u64; 2] {
+pub(crate) fn split_u128(uid: u128) -> [u64; 2] {
     [uid as u64, (uid >> 64) as u64]
 }
 
-pub(super) fn join_u128(low: u64, high: u64) -> u128 {
+pub(crate) fn join_u128(low: u64, high: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 
-pub(super) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
+pub(crate) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
 }
 
@@ -648,7 +648,7 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take(rest: &mut &[u8]) -> Option<u64> {
     rest.split_off(..8).map(|number| u64::from_le_bytes(number.try_into().expect("eight bytes")))
 }
 
@@ -685,8 +685,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::client::protocol::{ReplyV1, Request};
-    use crate::client::texts::MALFORMED;
+    use crate::protocol::texts::MALFORMED;
+    use crate::protocol::v1::{ReplyV1, Request};
 
     fn requests() -> Vec<LogRequest> {
         let name = || "a reader".to_owned();

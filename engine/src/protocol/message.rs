@@ -1,12 +1,11 @@
-//! The body of any wire frame between a client and a node: a message from [`protocol`](super::protocol) (the first
+//! The body of any wire frame between a client and a node: a message from [`v1`](super::v1) (the first
 //! release), [`log_requests`](super::log_requests) or [`submissions`](super::submissions).
 
 use synod_transport::tls::Access;
 
-use super::ErrorKind;
 use super::log_requests::{LogReply, LogRequest};
-use super::protocol::{ReplyV1, Request};
 use super::submissions::{SubmitRequest, SubmitResponse};
+use super::v1::{ReplyV1, Request};
 use crate::api::binding::Binding;
 use crate::api::outcome::GroupId;
 
@@ -15,7 +14,7 @@ pub(crate) enum ClientRequest {
     V1(Request),
     Log(LogRequest),
     Submit(SubmitRequest),
-    /// A [stream's](super::read_stream) read, once the node knows its start.
+    /// A [stream's](super::streams) read, once the node knows its start.
     BoundRead {
         group: GroupId,
         from_index: u64,
@@ -63,17 +62,12 @@ impl Response {
     }
 
     /// Normalizes [`LogReply::Failed`] to [`ReplyV1::Failed`].
-    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         match LogReply::decode(body) {
             Some(LogReply::Failed { text }) => Some(Self::V1(ReplyV1::Failed { text })),
             Some(reply) => Some(Self::Log(reply)),
             None => SubmitResponse::decode(body).map(Self::Submit).or_else(|| ReplyV1::decode(body).ok().map(Self::V1)),
         }
-    }
-
-    /// Whether the node does not support the request, in which case it closes the connection.
-    pub(super) fn is_from_older_release(&self) -> bool {
-        matches!(self, Self::V1(ReplyV1::Failed { text }) if ErrorKind::of_text(text) == ErrorKind::NeedsUpgrade)
     }
 }
 

@@ -2,7 +2,7 @@
 //! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
 use super::log_requests::{MAGIC, join_u128, put, split_u128, take};
-use super::protocol::{RejectionV1, ReplyV1};
+use super::v1::{RejectionV1, ReplyV1};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
@@ -184,7 +184,7 @@ impl SubmitRequest {
     }
 }
 
-pub(super) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
+pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
     let (head, mut out) = (compact::encode(call), Vec::with_capacity(entries.body_bytes() + 128));
     put(&mut out, &[LOG_CALL, group, head.len() as u64]);
     out.extend_from_slice(&head);
@@ -195,7 +195,7 @@ pub(super) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries)
 }
 
 /// The fragments of a long request.
-pub(super) fn fragments(body: &[u8]) -> impl ExactSizeIterator<Item = Vec<u8>> {
+pub(crate) fn fragments(body: &[u8]) -> impl ExactSizeIterator<Item = Vec<u8>> {
     body.chunks(APPEND_PART_BYTES_MAX).enumerate().map(|(number, bytes)| {
         let offset = number * APPEND_PART_BYTES_MAX;
         SubmitRequest::Fragment { total: body.len() as u32, offset, bytes: bytes.to_vec() }.encode()
@@ -208,7 +208,7 @@ pub(crate) fn fits(entries: &Entries) -> bool {
 }
 
 impl Answer {
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         if let Self::Bytes(bytes) = self { bytes } else { &[] }
     }
 }
@@ -331,8 +331,8 @@ fn take_answer(rest: &mut &[u8]) -> Option<Answer> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::log_requests::{LogReply, LogRequest};
-    use crate::client::protocol::Request;
+    use crate::protocol::log_requests::{LogReply, LogRequest};
+    use crate::protocol::v1::Request;
 
     const AT: Committed = Committed { slot: 5, first_index: 6, count: 3 };
 

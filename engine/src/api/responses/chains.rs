@@ -1,10 +1,10 @@
 //! Wakes many tasks of another thread with few transfers between cores.
 //!
 //! Waking a task from another thread costs several times more than from its own. So a shard wakes only the first task
-//! of a *chain*, which relays the wake-up to the others when it polls or drops its future. A chain has the order of the
+//! of a *chain*, which passes the wake-up on to the others when it polls or drops its future. A chain has the order of the
 //! commits, so callers of one group stay together, and their next calls can be merged.
 //!
-//! Invariant: while its shard runs, no task depends on another for longer than [`RELAY_NS`].
+//! Invariant: while its shard runs, no task depends on another for longer than [`CHAIN_NS`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,10 +17,10 @@ const CHAIN_MIN: usize = 16;
 const CHAIN_MAX: usize = 128;
 /// Tasks of further threads are woken directly.
 const THREADS_MAX: usize = 16;
-pub(super) const RELAY_NS: u64 = 2_000_000;
+pub(super) const CHAIN_NS: u64 = 2_000_000;
 
 /// The memory that a chain's first task shares with the shard.
-pub(super) trait Relay {
+pub(super) trait ChainHead {
     /// Has the caller with this number wake other tasks.
     fn entrust(&self, number: usize, wakers: Vec<Waker>);
     /// Wakes the tasks that no caller has woken.
@@ -28,7 +28,7 @@ pub(super) trait Relay {
 }
 
 /// A call: its shared memory, and its number there.
-type Call = (Arc<dyn Relay>, usize);
+type Call = (Arc<dyn ChainHead>, usize);
 
 struct Chain {
     thread: usize,
@@ -40,8 +40,8 @@ struct Chain {
 struct Chains {
     is_collecting: bool,
     open: Vec<Chain>,
-    /// The relays that have begun since the last [`Relays::step`].
-    begun: Vec<Weak<dyn Relay>>,
+    /// The chains that have begun since the last [`ChainTimeouts::step`].
+    begun: Vec<Weak<dyn ChainHead>>,
 }
 
 thread_local! {
@@ -57,13 +57,13 @@ pub(super) fn this_thread() -> usize {
 
 impl Chain {
     fn wake(self) {
-        let Self { first: (waker, (relay, number)), others, .. } = self;
+        let Self { first: (waker, (head, number)), others, .. } = self;
         if others.len() < CHAIN_MIN {
-            drop(relay);
+            drop(head);
             return [waker].into_iter().chain(others).for_each(Waker::wake);
         }
-        relay.entrust(number, others);
-        CHAINS.with_borrow_mut(|chains| chains.begun.push(Arc::downgrade(&relay)));
+        head.entrust(number, others);
+        CHAINS.with_borrow_mut(|chains| chains.begun.push(Arc::downgrade(&head)));
         waker.wake();
     }
 }
@@ -93,7 +93,7 @@ pub(super) fn wake(waker: Waker, thread: usize, call: impl FnOnce() -> Call) {
     waker.into_iter().for_each(Waker::wake);
 }
 
-/// Chains the wake-ups of the responses that `respond` gives. The thread must have [`Relays`].
+/// Chains the wake-ups of the responses that `respond` gives. The thread must have [`ChainTimeouts`].
 pub(crate) fn collect<R>(respond: impl FnOnce() -> R) -> R {
     CHAINS.with_borrow_mut(|chains| chains.is_collecting = true);
     let result = respond();
@@ -108,10 +108,10 @@ fn wake_open_chains() {
     }
 }
 
-/// Finishes the relays of this thread whose first task does not poll in time.
-pub(crate) struct Relays(VecDeque<(u64, Weak<dyn Relay>)>);
+/// Finishes the chains of this thread whose first task does not poll in time.
+pub(crate) struct ChainTimeouts(VecDeque<(u64, Weak<dyn ChainHead>)>);
 
-impl Relays {
+impl ChainTimeouts {
     pub(crate) fn on_this_thread() -> Self {
         Self(VecDeque::new())
     }
@@ -121,15 +121,15 @@ impl Relays {
         if self.0.is_empty() && CHAINS.with_borrow(|chains| chains.begun.is_empty()) {
             return u64::MAX;
         }
-        let due_ns = now_ns.saturating_add(RELAY_NS);
-        CHAINS.with_borrow_mut(|chains| self.0.extend(chains.begun.drain(..).map(|relay| (due_ns, relay))));
-        let over = self.0.iter().take_while(|(due_ns, relay)| *due_ns <= now_ns || relay.strong_count() == 0).count();
-        self.0.drain(..over).filter_map(|(_, relay)| relay.upgrade()).for_each(|relay| relay.finish());
+        let due_ns = now_ns.saturating_add(CHAIN_NS);
+        CHAINS.with_borrow_mut(|chains| self.0.extend(chains.begun.drain(..).map(|head| (due_ns, head))));
+        let over = self.0.iter().take_while(|(due_ns, head)| *due_ns <= now_ns || head.strong_count() == 0).count();
+        self.0.drain(..over).filter_map(|(_, head)| head.upgrade()).for_each(|head| head.finish());
         self.0.front().map_or(u64::MAX, |(due_ns, _)| *due_ns)
     }
 }
 
-impl Drop for Relays {
+impl Drop for ChainTimeouts {
     /// Also covers a panic inside [`collect`].
     fn drop(&mut self) {
         wake_open_chains();

@@ -17,6 +17,7 @@ use crate::api::groups::{DynamicGroup, GroupError, GroupOutcome};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{Committed, GroupId, NodeId, Outcome, ProposeError, Rejection};
+use crate::api::placement::{PlacementError, PlacementOutcome};
 use crate::api::reads::Consistency;
 pub use crate::api::shard_map::SHARDS;
 use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
@@ -479,7 +480,7 @@ impl Request {
 }
 
 /// Appends the encoding of a [`Request::Append`] outside a session, whose entries `write` appends one by one.
-pub(super) fn encode_append_with(
+pub(crate) fn encode_append_with(
     out: &mut Vec<u8>,
     group: GroupId,
     count: usize,
@@ -827,6 +828,15 @@ impl From<Outcome> for ReplyV1 {
             Err(ProposeError::Unknown) => Self::Unknown,
             Err(ProposeError::Rejected(rejection)) => rejected(rejection),
         }
+    }
+}
+
+/// Converts a placement outcome to its response.
+pub(crate) fn placement_reply(outcome: PlacementOutcome) -> ReplyV1 {
+    match outcome {
+        Ok(slot) => ReplyV1::Committed { slot, first_index: 0, count: 0 },
+        Err(PlacementError::Rejected(rejection)) => rejected(rejection),
+        Err(error) => ReplyV1::Failed { text: error.to_string() },
     }
 }
 

@@ -50,7 +50,7 @@ impl ShardStatistics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::log_requests::{LogReply, LogRequest};
+    use crate::protocol::log_requests::{LogReply, LogRequest};
 
     #[test]
     fn statistics_have_their_golden_bytes() {

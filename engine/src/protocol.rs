@@ -1,0 +1,9 @@
+//! The messages between clients and nodes, for both ends: `docs/internals/wire_format.md`.
+
+pub mod log_requests;
+pub(crate) mod message;
+pub(crate) mod roles;
+pub(crate) mod streams;
+pub(crate) mod submissions;
+pub(crate) mod texts;
+pub mod v1;
