@@ -348,7 +348,8 @@ impl Node {
             reshard::reshard(logs, &config, &directory, &peers)?;
         }
         let logs = own_logs.unwrap_or_else(|| Arc::new(config.disk));
-        let placement = Placement::new(config.shard_map(), directory.snapshot().places(&config));
+        let meta = directory.snapshot();
+        let placement = Placement::new(config.shard_map(), meta.places(&config)).with_roster(meta.roster);
         let shared = Arc::new(Shared {
             cluster,
             directory,

@@ -116,6 +116,10 @@ synod_core::bugs! {
     MovesSettleEarly,
     /// A replica that has moved away is recreated, empty, when its node starts.
     MovedReplicasComeBack,
+    /// The roster follows a stale catalog, and so brings back a deleted replica.
+    RostersGoBack,
+    /// A start opens the replicas that the roster lists as removed.
+    StartsIgnoreTheRoster,
     /// A replica drops its log for a checkpoint that it does not fetch, since its state machine has applied as much.
     AppliedCountsAsDurable,
     /// On a node with a different shard count, any shard is mistaken for the one that hosts a group.

@@ -525,7 +525,7 @@ impl Shard {
             }
             let Some(idx) = self.groups.find_uid_again(header.uid, idx_at(step)) else {
                 if header.uid == wire::placement::GREETING {
-                    on_greeting(peer, &self.cx, &mut self.peers);
+                    on_greeting(peer, &header, &self.cx, &mut self.peers);
                 }
                 relay_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
                 // The group is unknown here, which does not prove that it was dropped.

@@ -38,6 +38,7 @@ use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
+use crate::api::roster::Roster;
 use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
 pub use crate::checkpoint::files::Files;
 use crate::codec::wire::kind;
@@ -204,6 +205,7 @@ pub struct SimPlace {
 #[derive(Clone, Debug)]
 pub struct SimMoves {
     durable: Arc<Mutex<Vec<MigratedGroup>>>,
+    roster: Arc<Mutex<Roster>>,
     /// The number of attempts to persist an update.
     updates: Arc<AtomicU64>,
     placement: Arc<Placement>,
@@ -213,15 +215,15 @@ impl SimMoves {
     /// A record without migrations.
     pub fn new(config: &Config) -> Self {
         let placement = Arc::new(Placement::new(config.shard_map(), []));
-        Self { durable: Arc::default(), updates: Arc::default(), placement }
+        Self { durable: Arc::default(), roster: Arc::default(), updates: Arc::default(), placement }
     }
 
     /// The record after a restart, rebuilt from its durable part.
     #[must_use]
     pub fn started(&self, config: &Config) -> Self {
         let places = places(&self.moved(), config);
-        let (durable, updates) = (Arc::clone(&self.durable), Arc::clone(&self.updates));
-        Self { durable, updates, placement: Arc::new(Placement::new(config.shard_map(), places)) }
+        let roster = self.roster.lock().expect("no holder panics").clone();
+        Self { placement: Arc::new(Placement::new(config.shard_map(), places).with_roster(roster)), ..self.clone() }
     }
 
     /// Records that a shard's WAL was replaced: all groups on the shard now have this replica id.
@@ -265,7 +267,8 @@ impl SimMoves {
         let number = self.updates.fetch_add(1, Ordering::Relaxed);
         let fails = number % 4 == 1;
         if !fails || number % 8 == 1 {
-            apply_migration_update(&mut self.durable.lock().expect("no holder panics"), update);
+            let mut roster = self.roster.lock().expect("no holder panics");
+            apply_migration_update(&mut self.durable.lock().expect("no holder panics"), &mut roster, update);
         }
         if fails { Err("a simulated error".into()) } else { Ok(()) }
     }

@@ -10,6 +10,7 @@ mod capacity;
 mod checker;
 mod random;
 mod schedules;
+mod sharded;
 mod sources;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use synod::simulation::{DIRECTORIES, SimShard, directory_uid};
 use synod::{Config, GroupId, NodeId};
 use synod_core::ReplicaId;
 
+use crate::disk::{CrashChoice, SimDisk};
 use crate::shards::{MS, Setup, Shards, answer, member};
 use crate::sim::machine::{Kind, Machine};
 pub use capacity::{Cost, cost};
@@ -45,7 +47,7 @@ impl World {
     }
 
     fn with(setup: Setup, nodes: usize, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
-        let (mut shards, checker) = (Shards::new(setup), Checker::default());
+        let mut shards = Shards::new(setup);
         for _ in 3..nodes {
             let at = shards.join();
             shards.nodes[at].config.members.retain(|of| of.node <= 3 || of.node == at as u64 + 1);
@@ -60,6 +62,20 @@ impl World {
         (4..=nodes as u64).for_each(|node| {
             drop(first.known.introduce(&first.config, member(node), first.config.witnesses.contains(&node)))
         });
+        Self::started(shards, has_machines)
+    }
+
+    /// Initial members that began with one shard, and now have `counts`. Indexes then name shards, not nodes.
+    fn sharded(counts: &[usize], seed: u64, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
+        let shards = Shards::sharded(Setup { seed, ..Setup::default() }, 1, counts).configured(|config| {
+            (config.preferred_leader, config.zone) = (None, Some(format!("zone {}", config.node % 3)));
+            configure(config);
+        });
+        Self::started(shards, has_machines)
+    }
+
+    fn started(mut shards: Shards, has_machines: bool) -> Self {
+        let checker = Checker::default();
         if has_machines {
             let delivered = Arc::clone(&checker.delivered);
             shards.machines = Some(Arc::new(move |group| {
@@ -67,10 +83,39 @@ impl World {
                 Ok(Some(Box::new(Machine { kind, group, held, delivered, asked: 0 })))
             }));
         }
-        (0..nodes).for_each(|at| shards.start(at));
         let mut world = Self { shards, checker, steps: 0, hanging: Vec::new() };
+        world.start_all();
         world.wait("a directory", |world| world.layout().is_some_and(|all| all.nodes.iter().all(|of| of.up)));
         world
+    }
+
+    fn node_at(&self, at: usize) -> NodeId {
+        self.shards.nodes[at].config.node
+    }
+
+    fn start_all(&mut self) {
+        for at in 0..self.shards.nodes.len() {
+            if !self.shards.nodes[at].is_up() {
+                self.shards.start(at);
+            }
+        }
+    }
+
+    /// Cuts the power of the whole node that has this shard.
+    fn cut_power(&mut self, at: usize, choice: &mut dyn CrashChoice) {
+        for other in 0..self.shards.nodes.len() {
+            if self.node_at(other) == self.node_at(at) && self.shards.nodes[other].is_up() {
+                self.shards.cut_power(other, choice);
+            }
+        }
+    }
+
+    /// Gives a stopped shard an empty WAL.
+    fn replace_wal(&mut self, at: usize) {
+        let shard = (0..at).filter(|other| self.node_at(*other) == self.node_at(at)).count();
+        let lost = &mut self.shards.nodes[at];
+        (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + 1000 * (shard as u128 + 1));
+        lost.moves.renew(shard, lost.replica);
     }
 
     fn step(&mut self) {
@@ -117,7 +162,7 @@ impl World {
             let replicas = self.running().filter_map(|(at, shard)| {
                 let info = shard.info(of.group)?;
                 Some((
-                    at + 1,
+                    (self.node_at(at), info.shard),
                     info.leader,
                     info.applied_slot,
                     info.configuration,
@@ -125,7 +170,10 @@ impl World {
                     shard.machine_state(of.group),
                 ))
             });
-            format!("{of:?}; node, leader, slot, version, voters, machine: {:?}", replicas.collect::<Vec<_>>())
+            format!(
+                "{of:?}; node and shard, leader, slot, version, voters, machine: {:?}",
+                replicas.collect::<Vec<_>>()
+            )
         };
         panic!("waited in vain for {what}: {:?}", groups.map(describe).collect::<Vec<_>>());
     }
@@ -162,14 +210,14 @@ impl World {
     }
 
     fn holders(&self, group: GroupId) -> Vec<NodeId> {
-        self.running().filter(|(_, shard)| shard.uid(group).is_some()).map(|(at, _)| at as u64 + 1).collect()
+        self.running().filter(|(_, shard)| shard.uid(group).is_some()).map(|(at, _)| self.node_at(at)).collect()
     }
 
     /// Whether a group has a leader, exactly its assigned nodes hold voting replicas, and all have applied the same
     /// log.
     fn is_settled(&self, of: &GroupLayout) -> bool {
         let infos: Vec<_> =
-            self.running().filter_map(|(at, shard)| Some((at as u64 + 1, shard.info(of.group)?))).collect();
+            self.running().filter_map(|(at, shard)| Some((self.node_at(at), shard.info(of.group)?))).collect();
         let leader = infos.iter().find(|(_, info)| info.epoch > 0).map(|(_, info)| (info.applied_slot, info.chain));
         let agree = infos.iter().all(|(_, info)| Some((info.applied_slot, info.chain)) == leader);
         let vote = infos.len() == of.nodes.len() && infos.iter().all(|(node, info)| info.votes && of.is_on(*node));

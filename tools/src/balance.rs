@@ -1,6 +1,7 @@
 //! `synod balance`: plans and executes the replica moves that balance the cluster or drain a node.
 
 mod drain_flags;
+mod shards;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -31,6 +32,9 @@ interrupt the command and run it again: the cluster finishes the moves in progre
 
 A group that still has a replica on every node keeps as many replicas as it has voters; the other replicas are \
 deleted. A group placed with --zones stays in those zones. A group placed with --nodes moves only off a drained node.
+
+If all nodes have the same number of shards, and more than the cluster began with, placed dynamic groups are then \
+spread over the shards, except with --drain. Such a group is unavailable while its nodes copy it.
 
 --drain removes all replicas and votes from a node, whether it is up or down. The node gets no new replicas until \
 --undrain. If any group cannot be moved, nothing is changed. If the command fails later, it reverts --drain and \
@@ -82,14 +86,18 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     waiting.update(true, false);
     let loads = measure(&mut client, &layout);
     let moves = planned(&layout, &loads, args)?;
+    // A drain is often urgent, and must not fail for a migration.
+    let spread = |client: &mut Client| if args.drain.is_empty() { shards::spread(client, args) } else { Ok(()) };
     if args.dry_run {
         moves.iter().for_each(|step| show(&layout, step));
+        spread(&mut client)?;
         say(format_args!("groups that would move: {}\n", moves.len()));
         return Ok(());
     }
     let mut flags = DrainFlags::default();
     let outcome = set_flags(&mut client, &mut flags, args).and_then(|()| balance(&mut client, loads, args));
     let count = outcome.map_err(|error| flags.undo(&mut client, error))?;
+    spread(&mut client)?;
     say(format_args!("groups that have moved: {count}\n"));
     args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
     Ok(())

@@ -20,6 +20,7 @@ use synod_transport::hello::ReplicaRule;
 use crate::api::backup::Claim;
 use crate::api::groups::catalog_number;
 use crate::api::outcome::GroupId;
+use crate::api::roster::{GroupKey, Roster, RosterEntry};
 
 /// Maps groups to their home (default) shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,22 +53,9 @@ impl ShardMap {
         self.shard_of(self.home(group))
     }
 
-    /// Whether a group's default shard also hosts its catalog. Only such a group can be placed on specific nodes.
+    /// Whether a group's default shard also hosts its catalog.
     pub(crate) fn is_with_catalog(&self, group: GroupId) -> bool {
         self.shard(group) == self.shard_of(self.catalog(group))
-    }
-
-    /// Fails if this shard count would separate a group placed on specific nodes from its catalog. Only the catalog's
-    /// log says whether the node has a replica, so both must share a WAL.
-    pub(crate) fn check_with_catalog(&self, group: GroupId) -> Result<(), String> {
-        if self.is_with_catalog(group) {
-            return Ok(());
-        }
-        Err(format!(
-            "static group {group} is placed on nodes, and must stay on the shard of its catalog: choose a \
-             number of shards that divides {}",
-            self.first_shards
-        ))
     }
 
     /// The shard that a sharding key (`home`) maps to.
@@ -126,6 +114,11 @@ pub(crate) struct Placement {
     away: RwLock<BTreeMap<GroupId, MigratedTo>>,
     /// Whether `away` may be non-empty: lets lookups skip the lock.
     has_migrated_groups: AtomicBool,
+    /// The shards of migrated groups that are placed only on other nodes. Only those shards reach their replicas.
+    routes: RwLock<BTreeMap<GroupId, MigratedTo>>,
+    has_routes: AtomicBool,
+    /// The entries that are durable.
+    roster: RwLock<Roster>,
     /// The claims of the catalogs, for new groups that have migrated away from theirs.
     claims: RwLock<BTreeMap<u64, Option<Claim>>>,
 }
@@ -138,8 +131,44 @@ impl Placement {
             shard_map,
             has_migrated_groups: AtomicBool::new(!away.is_empty()),
             away: RwLock::new(away),
+            routes: RwLock::default(),
+            has_routes: AtomicBool::new(false),
+            roster: RwLock::default(),
             claims: RwLock::default(),
         }
+    }
+
+    pub(crate) fn with_roster(self, roster: Roster) -> Self {
+        Self { roster: RwLock::new(roster), ..self }
+    }
+
+    pub(crate) fn roster(&self) -> RwLockReadGuard<'_, Roster> {
+        self.roster.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn roster_entry(&self, group: GroupKey) -> Option<RosterEntry> {
+        self.roster().get(group)
+    }
+
+    /// Publishes entries that have become durable.
+    pub(crate) fn advance_roster(&self, entries: impl IntoIterator<Item = (GroupKey, RosterEntry)>) {
+        self.roster.write().unwrap_or_else(PoisonError::into_inner).advance(entries);
+    }
+
+    /// Sets the shard that handles the requests for a group without a replica on this node.
+    pub(crate) fn set_route(&self, group: GroupId, route: Option<MigratedTo>) {
+        let mut routes = self.routes.write().unwrap_or_else(PoisonError::into_inner);
+        match route {
+            Some(route) => routes.insert(group, route),
+            None => routes.remove(&group),
+        };
+        self.has_routes.store(!routes.is_empty(), Ordering::Release);
+    }
+
+    /// Where a group's requests go, if a migration has decided that, on this node or on the group's nodes.
+    pub(crate) fn route(&self, group: GroupId) -> Option<MigratedTo> {
+        let route = || self.routes.read().unwrap_or_else(PoisonError::into_inner).get(&group).copied();
+        self.has_routes.load(Ordering::Acquire).then(route).flatten().or_else(|| self.away(group))
     }
 
     pub(crate) fn publish_claim(&self, catalog: u64, claim: Option<Claim>) {
@@ -153,7 +182,7 @@ impl Placement {
 
     /// The shard that a group is on now.
     pub(crate) fn shard(&self, group: GroupId) -> usize {
-        self.away(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
+        self.route(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
     }
 
     /// The group's location, if it has migrated away from its default shard.
@@ -201,6 +230,7 @@ impl Placement {
 
     /// Removes a dropped group, identified by the catalog slot that created it.
     pub(crate) fn forget(&self, group: GroupId, made: Slot) {
+        self.roster.write().unwrap_or_else(PoisonError::into_inner).forget((group, made));
         self.change(|away| {
             if away.get(&group).is_some_and(|away| away.created_slot == made) {
                 away.remove(&group);
@@ -267,9 +297,10 @@ impl ReplicaIds {
         self.named.remove(&uid);
     }
 
-    /// Removes the overrides that were withdrawn with the id 0, except those of the groups that are `in_use`.
-    pub(crate) fn forget_withdrawn(&mut self, in_use: impl Fn(u128) -> bool) {
-        self.named.retain(|uid, replica| *replica != 0 || in_use(*uid));
+    /// Removes the overrides that were withdrawn with the id 0, except those of the groups that are `in_use`. All count
+    /// as withdrawn once their connection has closed.
+    pub(crate) fn forget_withdrawn(&mut self, is_connected: bool, in_use: impl Fn(u128) -> bool) {
+        self.named.retain(|uid, replica| is_connected && *replica != 0 || in_use(*uid));
     }
 
     /// A group's replica id, if it is overridden.

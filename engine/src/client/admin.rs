@@ -112,12 +112,13 @@ impl Client {
         self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
-                Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
-                    "group {group} is placed on nodes, so it stays on the shard of its catalog"
-                )),
                 _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
                     "groups migrate between shards only while all nodes have the same number of shards".into(),
                 ),
+                Ok(Some(of)) if is_busy && of.policy.is_some() => ClientError::Failed(format!(
+                    "group {group} is placed on nodes, so it migrates only if it is a dynamic group, all nodes are \
+                     upgraded, and no other command for it is in progress"
+                )),
                 _ => error,
             }
         })

@@ -29,6 +29,7 @@ use synod_transport::hello::ReplicaRule;
 use super::superblock::SuperblockFile;
 use crate::api::formats::Format;
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::roster::{Roster, RosterEntry};
 use crate::api::shard_map::{self, MigratedTo, ReplicaIds, ShardMap};
 use crate::config::Config;
 use crate::data_dir::disks;
@@ -44,6 +45,8 @@ const MAGIC: [u8; 8] = *b"SYNODMET";
 pub(crate) const FORMAT: u32 = 8;
 /// The `meta` version that adds [`FormatsInUse`] to [`FORMAT`]. Only written once that list is not empty.
 pub(crate) const FORMAT_MARKED: u32 = 9;
+/// The `meta` version that adds the [`Roster`] to [`FORMAT_MARKED`]. Only written while the roster has entries.
+const FORMAT_ROSTER: u32 = 10;
 pub(super) const META: &str = "meta";
 const LOCK: &str = "lock";
 /// The space for a shard's superblock and for the spare copies of the small files.
@@ -84,6 +87,9 @@ pub(crate) struct MetaV8 {
     /// The newer data formats in use. Serialized after the other fields, and only in [`FORMAT_MARKED`].
     #[rkyv(with = rkyv::with::Skip)]
     pub(crate) formats: FormatsInUse,
+    /// Serialized last, and only in [`FORMAT_ROSTER`].
+    #[rkyv(with = rkyv::with::Skip)]
+    pub(crate) roster: Roster,
 }
 
 /// A group that has migrated to another shard, or back.
@@ -117,14 +123,19 @@ impl MigratedGroup {
     }
 }
 
-/// Applies a change to the list of migrated groups, which has one entry per group.
-pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, update: MigrationUpdate) {
+/// Applies a change to the list of migrated groups, which has one entry per group, and to the roster.
+pub(crate) fn apply_migration_update(moved: &mut Vec<MigratedGroup>, roster: &mut Roster, update: MigrationUpdate) {
     match update {
-        MigrationUpdate::Moved(new) => {
+        MigrationUpdate::Moved(new, entry) => {
+            roster.advance(entry.map(|entry| ((new.group, new.made()), entry)));
             moved.retain(|old| old.group != new.group);
             moved.push(new);
         }
-        MigrationUpdate::Gone { group, made } => moved.retain(|old| (old.group, old.made()) != (group, made)),
+        MigrationUpdate::Gone { group, made } => {
+            roster.forget((group, made));
+            moved.retain(|old| (old.group, old.made()) != (group, made));
+        }
+        MigrationUpdate::Roster(entries) => roster.advance(entries.iter()),
     }
 }
 
@@ -147,10 +158,12 @@ pub(crate) fn migrated_dynamic_groups(
     })
 }
 
-/// A change to the list of migrated groups.
+/// A change to the list of migrated groups, or to the roster.
 pub(crate) enum MigrationUpdate {
-    /// The group has migrated to another shard.
-    Moved(MigratedGroup),
+    /// The group has migrated to another shard. A placed group enters the roster in the same write.
+    Moved(MigratedGroup, Option<RosterEntry>),
+    /// Replicas of placed groups are about to be created or deleted.
+    Roster(Roster),
     /// The group that was created in catalog slot `made` was dropped.
     Gone { group: GroupId, made: Slot },
 }
@@ -223,6 +236,7 @@ impl MetaV8 {
                 },
             ],
             formats: FormatsInUse::default(),
+            roster: Roster::default(),
         }
     }
 
@@ -253,12 +267,17 @@ impl MetaV8 {
             replacement,
             moved: Vec::new(),
             formats: FormatsInUse::default(),
+            roster: Roster::default(),
         }
     }
 
     /// The format version to write.
     pub(crate) fn file_format(&self) -> u32 {
-        if self.formats.is_empty() { FORMAT } else { FORMAT_MARKED }
+        match (self.formats.is_empty(), self.roster.is_empty()) {
+            (true, true) => FORMAT,
+            (false, true) => FORMAT_MARKED,
+            (_, false) => FORMAT_ROSTER,
+        }
     }
 
     /// The rules that map groups to replica ids.
@@ -579,7 +598,7 @@ impl DataDir {
     pub(crate) fn persist_migration(&self, update: MigrationUpdate) -> Result<(), DataDirError> {
         let mut meta = self.meta();
         let mut next = meta.clone();
-        apply_migration_update(&mut next.moved, update);
+        apply_migration_update(&mut next.moved, &mut next.roster, update);
         write_meta(&self.path, &next)?;
         *meta = next;
         Ok(())
@@ -886,22 +905,39 @@ struct MetaV9 {
     formats: FormatsInUse,
 }
 
+/// The content of a `meta` file of version [`FORMAT_ROSTER`].
+#[derive(Archive, Serialize, Deserialize)]
+struct MetaV10 {
+    marked: MetaV9,
+    /// Each entry with its group's id and creation slot.
+    roster: Vec<(GroupId, u64, RosterEntry)>,
+}
+
 pub(crate) fn decode_meta(bytes: &[u8]) -> Result<MetaV8, Broken> {
-    match sealed::unseal(MAGIC, FORMAT, bytes) {
-        Err(Broken::Format) => {
-            let archive = sealed::unseal(MAGIC, FORMAT_MARKED, bytes)?;
-            let MetaV9 { meta, formats } = rkyv::from_bytes::<_, Failure>(&archive).map_err(|_| Broken::Damaged)?;
-            Ok(MetaV8 { formats, ..meta })
-        }
-        archive => rkyv::from_bytes::<MetaV8, Failure>(&archive?).map_err(|_| Broken::Damaged),
-    }
+    let unseal = |format| Some(sealed::unseal(MAGIC, format, bytes)).filter(|of| !matches!(of, Err(Broken::Format)));
+    let decoded = if let Some(archive) = unseal(FORMAT) {
+        rkyv::from_bytes::<MetaV8, Failure>(&archive?)
+    } else if let Some(archive) = unseal(FORMAT_MARKED) {
+        rkyv::from_bytes(&archive?).map(|MetaV9 { meta, formats }| MetaV8 { formats, ..meta })
+    } else {
+        let archive = sealed::unseal(MAGIC, FORMAT_ROSTER, bytes)?;
+        rkyv::from_bytes(&archive).map(|MetaV10 { marked: MetaV9 { mut meta, formats }, roster }| {
+            meta.roster.advance(roster.into_iter().map(|(id, slot, entry)| ((id, Slot(slot)), entry)));
+            MetaV8 { formats, ..meta }
+        })
+    };
+    decoded.map_err(|_| Broken::Damaged)
 }
 
 pub(crate) fn encode_meta(meta: &MetaV8) -> Vec<u8> {
-    let archive = if meta.formats.is_empty() {
-        rkyv::to_bytes::<Failure>(meta)
-    } else {
-        rkyv::to_bytes::<Failure>(&MetaV9 { meta: meta.clone(), formats: meta.formats.clone() })
+    let marked = || MetaV9 { meta: meta.clone(), formats: meta.formats.clone() };
+    let archive = match meta.file_format() {
+        FORMAT => rkyv::to_bytes::<Failure>(meta),
+        FORMAT_MARKED => rkyv::to_bytes(&marked()),
+        _ => {
+            let roster = meta.roster.iter().map(|((id, slot), entry)| (id, slot.0, entry)).collect();
+            rkyv::to_bytes(&MetaV10 { marked: marked(), roster })
+        }
     };
     sealed::seal(MAGIC, meta.file_format(), &archive.expect("plain numbers always have an archive"))
 }

@@ -5,6 +5,7 @@
 //! - The table does not grow with the number of removed groups: positions that were filled at run time are reused.
 //! - No lookup returns a tombstone. A lookup by uid skips frozen groups too, so peers' messages do not reach them.
 
+pub(crate) mod listings;
 pub(crate) mod prefetch;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ use crate::api::shard_map::ShardMap;
 use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Assignment;
+use listings::Listings;
 use prefetch::GROUPS_MIN;
 
 /// The minimum interval between two sweeps over all groups, per group.
@@ -44,6 +46,7 @@ pub(crate) struct Groups {
     others: FxHashMap<GroupId, GroupIdx>,
     /// The catalogs of this shard, by their number.
     catalogs: BTreeMap<u64, GroupIdx>,
+    pub(crate) listings: Listings,
     /// See [`Self::are_many`].
     pub(crate) many: usize,
     shard_map: ShardMap,
@@ -62,6 +65,7 @@ impl Groups {
             by_number: Vec::new(),
             others: FxHashMap::default(),
             catalogs: BTreeMap::new(),
+            listings: Listings::default(),
             many: GROUPS_MIN,
             shard_map,
             shard,
@@ -134,7 +138,7 @@ impl Groups {
         let created_slot = match self.catalog_of(id) {
             _ if (1..=self.shard_map.groups).contains(&id) => Slot::ZERO,
             Some((_, catalog)) => catalog.find(id)?.0,
-            None => cx.placement.away(id)?.created_slot,
+            None => cx.placement.route(id)?.created_slot,
         };
         Some(cx.config.uid_of_group(id, created_slot))
     }
@@ -144,9 +148,10 @@ impl Groups {
         self.find(id).filter(|idx| !self[*idx].dropping || self.current_uid(id, cx) == Some(self[*idx].ids.uid))
     }
 
-    /// Whether a catalog on this shard lists a dynamic group that is not being dropped.
+    /// Whether the shard knows that a catalog lists a dynamic group that is not being dropped.
     pub(crate) fn is_listed(&self, id: GroupId) -> bool {
         self.catalog_of(id).and_then(|(_, catalog)| catalog.find(id)).is_some_and(|(_, group)| !group.dropping)
+            || self.listings.get(id).is_some_and(|(slot, of)| slot > Slot::ZERO && !of.wanted.is_empty())
     }
 
     pub(crate) fn find_uid(&self, uid: u128) -> Option<GroupIdx> {
@@ -180,9 +185,16 @@ impl Groups {
         page
     }
 
-    /// The group's assignment to nodes in the local catalog, if it has one.
+    /// The group's assignment to nodes in this node's catalog, if it has one and the shard knows it.
     pub(crate) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
-        self.catalog_of(group).and_then(|(_, catalog)| catalog.assignment(group))
+        self.listing_of(group).map(|(_, assignment)| assignment)
+    }
+
+    /// Like [`Self::assignment_of`], with the group's creation slot; 0 for a static group.
+    pub(crate) fn listing_of(&self, group: GroupId) -> Option<(Slot, &Assignment)> {
+        let Some((_, catalog)) = self.catalog_of(group) else { return self.listings.get(group) };
+        let assignment = catalog.assignment(group)?;
+        Some((catalog.find(group).map_or(Slot::ZERO, |(slot, _)| slot), assignment))
     }
 
     /// The nodes that the group is assigned to.

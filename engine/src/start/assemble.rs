@@ -11,6 +11,7 @@ use crate::api::groups::catalog_group;
 use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::roster::RosterEntry;
 use crate::api::shard_map::{Placement, ReplicaIds};
 use crate::checkpoint::CheckpointInfo;
 use crate::checkpoint::store::Store;
@@ -27,8 +28,8 @@ use crate::shard::catch_up::limit::RateLimit;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::leadership::elections::early_tries;
 use crate::shard::storage::cache::MemoryLimits;
-use crate::shard::storage::recovery::Recoverer;
 use crate::shard::storage::recovery::salvage::Salvager;
+use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
 use crate::shard::writes::admission::Admission;
 use crate::shard::writes::sessions::Expiry;
 use crate::shard::{Shard, ShardParts};
@@ -142,11 +143,9 @@ fn replay(
         .map_err(|error| AssembleError::Refused(error.to_string()))?;
     let migrated = migrated_dynamic_groups(&place.moved, config.shard_map(), place.shard);
     let groups = place.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(of, slot, _)| (of.group, slot)));
-    salvager
-        .check_votes(&recoverer, (config, place.shard), groups.collect(), |id| place.placement.away(id).is_some())
-        .map_err(|loss| {
-            AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
-        })?;
+    salvager.check_votes(&recoverer, (config, place.shard), groups.collect(), &place.placement).map_err(|loss| {
+        AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
+    })?;
     salvager.collect_strays(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
     let files: Vec<String> = salvager.segments().iter().map(|generation| source.name(*generation)).collect();
     tracing::error!(first = damage, ?files, "found damaged WAL records: no vote is lost, so they are being repaired");
@@ -200,16 +199,35 @@ pub(crate) fn assemble(
     let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
     let (mut groups, mut damage) = (Vec::new(), Vec::new());
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
-    let absent = recoverer.absent(config);
+    let absent = recoverer.absent(config, &place.placement.roster());
     let hosted = hosted_ids(&recoverer, config, place.shard);
     let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupIds { id, uid, home } = names;
-
         let stay = recoverer.incarnation(uid);
-        if absent.contains(&uid) && !is(Bug::MovedReplicasComeBack) {
+        let is_absent = absent.contains(&uid) && !is(Bug::MovedReplicasComeBack);
+        let moved = place.moved_here(id, kind);
+        let number = moved.map_or(0, |moved| moved.number);
+        // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
+        let entry = moved.and_then(|moved| place.placement.roster_entry((id, moved.made())));
+        let needs_copy = entry.map_or(stay == 0 && !is_absent, RosterEntry::has_migrated);
+        let found = recoverer.group(uid).map_or(0, |group| group.migration);
+        // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
+        let may_lack_it = moved.is_some_and(|moved| moved.renewed) && found == 0;
+        if needs_copy && (found != number || is_absent) && !may_lack_it {
+            return Err(AssembleError::Damaged(format!(
+                "group {id} arrived from another shard in migration {number}, but the WAL holds migration {found}: the \
+                 end of the WAL is damaged, or it is an older copy"
+            )));
+        }
+        if is_absent {
             // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
             // one.
-            if kind == GroupKind::Static && recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1) {
+            let has_data = |group: &RecoveredGroup| match kind {
+                GroupKind::Static => group.apply.next_index > 1,
+                // The groups of this shard's catalogs are handled below.
+                _ => place.placement.away(id).is_some(),
+            };
+            if recoverer.group(uid).is_some_and(has_data) {
                 maker.delete_data(id).map_err(AssembleError::Refused)?;
             }
             return Ok(CatalogState::default());
@@ -223,17 +241,6 @@ pub(crate) fn assemble(
         let directory = recovered.apply.catalog.clone();
         let replica = maker.replica(replica_in(maker.replica_id(uid, home), stay), genesis, state);
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
-        let moved = place.moved_here(id, kind);
-        let number = moved.map_or(0, |moved| moved.number);
-        // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
-        let may_lack_it = moved.is_some_and(|moved| moved.renewed) && recovered.migration == 0;
-        if recovered.migration != number && !may_lack_it && stay == 0 {
-            return Err(AssembleError::Damaged(format!(
-                "group {id} arrived from another shard in migration {number}, but the WAL holds migration {}: the end \
-                 of the WAL is damaged, or it is an older copy",
-                recovered.migration
-            )));
-        }
         let mut machine = match kind {
             // A crash may have interrupted the deletion of an earlier group's data.
             GroupKind::Dynamic(_) if is_new => maker.machine(id, OldData::Delete).map_err(AssembleError::Refused)?,

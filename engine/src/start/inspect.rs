@@ -114,6 +114,7 @@ impl Inspector {
             meta.moved.iter().map(|moved| ("moved", format!("group {} to shard {}", moved.group, moved.shard))),
         );
         facts.extend(meta.formats.iter().map(|(name, version)| ("uses", format!("{name} version {version}"))));
+        facts.extend((!meta.roster.is_empty()).then(|| ("uses", "synod.roster version 1".into())));
         facts
     }
 
@@ -215,7 +216,7 @@ impl Inspector {
         let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
         let mut left: Vec<_> =
             (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();
-        let (absent, mut missing) = (recoverer.absent(&config), None);
+        let (absent, mut missing) = (recoverer.absent(&config, &meta.roster), None);
         while let Some((uid, group)) = left.pop() {
             if survey.groups.contains_key(&uid) && survey.numbers.insert(uid, group).is_none() {
                 let (_, found, hole) = recoverer.finish_up_to_hole(uid);

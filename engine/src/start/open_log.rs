@@ -122,7 +122,7 @@ impl Opening<'_> {
         let directories = shard_map.catalogs(shard).map(|number| (catalog_group(number), Slot::ZERO, None));
         let mut left: VecDeque<(GroupId, Slot, Option<Configuration>)> =
             configured.chain(guests).chain(directories).collect();
-        let absent = found.absent(config);
+        let absent = found.absent(config, &meta.roster);
         while let Some((id, made, genesis)) = left.pop_front() {
             let uid = config.uid_of_group(id, made);
             let (recovered, group, _) = found.finish_up_to_hole(uid);

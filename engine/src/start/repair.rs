@@ -37,6 +37,7 @@ use synod_core::Slot;
 use crate::api::groups::{catalog_group, catalog_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::roster::RosterEntry;
 use crate::checkpoint::contents::own_file_name;
 use crate::checkpoint::format::{Encoder, Head};
 use crate::config::{Config, ConfigError};
@@ -234,6 +235,8 @@ impl Repair {
             dropped.extend(placed.copied().filter(|id| after.catalog.is_dropping(*id)));
             directories.push((planned, finding));
         }
+        let apart = dropped.iter().filter(|id| !config.shard_map().is_with_catalog(**id));
+        meta.roster.advance(apart.map(|id| ((*id, synod_core::Slot::ZERO), RosterEntry::removed(0))));
         for survivor in &mut survivors {
             made.iter().for_each(|made| survivor.meet(&config, made));
         }

@@ -14,23 +14,25 @@
 
 mod copy;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use synod_core::Slot;
 use synod_transport::hello::REPLICA_RULES_MAX;
 use synod_wal::disk::SyncMode;
 use synod_wal::record::RecordHeader;
 use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, recover};
 
 use crate::api::limits::MIB;
-use crate::api::outcome::GroupId;
+use crate::api::roster::Roster;
 use crate::checkpoint::contents::{Contents, own_file_name};
 use crate::checkpoint::files::{Files, SystemFiles};
 use crate::checkpoint::packs::pack_name;
 use crate::checkpoint::sets::owner_of;
 use crate::config::Config;
+use crate::config::uids::Origin;
 use crate::data_dir::disks;
 use crate::data_dir::meta::{self, DataDir, MetaV8};
 use crate::data_dir::peers::Peers;
@@ -177,10 +179,13 @@ impl<'a> Resharding<'a> {
         let mut ends = Vec::new();
         for (shard, ids) in now.logs.iter().enumerate() {
             let place = place(config, &directory.logs(), shard, ids.log);
-            let elsewhere = elsewhere(config, &now, shard);
-            ends.push(read_log(logs, &directory.logs(), &place, from, &elsewhere, &mut recoverer)?);
+            let mut is_elsewhere = elsewhere(config, &now, shard);
+            ends.push(read_log(logs, &directory.logs(), &place, from, &mut is_elsewhere, &mut recoverer)?);
         }
-        let home_of = homes_of_groups(config, &recoverer)?;
+        check_catalogs(config, &now, &recoverer)?;
+        let mut next = now.next_era(config.shards, &ends);
+        enroll_separated(config, &recoverer, &mut next.roster);
+        let home_of = homes_of_groups(config, &recoverer, &next.roster);
         let mut digests = HashMap::new();
         for uid in home_of.keys() {
             let Some(group) = recoverer.group(*uid) else { continue };
@@ -189,7 +194,6 @@ impl<'a> Resharding<'a> {
             }
             digests.insert(*uid, group.digest(*uid));
         }
-        let next = now.next_era(config.shards, &ends);
         Ok(Self { config, directory, now, next, home_of, digests, logs })
     }
 
@@ -233,9 +237,9 @@ impl<'a> Resharding<'a> {
             }
             let mut outcome = Ok(());
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
-            let elsewhere = elsewhere(self.config, &self.now, shard);
+            let mut is_elsewhere = elsewhere(self.config, &self.now, shard);
             recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
-                if outcome.is_ok() && !elsewhere.contains(&header.uid) {
+                if outcome.is_ok() && !is_elsewhere(header.uid) {
                     outcome = copier.take(place, header, body);
                 }
             })
@@ -255,13 +259,13 @@ impl<'a> Resharding<'a> {
             let dir = dir_of(&old, shard);
             let contents = Contents::find(&mut SystemFiles::read_only(dir.clone())).map_err(at(&dir))?;
             let shard_of = |uid: &u128| self.home_of.get(uid).map(|home| self.config.shard_map().shard_of(*home));
-            let elsewhere = elsewhere(self.config, &self.now, shard);
+            let mut is_elsewhere = elsewhere(self.config, &self.now, shard);
             let names = SystemFiles::read_only(dir.clone()).list().map_err(at(&dir))?;
             let mut members: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
             for (name, (owner, _)) in names.iter().filter_map(|name| Some((name, owner_of(name)?))) {
                 members.entry(owner).or_default().push(name);
             }
-            for (uid, slot) in contents.in_own_files().filter(|(uid, _)| !elsewhere.contains(uid)) {
+            for (uid, slot) in contents.in_own_files().filter(|(uid, _)| !is_elsewhere(*uid)) {
                 let Some(shard) = shard_of(&uid) else { continue };
                 let name = own_file_name(uid, slot);
                 for name in members.remove(&*name).into_iter().flatten().chain([&name]) {
@@ -365,7 +369,7 @@ fn read_log(
     logs: &Path,
     place: &LogPlace,
     shards: usize,
-    elsewhere: &HashSet<u128>,
+    is_elsewhere: &mut impl FnMut(u128) -> bool,
     recoverer: &mut Recoverer,
 ) -> Result<u64, String> {
     let (shard, dir) = (place.shard, &place.directory);
@@ -375,7 +379,7 @@ fn read_log(
     let mut recovery = Recovery::empty();
     if dir.try_exists().map_err(at(dir))? {
         let visit = &mut |place, _, header: &RecordHeader, body: &_| {
-            if !elsewhere.contains(&header.uid) {
+            if !is_elsewhere(header.uid) {
                 recoverer.replay_unindexed(place, header, body);
             }
         };
@@ -401,16 +405,47 @@ fn read_log(
     Ok(recovery.durable_through)
 }
 
-/// The groups that are on other shards. Their records in this shard's WAL are stale, from before a migration.
-fn elsewhere(config: &Config, now: &MetaV8, shard: usize) -> HashSet<u128> {
-    let here: HashSet<GroupId> = now.groups_of(config, shard).into_iter().collect();
-    let configured = (1..=config.groups).filter(|group| !here.contains(group)).map(|group| config.group_uid(group));
-    let made = now.moved.iter().filter(|moved| moved.made.is_some() && !moved.is_on(shard));
-    configured.chain(made.map(|moved| moved.uid(config))).collect()
+/// Tells by uid whether a group is on another shard. Its records in this shard's WAL are then stale: from before a
+/// migration, or from one that was aborted.
+fn elsewhere<'a>(config: &'a Config, now: &MetaV8, shard: usize) -> impl FnMut(u128) -> bool + use<'a> {
+    let mut known: HashMap<u128, bool> = now.moved.iter().map(|of| (of.uid(config), !of.is_on(shard))).collect();
+    let (shards, catalogs) = (now.logs.len() as u64, now.first.len() as u64);
+    move |uid| {
+        *known.entry(uid).or_insert_with(|| match config.origin_of(uid) {
+            Origin::Config(id) => id <= config.groups && id % shards != shard as u64,
+            Origin::Catalog(number, _) => number < catalogs && number % shards != shard as u64,
+        })
+    }
+}
+
+/// Fails if a catalog has yet to relearn a group on another shard, whose votes would be discarded as a dropped group's.
+fn check_catalogs(config: &Config, now: &MetaV8, recoverer: &Recoverer) -> Result<(), String> {
+    for moved in &now.moved {
+        let catalog = recoverer.group(config.catalog_uid(config.shard_map().catalog(moved.group)));
+        if catalog.map_or(Slot::ZERO, |catalog| catalog.apply.slot) < moved.made() {
+            return Err(format!(
+                "the catalog of group {} has not caught up: start the node with `shards = {}` first, and let it run \
+                 until `synod status --wait` succeeds",
+                moved.group,
+                now.logs.len()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Adds to the roster the placed static groups that the new shard count separates from their catalogs.
+fn enroll_separated(config: &Config, recoverer: &Recoverer, roster: &mut Roster) {
+    let shard_map = config.shard_map();
+    for id in (1..=config.groups).filter(|id| !shard_map.is_with_catalog(*id)) {
+        let catalog = recoverer.group(config.catalog_uid(shard_map.catalog(id)));
+        let entry = catalog.and_then(|of| of.apply.catalog.assignment(id)).map(|of| of.roster_entry(config.node));
+        roster.advance(entry.map(|entry| ((id, Slot::ZERO), entry)));
+    }
 }
 
 /// The sharding keys (homes) of all existing groups, by group uid.
-fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u128, u64>, String> {
+fn homes_of_groups(config: &Config, recoverer: &Recoverer, roster: &Roster) -> HashMap<u128, u64> {
     let shard_map = config.shard_map();
     let mut by_uid: HashMap<u128, u64> =
         (1..=config.groups).map(|id| (config.group_uid(id), shard_map.home(id))).collect();
@@ -419,12 +454,10 @@ fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u12
         by_uid.insert(uid, number);
         let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.catalog.iter());
         by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
-        let placements = recoverer.group(uid).and_then(|group| group.apply.catalog.placements());
-        placements.iter().flat_map(|all| all.groups.keys()).try_for_each(|id| shard_map.check_with_catalog(*id))?;
     }
-    let absent = recoverer.absent(config);
+    let absent = recoverer.absent(config, roster);
     by_uid.retain(|uid, _| !absent.contains(uid));
-    Ok(by_uid)
+    by_uid
 }
 
 #[cfg(test)]

@@ -71,14 +71,33 @@ pub(crate) enum CatalogCommand {
 /// The shard that a group is assigned to, and the shard count at the time of the assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TargetShard {
-    pub(crate) shard: u16,
-    pub(crate) shards: u16,
+    shard: u16,
+    /// Includes [`FOR_PLACED`].
+    shards: u16,
 }
 
+/// Flags a shard assignment that was made for a group placed on specific nodes. Earlier releases, which keep such groups
+/// on their default shards, take it for another shard count and ignore it.
+const FOR_PLACED: u16 = 1 << 15;
+
 impl TargetShard {
-    /// The target shard, if the shard count is still the one of the assignment.
-    pub(crate) fn among(self, shards: usize) -> Option<usize> {
-        (usize::from(self.shards) == shards).then_some(self.shard.into())
+    pub(crate) fn new(shard: usize, shards: usize, is_placed: bool) -> Self {
+        Self { shard: shard as u16, shards: shards as u16 | if is_placed { FOR_PLACED } else { 0 } }
+    }
+
+    /// The target shard, unless the shard count has changed since the assignment, or whether the group is placed.
+    pub(crate) fn among(self, shards: usize, is_placed: bool) -> Option<usize> {
+        // An earlier release's recall does not reduce the shard by the true count.
+        (self.shards == Self::new(0, shards, is_placed).shards).then(|| usize::from(self.shard) % shards)
+    }
+
+    pub(crate) fn is_for_placed(self) -> bool {
+        self.shards & FOR_PLACED != 0
+    }
+
+    /// The assignment that returns a group with this sharding key to its default shard.
+    pub(crate) fn recalled(self, home: u64) -> Self {
+        Self { shard: home.checked_rem(u64::from(self.shards & !FOR_PLACED)).unwrap_or(0) as u16, ..self }
     }
 
     fn pack(self) -> u64 {

@@ -13,6 +13,7 @@ use synod_core::replica::VOTERS_MAX;
 
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
+use crate::api::roster::RosterEntry;
 use crate::planted::{Bug, is};
 use crate::state::compact;
 
@@ -135,6 +136,10 @@ impl Assignment {
             .find(|of| of.node == node)
             .map(|of| of.incarnation)
             .or((self.stage == Stage::Everywhere).then_some(0))
+    }
+
+    pub(crate) fn roster_entry(&self, node: NodeId) -> RosterEntry {
+        self.incarnation_of(node).map_or(RosterEntry::removed(self.version), RosterEntry::added)
     }
 
     /// Sets the target voters, for the command in slot `version`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use synod::{Consistency, GroupId, NodeId, Outcome, ReadError, ReadPoint};
 
-use crate::shards::{MS, Shards, Told, answer};
+use crate::shards::{MS, Node, Shards, Told, answer};
 use crate::sim::machine::{Delivered, Delivery, hash_after};
 
 /// A replica that was seen with a vote.
@@ -78,7 +78,14 @@ impl Checker {
                 for voter in
                     history.voters.values_mut().filter(|of| (of.at, of.log, of.gone) == (at, node.replica, false))
                 {
-                    voter.gone = held.as_ref().is_none_or(|(_, stay)| *stay != voter.stay);
+                    let siblings =
+                        || shards.nodes.iter().enumerate().filter(|(_, of)| of.config.node == node.config.node);
+                    let incarnation = |of: &Node| Some(of.shard.as_ref()?.voters(group)?.1);
+                    match siblings().find(|(_, of)| incarnation(of) == Some(voter.stay)) {
+                        Some((at, host)) => (voter.at, voter.log) = (at, host.replica),
+                        // A migrating replica may be in a message between two shards.
+                        None => voter.gone = siblings().all(|(_, of)| of.inbox.is_empty()),
+                    }
                     self.deleted += u64::from(voter.gone);
                 }
                 let (Some((voters, stay)), Some(info)) = (held, shard.info(group)) else { continue };
@@ -86,10 +93,18 @@ impl Checker {
                 assert_eq!(chain, info.chain, "group {group} has two histories up to slot {}", info.applied_slot);
                 // Until one of its records is durable, a power cut may take a new replica away.
                 if info.votes && shard.has_durable_record(group) && !self.dropped.contains(&group) {
-                    let (_, replica) = voters.iter().find(|(of, _)| *of == at as u64 + 1).expect("it votes");
+                    let (_, replica) = voters.iter().find(|(of, _)| *of == node.config.node).expect("it votes");
                     let voter =
                         history.voters.entry(*replica).or_insert(Voter { at, log: node.replica, stay, gone: false });
-                    assert!(!voter.gone, "node {} votes in group {group} as a replica that it has deleted", at + 1);
+                    assert!(
+                        !voter.gone,
+                        "node {} votes in group {group} as a replica that it has deleted",
+                        node.config.node
+                    );
+                    assert_eq!(
+                        shards.nodes[voter.at].replica, voter.log,
+                        "a replica of group {group} outlives its WAL"
+                    );
                 }
                 if info.configuration > 0 || !voters.is_empty() {
                     let known = history.configurations.entry(info.configuration).or_insert_with(|| voters.clone());

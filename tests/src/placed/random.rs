@@ -1,14 +1,15 @@
 //! Randomised placement runs: 3 to 12 nodes under load, with admin commands and faults generated from a seed.
+//! With an even seed, up to 6 nodes have several shards, and groups also migrate between them.
 
 use std::collections::BTreeMap;
 
 use synod::admin::catalog_group;
 use synod::placement::{PlacementCommand, Replicas, plan};
 use synod::simulation::DIRECTORIES;
-use synod::{GroupId, MembershipChange, NodeId};
+use synod::{Config, GroupId, MembershipChange, NodeId};
 
 use super::World;
-use crate::disk::{Dice, SimDisk};
+use crate::disk::Dice;
 use crate::shards::MS;
 
 /// The number of groups. The first two are static.
@@ -32,18 +33,29 @@ struct Run {
 pub fn run(seed: u64) -> Counts {
     let mut dice = Dice::new(seed);
     let (nodes, has_machines, trims) = (3 + dice.below(10), dice.below(2) == 0, dice.below(3) == 0);
-    let has_witness = nodes > 6 && dice.below(4) == 0;
-    let world = World::new(nodes, seed, has_machines, |config| {
+    let is_sharded = seed.is_multiple_of(2);
+    let has_witness = !is_sharded && nodes > 6 && dice.below(4) == 0;
+    let configure = |config: &mut Config| {
         (config.groups, config.checkpoint_entries) = (2, 40);
         config.retain_mib = if trims { 2 } else { 1024 };
         config.witnesses.extend(has_witness.then_some(nodes as u64));
-    });
+    };
+    let world = if is_sharded {
+        let counts_differ = dice.below(4) == 0;
+        let counts = Vec::from_iter((0..3 + nodes % 4).map(|_| if counts_differ { 1 + dice.below(3) } else { 3 }));
+        World::sharded(&counts, seed, has_machines, configure)
+    } else {
+        World::new(nodes, seed, has_machines, configure)
+    };
     let (faults_every, bytes) = (30 + dice.below(300), if trims { 16 << 10 } else { 8 });
     let mut run = Run { world, dice, counts: Counts::new() };
     (1..=GROUPS).for_each(|group| run.world.checker.watch(group));
     for _ in 0..STEPS {
         if run.dice.below(25) == 0 {
             run.order();
+        }
+        if is_sharded && run.dice.below(60) == 0 {
+            run.migrate();
         }
         if run.dice.below(faults_every) == 0 {
             run.fault();
@@ -77,7 +89,18 @@ impl Run {
     }
 
     fn node(&mut self) -> NodeId {
-        1 + self.dice.below(self.world.shards.nodes.len()) as u64
+        let at = self.shard();
+        self.world.node_at(at)
+    }
+
+    fn shard(&mut self) -> usize {
+        self.dice.below(self.world.shards.nodes.len())
+    }
+
+    fn migrate(&mut self) {
+        let (Some(leader), group) = (self.world.leader(DIRECTORIES), self.group()) else { return };
+        self.count("migrations ordered");
+        self.world.shards.shard(leader).place_group(group, self.dice.below(3), ORDER_NS, Box::new(drop));
     }
 
     fn replicas(&mut self) -> Replicas {
@@ -119,14 +142,8 @@ impl Run {
         shard.change_membership(name, info.configuration, change, ORDER_NS, Box::new(drop));
     }
 
-    fn cut_power(&mut self, at: usize) {
-        if self.world.shards.nodes[at].is_up() {
-            self.world.shards.cut_power(at, &mut self.dice);
-        }
-    }
-
     fn fault(&mut self) {
-        let (at, other, group) = (self.node() as usize - 1, self.node() as usize - 1, self.group());
+        let (at, other, group) = (self.shard(), self.shard(), self.group());
         let nodes = self.world.shards.nodes.len();
         let (what, victims) = match self.dice.below(9) {
             0 => ("power cuts", vec![at]),
@@ -136,7 +153,7 @@ impl Run {
             kind => return self.disturb(kind, at, other),
         };
         self.count(what);
-        victims.into_iter().for_each(|at| self.cut_power(at));
+        victims.into_iter().for_each(|at| self.world.cut_power(at, &mut self.dice));
     }
 
     fn disturb(&mut self, kind: usize, at: usize, other: usize) {
@@ -163,18 +180,18 @@ impl Run {
         }
     }
 
-    /// Wipes the disk of a node that no group depends on.
+    /// Wipes a WAL of a node that no group depends on.
     fn lose_a_node(&mut self) {
-        let (node, layout) = (self.node(), self.world.layout().expect("it has settled"));
+        let (at, layout) = (self.shard(), self.world.layout().expect("it has settled"));
+        let node = self.world.node_at(at);
         let has_witness = layout.nodes.iter().any(|of| of.witness);
         if has_witness || layout.groups.iter().any(|of| of.nodes.contains(&node) && of.nodes.len() < 3) {
             return;
         }
         self.count("disks lost");
         self.world.run(1000);
-        self.cut_power(node as usize - 1);
-        let lost = &mut self.world.shards.nodes[node as usize - 1];
-        (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + 1000);
+        self.world.cut_power(at, &mut self.dice);
+        self.world.replace_wal(at);
         self.heal();
     }
 

@@ -6,6 +6,11 @@ use super::admin::{
     a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
     one_of_two_creates_wins_whenever_the_leader_dies,
 };
+use super::sharded::{
+    a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited,
+    a_node_without_a_replica_follows_a_group_to_its_shard, a_placed_group_outlives_the_wal_of_either_shard,
+    a_stale_catalog_on_another_shard_brings_no_replica_back,
+};
 use super::sources::a_lagging_replica_turns_to_the_follower_that_can_take_a_checkpoint;
 use super::{DIRECTORIES, World};
 use crate::disk::Dice;
@@ -36,6 +41,10 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_larger_node_gets_more_new_groups,
     a_node_gets_no_more_groups_than_its_segments_hold,
     what_cannot_be_placed_is_refused_with_what_can,
+    a_stale_catalog_on_another_shard_brings_no_replica_back shows RostersGoBack StartsIgnoreTheRoster,
+    a_placed_group_outlives_the_wal_of_either_shard,
+    a_node_without_a_replica_follows_a_group_to_its_shard,
+    a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited,
 };
 
 fn begin() -> World {

@@ -8,7 +8,7 @@ use synod::{Config, Entries, GroupId, NodeId, new_cluster_id};
 
 use crate::cluster::TestCluster;
 use crate::kv::Stop;
-use crate::process::{PATIENCE, Running, arg, check_refused, run, wait_for};
+use crate::process::{PATIENCE, Running, arg, run, wait_for};
 use crate::repair::{serve, write_new};
 use crate::shards::set_shards;
 
@@ -114,7 +114,6 @@ fn commands_and_readers_follow_a_group() {
     assert_eq!(text(&cluster, "tail --group 9 --reader billing --until-end"), "two\n");
     assert!(run(&["export", "--cluster", arg(&only_first), "--group", "9", "--out", "-"]).stderr.contains("2 entries"));
     cluster.run("tail --group 9 --node 1").check_failure(&["it is on nodes 3, 4"]);
-    cluster.run("group move --group 9 --to-shard 0").check_failure(&["is placed on nodes"]);
     for (change, nodes) in
         [("add --node 1", &[1, 3, 4][..]), ("replace --node 3 --with 2", &[1, 2, 4]), ("remove --node 4", &[1, 2])]
     {
@@ -148,17 +147,11 @@ fn a_placed_group_survives_other_shards_and_a_repair() {
         }
         wait_on(&cluster, group, &[2, 3]);
     }
-    for shards in [2, 3, 1] {
+    for shards in [2, 3, 1, 3] {
         for node in cluster.nodes() {
-            if shards != 1 {
-                cluster.kill(node);
-            }
+            cluster.kill(node);
             let config = Config { shards, first_shards: Some(2), ..Config::read(&cluster.config_file(node)).unwrap() };
             std::fs::write(cluster.config_file(node), toml::to_string(&config).unwrap()).unwrap();
-        }
-        if shards == 3 {
-            check_refused(&cluster.config_file(1), &["group 2", "divides 2"]);
-            continue;
         }
         cluster.nodes().into_iter().for_each(|node| cluster.serve(node));
         cluster.wait_whole();
@@ -179,7 +172,7 @@ fn a_placed_group_survives_other_shards_and_a_repair() {
 }
 
 #[test]
-fn a_larger_node_takes_groups_or_says_why_not() {
+fn a_larger_node_takes_and_gives_up_groups() {
     let mut cluster = TestCluster::start(2, 4, 2);
     cluster.join(3, |config| (config.shards, config.first_shards) = (3, Some(2)));
     cluster.wait_whole();
@@ -187,10 +180,11 @@ fn a_larger_node_takes_groups_or_says_why_not() {
     cluster.append_all(6, b"one\n").success();
     text(&cluster, "group place --group 6 --nodes 2,3");
     cluster.check_tails_at(&[2, 3], 6, b"one\n");
-    cluster.run("group place --group 2 --nodes 1,2").check_failure(&["divides 2", "node 3 has 3"]);
     cluster.stop(3);
     wait_for("the order", || cluster.run("group place --group 2 --nodes 1,2").status.success().then_some(()));
-    cluster.serve_until_it_stops(3, "choose a number of shards that divides 2");
+    cluster.serve(3);
+    wait_on(&cluster, 2, &[1, 2]);
+    cluster.stop(3);
     set_shards(&cluster, 3, 1);
     cluster.serve(3);
     cluster.append_all(2, b"two\n").success();
@@ -216,4 +210,38 @@ fn a_running_balancer_fills_a_new_node_and_a_dead_one_is_given_up() {
     assert!(status.lines().next().unwrap().contains("has 2 of 3 copies"), "{status}");
     text(&cluster, "balance --drain 1");
     assert!(holders(&cluster, &[2, 3, 4]).values().all(|of| *of == [2, 3, 4]));
+}
+
+#[test]
+fn placed_groups_use_the_shards_that_a_cluster_gains() {
+    let mut cluster = TestCluster::start(3, 3, 1);
+    (4..=6).for_each(|group| drop(text(&cluster, &format!("group create --group {group} --nodes 1,2"))));
+    for group in 1..=6 {
+        cluster.append_all(group, b"one\n").success();
+        text(&cluster, &format!("tail --group {group} --reader billing --until-end"));
+        text(&cluster, &format!("group place --group {group} --nodes 1,2"));
+    }
+    for (shards, nodes) in [(3, [2, 3]), (3, [1, 3]), (2, [1, 2])] {
+        for node in cluster.nodes() {
+            cluster.stop(node);
+            set_shards(&cluster, node, shards);
+            cluster.serve(node);
+        }
+        cluster.wait_whole();
+        text(&cluster, "balance");
+        for group in 1..=6 {
+            text(&cluster, &format!("group place --group {group} --nodes {},{}", nodes[0], nodes[1]));
+            wait_on(&cluster, group, &nodes);
+            cluster.check_tails_at(&nodes, group, b"one\n");
+            assert_eq!(text(&cluster, &format!("tail --group {group} --reader billing --until-end")), "");
+        }
+        for node in nodes {
+            let mut counts = vec![0; shards];
+            cluster.client().info(node, PATIENCE).unwrap().groups.iter().for_each(|of| counts[of.shard as usize] += 1);
+            assert_eq!(counts, vec![6 / shards; shards]);
+        }
+    }
+    cluster.run("group move --group 1 --to-shard 0").check_failure(&["only if it is a dynamic group"]);
+    wait_for("a voter", || cluster.run("member add --node 3 --group 1").status.success().then_some(()));
+    wait_on(&cluster, 1, &[1, 2, 3]);
 }

@@ -1,6 +1,7 @@
 //! Placement messages between peers. A node of the first release closes the connection on receiving one.
 
 use serde::{Deserialize, Serialize};
+use synod_wal::record::RecordHeader;
 
 use super::{Malformed, append_record, kind, plain_header};
 use crate::api::outcome::GroupId;
@@ -15,7 +16,12 @@ pub(crate) const GREETING: u128 = 0;
 
 /// Appends a greeting. The first release ignores it as a record of an unknown group.
 pub(crate) fn append_greeting(out: &mut Vec<u8>) {
-    append_record(out, &plain_header(kind::RESIGN, GREETING, [0; 7]), &[]);
+    append_record(out, &plain_header(kind::RESIGN, GREETING, [1, 0, 0, 0, 0, 0, 0]), &[]);
+}
+
+/// Whether a greeting's sender keeps a [roster](crate::api::roster). Earlier releases send 0, and ignore the number.
+pub(crate) fn announces_roster(greeting: &RecordHeader) -> bool {
+    greeting.numbers[0] > 0
 }
 
 /// The placement settings in a node's config.

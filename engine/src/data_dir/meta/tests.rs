@@ -21,6 +21,7 @@ fn meta() -> MetaV8 {
         replacement: false,
         moved: Vec::new(),
         formats: FormatsInUse::default(),
+        roster: Roster::default(),
     }
 }
 
@@ -217,7 +218,7 @@ fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
 }
 
 #[test]
-fn both_versions_of_the_file_keep_their_bytes() {
+fn all_versions_of_the_file_keep_their_bytes() {
     let mut marked = meta();
     marked.formats.insert("synod-kv", 2);
     let hex = |meta: &MetaV8| {
@@ -226,4 +227,7 @@ fn both_versions_of_the_file_keep_their_bytes() {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     };
     assert_eq!(hex(&meta()) + &hex(&marked), include_str!("../../../tests/golden/meta-8-and-9.txt"));
+    let entries = [RosterEntry::added(4), RosterEntry::removed(5), RosterEntry::migrated(6)];
+    marked.roster.advance([(1, Slot::ZERO), (2, Slot::ZERO), (9, Slot(3))].into_iter().zip(entries));
+    assert_eq!(hex(&marked), include_str!("../../../tests/golden/meta-10.txt"));
 }

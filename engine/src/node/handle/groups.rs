@@ -38,8 +38,8 @@ impl Handle {
     /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and
     /// [`Event::GroupMoved`](crate::Event::GroupMoved).
     ///
-    /// Fails with [`GroupError::Busy`] for a group that is [placed on nodes](crate::placement), which stays on its
-    /// default shard, and for any group while nodes have different shard counts.
+    /// Fails with [`GroupError::Busy`] while nodes have different shard counts. So it does for a group that is
+    /// [placed on nodes](crate::placement), if the group is static or a node runs release 0.1.1 or earlier.
     #[doc(alias = "place_group")]
     pub fn migrate_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Migrate(group, shard), timeout)

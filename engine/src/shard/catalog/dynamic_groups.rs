@@ -130,8 +130,8 @@ pub(crate) struct DynamicGroups {
     pub(super) by_slot: BTreeMap<(u64, Slot), GroupIdx>,
     /// Creation parameters of migrated groups, whose catalogs are on other shards.
     migrated: BTreeMap<(u64, Slot), InitialConfig>,
-    /// Groups that have migrated back here but have no replica, as after the WAL was reset: id and migration number.
-    pub(super) migrated_home: BTreeMap<(u64, Slot), (GroupId, u64)>,
+    /// Groups that have migrated here but have no replica, as after a move or a WAL reset: id and migration number.
+    pub(super) vacated: BTreeMap<(u64, Slot), (GroupId, u64)>,
     /// The initial members of each of the cluster's original shards, once known.
     initial_members: BTreeMap<u64, Configuration>,
     /// Catalogs to reconcile in this turn.
@@ -159,14 +159,13 @@ impl DynamicGroups {
         let key = |entry: &MigratedGroup| (shard_map.catalog(entry.group), entry.made());
         let migrated =
             migrated_dynamic_groups(entries, shard_map, shard).map(|(entry, _, initial)| (key(entry), initial.clone()));
-        let is_home = |entry: &&MigratedGroup| entry.is_on(shard) && shard_map.shard(entry.group) == shard;
-        let returned = entries.iter().filter(is_home).filter(|entry| entry.made.is_some());
+        let arrived = entries.iter().filter(|entry| entry.is_on(shard) && entry.made.is_some());
         let mut dynamic = Self {
             factory,
             receipts: Receipts::default(),
             by_slot: BTreeMap::new(),
             migrated: migrated.collect(),
-            migrated_home: returned.map(|entry| (key(entry), (entry.group, entry.number))).collect(),
+            vacated: arrived.map(|entry| (key(entry), (entry.group, entry.number))).collect(),
             // Startup skips groups that are on other shards.
             unfinished: shard_map.catalogs(shard).collect(),
             initial_members: BTreeMap::new(),
@@ -188,8 +187,8 @@ impl DynamicGroups {
         let key = (group.ids.home, slot);
         if !self.migrated.contains_key(&key) {
             self.by_slot.insert(key, idx);
-            self.migrated_home.remove(&key);
         }
+        self.vacated.remove(&key);
         if group.dropping {
             self.dropping.insert(key, idx);
         }
@@ -215,9 +214,11 @@ impl DynamicGroups {
     /// Unregisters a replica that moves to another node. Any `meta` file entry stays until the group is dropped.
     pub(super) fn unregister_moved(&mut self, group: &Group, slot: Slot) {
         let (id, key) = (group.ids.id, (group.ids.home, slot));
+        let initial = self.migrated.remove_entry(&key);
         self.unregister(key);
+        self.migrated.extend(initial);
         if group.migration > 0 {
-            self.migrated_home.insert(key, (id, group.migration));
+            self.vacated.insert(key, (id, group.migration));
         }
     }
 
@@ -308,7 +309,7 @@ impl Catalog {
         let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
         (group.kind, group.incarnation) = (kind, incarnation);
         group.retention.begin_in(storage.writer().newest_generation());
-        group.migration = self.dynamic.migrated_home.get(&(home, slot)).map_or(0, |(_, number)| *number);
+        group.migration = self.dynamic.vacated.get(&(home, slot)).map_or(0, |(_, number)| *number);
         group.prefer(&cx.config);
         let idx = groups.push(group);
         self.dynamic.register(idx, &groups[idx]);

@@ -40,9 +40,11 @@ use super::placement::layout::redirect;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{GroupId, NodeId, Rejection};
 use crate::api::reads::ReadError;
+use crate::api::roster::RosterEntry;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::export::Exported;
 use crate::codec::persist::Summary;
+use crate::codec::wire::placement::PlacementMessage;
 use crate::data_dir::meta::MigrationUpdate;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -57,6 +59,7 @@ use crate::shard::writes::forwarding::submitter::Submitter;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::InitialConfig;
 use crate::state::group_idx::GroupIdx;
+use crate::state::placements::Assignment;
 use arrive::Arriving;
 use depart::Departing;
 
@@ -102,6 +105,8 @@ impl std::fmt::Debug for MigrationMessage {
             MigrationBody::Submitter(_) => "submitter",
             MigrationBody::Request(_) => "request",
             MigrationBody::Relayed { .. } => "relayed",
+            MigrationBody::Listing(_) => "listing",
+            MigrationBody::ToCatalog(_) => "to catalog",
         };
         write!(f, "move {} of group {}: {kind}", self.number, self.group)
     }
@@ -135,6 +140,10 @@ pub(crate) enum MigrationBody {
     Request(Box<WaitingCall>),
     /// To the hosting shard: another node's record for a [repair](relay).
     Relayed { node: NodeId, uid: u128, record: Vec<u8> },
+    /// From the catalog's shard: a placed group's creation slot and assignment, or their withdrawal.
+    Listing(Option<Box<(Slot, Assignment)>>),
+    /// To the catalog's shard: a message of a placed group's leader for the catalog's leader.
+    ToCatalog(Box<PlacementMessage>),
 }
 
 /// How far the drop of a dynamic group has progressed.
@@ -153,6 +162,8 @@ pub(crate) struct Handoff {
     /// For a dynamic group: its creation slot and parameters.
     creation: Option<(Slot, InitialConfig)>,
     replica: ReplicaId,
+    /// Only for a placed group.
+    roster_entry: Option<RosterEntry>,
     /// The initial members of the group's original shard.
     initial_members: Option<Configuration>,
     summary: Summary,
@@ -276,9 +287,9 @@ impl Catalog {
     /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating or opening.
     pub(crate) fn absent_rejection(&self, id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Rejection {
         let is_elsewhere = cx.placement.shard(id) != cx.shard;
-        if self.migrations.arriving.contains_key(&id)
-            || is_elsewhere && (id <= cx.shard_map.groups || cx.placement.away(id).is_some())
-        {
+        let exists = (1..=cx.shard_map.groups).contains(&id) || cx.placement.route(id).is_some();
+        let awaits_listing = groups.catalog_of(id).is_none() && groups.assignment_of(id).is_none();
+        if self.migrations.arriving.contains_key(&id) || exists && (is_elsewhere || awaits_listing) {
             Rejection::NotLeader { leader: None }
         } else {
             let starts_soon = self.is_opening(id) && groups.is_listed(id);
@@ -334,7 +345,7 @@ impl Catalog {
 }
 
 /// The store operation that updates the `meta` file off the shard's thread. `idx` identifies its completion.
-fn meta_op(write_meta: Option<&MetaWriter>, idx: GroupIdx, update: MigrationUpdate) -> StoreOp {
+pub(super) fn meta_op(write_meta: Option<&MetaWriter>, idx: GroupIdx, update: MigrationUpdate) -> StoreOp {
     let write_meta = Arc::clone(write_meta.expect("the driver has set the `meta` writer"));
     StoreOp::PersistMigration { group: idx, note: Box::new(move || write_meta(update)) }
 }
@@ -343,7 +354,7 @@ fn migration_message(group: GroupId, number: u64, body: MigrationBody, cx: &Cont
     MigrationMessage { group, number, from: cx.shard, body }
 }
 
-/// Passes calls on to their group's new shard.
+/// Sends another shard a message about a group outside of a migration, such as calls that follow the group.
 pub(crate) fn forward_calls(group: GroupId, to: usize, calls: MigrationBody, cx: &mut Context) {
     post_message(to, migration_message(group, 0, calls, cx), cx);
 }

@@ -2,22 +2,26 @@
 //!
 //! A catalog's leader handles admin [`commands`]. Each node creates and deletes its [`replicas`] to match its
 //! copy of the catalog. A group's leader changes the [`voters`] to match, and reports completion. Nodes that share no
-//! group need no [`connections`]. This file holds the shared state and the greeting.
+//! group need no [`connections`]. A group on another shard than its catalog needs the [`publisher`] and the
+//! [`roster_writer`]. This file holds the shared state and the greeting.
 
 pub(crate) mod commands;
 pub(crate) mod connections;
 pub(crate) mod layout;
+pub(crate) mod publisher;
 pub(crate) mod replicas;
+pub(crate) mod roster_writer;
 pub(crate) mod steps;
 pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use synod_core::Slot;
+use synod_wal::record::RecordHeader;
 
 use super::Catalog;
 use crate::api::outcome::{GroupId, NodeId};
-use crate::codec::wire::placement::{PlacementMessage, Profile, append_greeting};
+use crate::codec::wire::placement::{PlacementMessage, Profile, announces_roster, append_greeting};
 use crate::shard::context::Context;
 use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
@@ -25,6 +29,8 @@ use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Command, Stage};
 use commands::PlacementCommands;
+use publisher::Publisher;
+use roster_writer::RosterWriter;
 
 /// The limits on announced replica incarnations per wire frame, and per peer.
 const INCARNATIONS_PER_FRAME: usize = 4096;
@@ -61,6 +67,8 @@ impl ReplicaPlacement {
 #[derive(Default)]
 pub(crate) struct PlacementState {
     commands: PlacementCommands,
+    pub(super) publisher: Publisher,
+    pub(super) roster_writer: RosterWriter,
     /// Groups to reconcile with their catalog: in this turn, and at the next tick.
     changed: BTreeSet<GroupId>,
     deferred: BTreeSet<GroupId>,
@@ -68,7 +76,7 @@ pub(crate) struct PlacementState {
     evicting: BTreeMap<GroupIdx, u64>,
     /// Groups with a replica move in progress.
     moving: BTreeSet<GroupIdx>,
-    /// A local catalog places groups on specific nodes, so peers must support placement.
+    /// The shard knows of groups placed on specific nodes, so peers must support placement.
     in_use: bool,
     /// When to recompute which peers need a connection.
     connections_due_ns: u64,
@@ -107,6 +115,7 @@ impl Catalog {
     /// Sends the initial placement messages on a new connection.
     pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
+        peers[peer].has_roster = None;
         peers[peer].incarnations.clear();
         peers[peer].push_control(append_greeting);
         let moved = groups.iter().filter(|group| group.incarnation > 0);
@@ -123,6 +132,7 @@ impl Catalog {
 
     /// Schedules all groups placed on specific nodes for reconciliation: at startup, and when peers are added.
     pub(crate) fn schedule_all_placed(&mut self, groups: &Groups, peers: &mut Peers) {
+        self.placing.changed.extend(groups.listings.ids());
         for idx in groups.indexes() {
             if groups[idx].kind == GroupKind::Catalog {
                 self.schedule_placed(idx, true, groups, peers);
@@ -157,6 +167,7 @@ fn profile(cx: &Context) -> Profile {
 }
 
 /// Responds to a peer's first placement message with this node's placement profile.
-pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
+pub(crate) fn on_greeting(peer: usize, greeting: &RecordHeader, cx: &Context, peers: &mut Peers) {
+    peers[peer].has_roster = Some(announces_roster(greeting));
     peers.send_placement(peer, &PlacementMessage::Profile(profile(cx)));
 }

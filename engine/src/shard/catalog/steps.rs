@@ -90,7 +90,7 @@ impl Shard {
             .iter()
             .map(|(slot, group)| (slot, group.id))
             .filter(|&(slot, id)| !dynamic.by_slot.contains_key(&(number, slot)) && !has_migrated(slot, id))
-            .filter(|&(_, id)| catalog.assignment(id).is_none())
+            .filter(|&(slot, id)| catalog.assignment(id).is_none() && cx.placement.roster_entry((id, slot)).is_none())
             .collect();
         for idx in gone.iter().filter(|idx| groups[**idx].has_machine()) {
             dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
@@ -108,7 +108,7 @@ impl Shard {
             dynamic.unfinished.insert(number);
         }
         // Dropped groups of which only the entry in the `meta` file is left.
-        let orphans = dynamic.migrated_home.range(keys.clone()).map(|((_, slot), (id, _))| (*slot, *id));
+        let orphans = dynamic.vacated.range(keys.clone()).map(|((_, slot), (id, _))| (*slot, *id));
         let orphans: Vec<_> = orphans.filter(|(slot, _)| slot <= applied && catalog.get(*slot).is_none()).collect();
         let is_unlisted =
             |id| id > cx.shard_map.groups && cx.shard_map.catalog(id) == number && catalog.find(id).is_none();
@@ -120,11 +120,7 @@ impl Shard {
                 dynamic.deleting = Some(frame);
             }
         }
-        for (slot, id) in orphans {
-            self.catalog.dynamic.migrated_home.remove(&(number, slot));
-            self.catalog.schedule_meta_deletion(catalog_idx, id, slot);
-            self.catalog.withdraw_replica_id(self.cx.config.uid_of_group(id, slot), &mut self.peers);
-        }
+        orphans.into_iter().for_each(|(slot, id)| self.forget_vacated(id, slot));
         gone.into_iter().for_each(|idx| self.delete_group(idx));
         for (slot, id) in new {
             if let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) {
@@ -136,6 +132,17 @@ impl Shard {
         let dropping = self.catalog.dynamic.by_slot.range(keys).filter(|((_, slot), _)| is_dropping(*slot));
         let dropping: Vec<GroupIdx> = dropping.map(|(_, idx)| *idx).collect();
         dropping.into_iter().for_each(|idx| self.catalog.begin_drop(idx, &mut self.groups, &mut self.writes));
+    }
+
+    /// Forgets a dropped group that has migrated to this shard, if only its entry in the `meta` file is left.
+    fn forget_vacated(&mut self, id: GroupId, slot: Slot) {
+        let key = (self.cx.shard_map.catalog(id), slot);
+        if self.catalog.dynamic.vacated.remove(&key).is_some() {
+            self.catalog.dynamic.unregister(key);
+            // No migration uses the first index, and deletions with one index complete in order.
+            self.catalog.schedule_meta_deletion(GroupIdx::new(0), id, slot);
+            self.catalog.withdraw_replica_id(self.cx.config.uid_of_group(id, slot), &mut self.peers);
+        }
     }
 
     /// Starts a replica that [`Catalog::add_group`] has added.
@@ -184,6 +191,15 @@ impl Shard {
 
     /// Applies the catalog's drop status to a migrated group. The status is sent repeatedly, so ignoring it is safe.
     pub(super) fn on_drop_status(&mut self, id: GroupId, slot: Slot, status: DropStatus) {
+        if status == DropStatus::Dropped {
+            // A stale listing would create the replica again.
+            if self.groups.listings.get(id).is_some_and(|(listed, _)| listed == slot) {
+                self.on_listing(id, None);
+            }
+            if !self.catalog.is_opening(id) {
+                self.forget_vacated(id, slot);
+            }
+        }
         let Some(idx) = self.groups.find(id).filter(|idx| self.groups[*idx].kind == GroupKind::Dynamic(slot)) else {
             return;
         };
@@ -337,8 +353,12 @@ impl Shard {
         match change {
             GroupChange::Create(..) if is_static => return Err(GroupError::Configured(id)),
             GroupChange::Drop(..) if is_static && assignment.is_none() => return Err(GroupError::Configured(id)),
-            // A group placed on specific nodes stays on its catalog's shard.
-            GroupChange::Migrate(..) if assignment.is_some() => return Err(GroupError::Busy),
+            // A placed static group stays on its default shard, and earlier releases keep all placed groups there.
+            GroupChange::Migrate(..)
+                if assignment.is_some() && (is_static || self.peers.without_roster().next().is_some()) =>
+            {
+                return Err(GroupError::Busy);
+            }
             GroupChange::Migrate(_, shard) if shard >= self.cx.shards => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.cx.shards });
             }
@@ -375,7 +395,7 @@ impl Shard {
             (GroupChange::Migrate(..), Some((_, true))) => return Err(GroupError::Ending),
             (GroupChange::Migrate(..), None) if !catalog.has_room_for(id) => return Err(GroupError::TooManyPlaced),
             (GroupChange::Migrate(_, shard), _) => {
-                let on = TargetShard { shard: shard as u16, shards: self.cx.shards as u16 };
+                let on = TargetShard::new(shard, self.cx.shards, assignment.is_some());
                 match found {
                     Some((slot, _)) => (CatalogCommand::MigrateDynamic { made: slot, on }, Some(slot)),
                     None => (CatalogCommand::MigrateStatic { id, on }, None),

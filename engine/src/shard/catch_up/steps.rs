@@ -314,7 +314,7 @@ impl Shard {
                 if !replica_peers.into_iter().all(has_trimmed) {
                     return;
                 }
-                if group.placed.is_some() && !group.replica.votes() {
+                if (group.placed.is_some() || group.incarnation > 0) && !group.replica.votes() {
                     // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
                     if is_new_report {
                         tracing::error!(
@@ -337,7 +337,7 @@ impl Shard {
                 group.incarnation > 0 && placed.assignment().wants(self.cx.node) && !group.replica.votes()
             };
             // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
-            if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(trimmed_by))
+            if group.placed.as_deref().map_or(group.incarnation > 0, |of| is_new(&of) && !of.may_skip(trimmed_by))
                 && now_ns < since_ns + 6 * ENTRY_FETCH_TIMEOUT_NS
             {
                 return;

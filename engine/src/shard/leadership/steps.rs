@@ -20,6 +20,7 @@ use crate::codec::wire::{self, ACCEPTS_DATAGRAMS, Heartbeat};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
+use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::catch_up::divergence::broadcast_final_checksum;
 use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
@@ -283,7 +284,7 @@ impl Shard {
     /// The stage in which a membership change starts. A group placed on specific nodes needs a replica move.
     fn first_stage(&self, idx: GroupIdx, change: MembershipChange) -> Result<ChangeStage, MembershipError> {
         let group = &self.groups[idx];
-        if !group.is_placed() {
+        if !group.is_placed() && !is_on_roster(group, &self.cx) {
             return Ok(ChangeStage::Waiting);
         }
         let assignment = group.placed.as_ref().map(|placed| placed.assignment());
@@ -298,12 +299,14 @@ impl Shard {
             MembershipChange::Remove(node) => nodes.retain(|other| *other != node),
             MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|id| **id == old).for_each(|id| *id = node),
         }
-        let (catalog, _) = self.groups.catalog_of(id).expect("a placed group has a catalog");
+        // A catalog on another shard ignores a request for an ineligible node, which then times out.
+        let catalog = self.groups.catalog_of(id).into_iter();
+        let mut layouts =
+            catalog.flat_map(|(idx, _)| node_layouts(idx, &self.cx, &self.groups, &self.peers, &self.storage));
         let is_ineligible = |layout: &NodeLayout| {
             layout.obstacle().is_some() && nodes.contains(&layout.node) && !assignment.wants(layout.node)
         };
-        match node_layouts(catalog, &self.cx, &self.groups, &self.peers, &self.storage).into_iter().find(is_ineligible)
-        {
+        match layouts.find(is_ineligible) {
             Some(layout) => Err(MembershipError::NotCaughtUp(layout.node)),
             None => Ok(ChangeStage::MoveRequested(Move { group: id, version: assignment.version, nodes })),
         }

@@ -13,7 +13,7 @@ use rustc_hash::FxHashMap;
 use super::Peers;
 use super::grants::IssuedGrant;
 use super::peer::Peer;
-use crate::api::outcome::NodeId;
+use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardOf;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
@@ -74,8 +74,17 @@ impl Peers {
     /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
     /// count.
     pub(crate) fn is_counterpart(&self, group: &Group, peer: &Peer) -> bool {
+        self.hosts(group.ids.home, peer)
+    }
+
+    /// Like [`Self::peer_on`], for a group without a replica on this node.
+    pub(crate) fn peer_for_absent(&self, id: GroupId, node: NodeId) -> Option<usize> {
+        let peers = self.nodes.peers(self.nodes.index_of(node)?);
+        peers.iter().copied().find(|peer| self.hosts(self.shard_map.home(id), &self.all[*peer]))
+    }
+
+    fn hosts(&self, home: u64, peer: &Peer) -> bool {
         peer.shard.is_some_and(|ShardOf { shard, shards }| {
-            let home = group.ids.home;
             shards == self.shards
                 || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard
                 || is(Bug::AnyShardStandsForItsNode)

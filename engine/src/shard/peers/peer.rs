@@ -97,6 +97,8 @@ pub(crate) struct Peer {
     pub(crate) log: u128,
     /// The replica ids of the groups in that WAL.
     pub(crate) replica_ids: ReplicaIds,
+    /// Whether the peer runs placed groups apart from their catalogs; `None` until its greeting.
+    pub(crate) has_roster: Option<bool>,
     /// The incarnations of replicas that have moved to the peer's node, by group uid.
     pub(crate) incarnations: FxHashMap<u128, u64>,
     /// The placement profile from the peer's last connection, if its release supports placement.
@@ -185,6 +187,7 @@ impl Peer {
             shard: Some(shard),
             log: 0,
             replica_ids: ReplicaIds::all(0),
+            has_roster: None,
             incarnations: FxHashMap::default(),
             profile: None,
             profile_requested_ns: 0,

@@ -4,6 +4,7 @@
 //! heartbeats carry the release that all nodes have reached, for a node that has never met one of them.
 
 use super::Peers;
+use super::peer::Peer;
 use crate::api::outcome::NodeId;
 use crate::codec::wire::condition::{Condition, Release};
 use crate::planted::{Bug, is};
@@ -28,6 +29,11 @@ impl Peers {
             .enumerate()
             .filter(|(_, peer)| peer.shard.is_some() && (peer.needed || peer.connection.is_some()));
         peers.all(|(peer, _)| self.has_reached(peer, Release::Writers) == Some(true)) || is(Bug::CompressionStartsEarly)
+    }
+
+    /// The connected peers whose release needs each placed group on the shard of its catalog.
+    pub(crate) fn without_roster(&self) -> impl Iterator<Item = &Peer> {
+        self.iter().filter(|peer| peer.connection.is_some() && peer.has_roster == Some(false))
     }
 
     /// The release that all nodes are known to have reached.

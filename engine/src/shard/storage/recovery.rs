@@ -21,6 +21,7 @@ use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
 use crate::api::groups::name_of;
+use crate::api::roster::Roster;
 use crate::codec::persist::{Summary, base_of, is_interim, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
@@ -217,15 +218,21 @@ impl Recoverer {
 
     /// The uids of groups that are placed only on other nodes. Their remaining records are incomplete. Call this before
     /// any group is finished.
-    pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
+    pub(crate) fn absent(&self, config: &Config, roster: &Roster) -> HashSet<u128> {
         let mut absent = HashSet::new();
+        for ((id, slot), entry) in roster.iter().filter(|_| !is(Bug::StartsIgnoreTheRoster)) {
+            let uid = config.uid_of_group(id, slot);
+            absent.extend((entry.incarnation() != Some(self.incarnation(uid))).then_some(uid));
+        }
         for number in 0..config.first_shards() as u64 {
             let Some(catalog) = self.group(config.catalog_uid(number)).map(|group| &group.apply.catalog) else {
                 continue;
             };
             for (id, assignment) in catalog.placements().into_iter().flat_map(|all| &all.groups) {
-                let uid = config.uid_of_group(*id, catalog.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
-                if assignment.incarnation_of(config.node) != Some(self.incarnation(uid)) {
+                let slot = catalog.find(*id).map_or(Slot::ZERO, |(slot, _)| slot);
+                let uid = config.uid_of_group(*id, slot);
+                let catalog_decides = config.shard_map().is_with_catalog(*id) && roster.get((*id, slot)).is_none();
+                if catalog_decides && assignment.incarnation_of(config.node) != Some(self.incarnation(uid)) {
                     absent.insert(uid);
                 }
             }

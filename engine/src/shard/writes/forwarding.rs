@@ -243,12 +243,9 @@ impl Writes {
 
 /// The peers that have a replica of a group, whether this node has one or not.
 fn replica_peers(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
-    match (groups.find(group), groups.catalog_of(group)) {
-        (Some(idx), _) => peers.replica_peers(&groups[idx]),
-        (None, Some((catalog, _))) => {
-            groups.assigned_nodes(group).filter_map(|node| peers.peer_on(&groups[catalog], node)).collect()
-        }
-        (None, None) => Vec::new(),
+    match groups.find(group) {
+        Some(idx) => peers.replica_peers(&groups[idx]),
+        None => groups.assigned_nodes(group).filter_map(|node| peers.peer_for_absent(group, node)).collect(),
     }
 }
 

@@ -265,7 +265,7 @@ impl ShardLog {
         };
         let founders: Vec<Configuration> = (0..meta.first.len()).map(founders).collect();
         let mut groups = BTreeMap::new();
-        let absent = recoverer.absent(&Config { node: meta.node, ..config.clone() });
+        let absent = recoverer.absent(&Config { node: meta.node, ..config.clone() }, &meta.roster);
         let mut left = subjects(config, meta, shard);
         while let Some(subject) = left.pop_front() {
             let (id, uid, home) = (subject.id, subject.uid(config), subject.home(config));

@@ -10,14 +10,14 @@ use synod_wal::record::{RecordHeader, body_crc};
 
 use super::*;
 use crate::api::batch::Entries;
-use crate::codec::persist::{Summary, record_header};
+use crate::codec::persist::{Summary, arrival_header, record_header};
 use crate::codec::wire::kind;
 use crate::config::{DiskBackend, Member};
-use crate::data_dir::meta::DataDirLock;
+use crate::data_dir::meta::{DataDirLock, MigratedGroup, MigrationUpdate};
 use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
 use crate::log_store::failing::FailingStore;
 use crate::state::apply::ApplyState;
-use crate::state::catalog::CatalogCommand;
+use crate::state::catalog::{CatalogCommand, InitialConfig};
 use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 const CLUSTER: u128 = 0xabc;
@@ -200,7 +200,7 @@ impl Open {
             assert_eq!(on[uid], shard);
             Some((*uid, (digest, self.directory.names(&self.config, shard).of(*home))))
         };
-        homes_of_groups(&self.config, &recoverer).unwrap().iter().filter_map(digest).collect()
+        homes_of_groups(&self.config, &recoverer, &Roster::default()).iter().filter_map(digest).collect()
     }
 
     fn checkpoints(&self) -> BTreeMap<String, String> {
@@ -533,4 +533,26 @@ fn new_segments_begin_with_summaries() {
         let wanted = if both { vec![(kind::SUMMARY, two), (kind::SUMMARY, one)] } else { vec![(kind::SUMMARY, two)] };
         assert_eq!(records[..wanted.len()], wanted, "segment {generation}");
     }
+}
+
+#[test]
+fn the_copy_of_an_aborted_migration_does_not_replace_its_group() {
+    let room = Room::without_logs();
+    let (open, uid) = (room.open(2), room.config.dynamic_uid(0, 2));
+    open.write_log(0, |log| room.fill(0, log));
+    open.write_log(1, |log| log.push(&arrival_header(uid, 1), &[]).unwrap());
+    drop(open);
+    let open = room.open(3);
+    open.reshard(STEPS.len()).unwrap();
+    assert_eq!(open.digests()[&uid].0, Room::new().open(2).digests()[&uid].0);
+}
+
+#[test]
+fn a_migrated_group_that_its_catalog_has_not_relearned_is_not_discarded() {
+    let room = Room::new();
+    let open = room.open(3);
+    let made = Some((9, InitialConfig::specimen()));
+    let moved = MigratedGroup { group: 104, made, number: 1, renewed: false, shard: 1, replica: 8 };
+    open.directory.persist_migration(MigrationUpdate::Moved(moved, None)).unwrap();
+    assert!(open.reshard(STEPS.len()).unwrap_err().reason.contains("group 104 has not caught up"));
 }

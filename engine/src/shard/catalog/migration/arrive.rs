@@ -6,6 +6,7 @@ use synod_wal::record::RecordHeader;
 
 use super::{MigrationBody, RETRY_NS, meta_op, migration_message, post_message};
 use crate::api::outcome::GroupId;
+use crate::api::roster::RosterEntry;
 use crate::api::shard_map::MigratedTo;
 use crate::checkpoint::{CheckpointInfo, StoreOp};
 use crate::codec::persist::Summary;
@@ -13,6 +14,7 @@ use crate::data_dir::meta::{MigratedGroup, MigrationUpdate};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
+use crate::shard::catalog::placement::roster_writer::RosterWriter;
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::GroupIds;
@@ -34,6 +36,7 @@ pub(crate) struct Arriving {
     /// For a dynamic group: its creation slot and parameters.
     pub(super) creation: Option<(Slot, InitialConfig)>,
     pub(super) replica: ReplicaId,
+    pub(super) roster_entry: Option<RosterEntry>,
     pub(super) initial_members: Option<Configuration>,
     /// The group's summary on the source shard.
     pub(super) summary: Summary,
@@ -142,7 +145,8 @@ impl Catalog {
         assert!(matches!(arriving.stage, ArrivalStage::Committing { .. }), "only a verified copy is committed");
         let made = arriving.creation.as_ref().map(|(slot, initial)| (slot.0, initial.clone()));
         let (number, shard, replica) = (arriving.number, cx.shard as u32, arriving.replica.0);
-        let update = MigrationUpdate::Moved(MigratedGroup { group: id, made, number, renewed: false, shard, replica });
+        let moved = MigratedGroup { group: id, made, number, renewed: false, shard, replica };
+        let update = MigrationUpdate::Moved(moved, arriving.roster_entry);
         catch_up.store_ops().push(meta_op(self.migrations.write_meta.as_ref(), arriving.idx, update));
     }
 
@@ -173,6 +177,9 @@ impl Catalog {
 
     /// Completes an update of the `meta` file. After an error, the file may hold either version.
     pub(crate) fn on_meta_written(&mut self, idx: GroupIdx, result: Result<(), String>, cx: &mut Context) {
+        if idx == RosterWriter::ticket() {
+            return self.placing.roster_writer.finish(result, cx);
+        }
         let Some((id, arriving)) = self.arriving_at(idx) else { return self.on_meta_deleted(idx, result, cx) };
         let (from, number) = (arriving.from, arriving.number);
         let created_slot = arriving.creation.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot);
@@ -185,6 +192,7 @@ impl Catalog {
             }
             return;
         }
+        cx.placement.advance_roster(arriving.roster_entry.map(|entry| ((id, created_slot), entry)));
         cx.placement.put(id, MigratedTo { created_slot, shard: cx.shard });
         post_message(from, migration_message(id, number, MigrationBody::Committed, cx), cx);
     }

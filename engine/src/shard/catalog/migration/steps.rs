@@ -16,22 +16,27 @@ use crate::api::groups::catalog_number;
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
+use crate::api::roster::RosterEntry;
 use crate::api::shard_map::MigratedTo;
 use crate::checkpoint::StoreOp;
 use crate::checkpoint::export::Exported;
 use crate::checkpoint::format::FormatError;
 use crate::codec::persist::{Summary, arrival_header};
 use crate::codec::wire;
+use crate::codec::wire::placement::PlacementMessage;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
+use crate::shard::catalog::placement::publisher::is_replaying;
+use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::catch_up::checkpoints::GroupCheckpoints;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::peer::Peer;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
-use crate::state::catalog::{CatalogCommand, ShardAssignment, TargetShard};
+use crate::state::catalog::{CatalogCommand, ShardAssignment};
 use crate::state::group_idx::GroupIdx;
+use crate::state::placements::replica_in;
 
 impl Shard {
     /// Starts the migrations that this shard's catalogs call for, and notifies the shards that host dropped groups.
@@ -44,8 +49,9 @@ impl Shard {
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
+        self.catalog.placing.publisher.refresh(&mut self.cx, &self.groups);
         for peer in self.peers.iter_mut() {
-            peer.replica_ids.forget_withdrawn(|uid| self.groups.find_uid(uid).is_some());
+            peer.replica_ids.forget_withdrawn(peer.connection.is_some(), |uid| self.groups.find_uid(uid).is_some());
         }
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
@@ -53,11 +59,15 @@ impl Shard {
                 .placement
                 .publish_claim(catalog_number(group.ids.id).expect("it is a catalog"), group.apply.backup().claim());
             for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
-                // A group placed on specific nodes never migrates: it shares a WAL with its catalog.
-                let is_everywhere = group.apply.catalog.assignment(id).is_none();
-                let to =
-                    on.among(self.cx.shards).filter(|_| is_everywhere).unwrap_or_else(|| self.cx.shard_map.shard(id));
-                let from = self.cx.placement.shard(id);
+                let (home, assignment) = (self.cx.shard_map.shard(id), group.apply.catalog.assignment(id));
+                let from = self.cx.placement.away(id).map_or(home, |away| away.shard);
+                let to = match assignment {
+                    Some(_) if is_replaying(group) => continue,
+                    // The group migrated before it was placed, and takes up its assignment only at home.
+                    Some(_) if from != home && self.cx.placement.roster_entry((id, created_slot)).is_none() => home,
+                    Some(assignment) if assignment.incarnation_of(self.cx.node).is_none() => continue,
+                    _ => on.among(self.cx.shards, assignment.is_some()).unwrap_or(home),
+                };
                 let is_known = (created_slot == Slot::ZERO) == (id <= self.cx.shard_map.groups);
                 if from != to && is_known {
                     messages
@@ -85,14 +95,16 @@ impl Shard {
 
     /// Nodes with different shard counts can reach a group only on its home shard. A catalog leader that sees such a
     /// node recalls all migrated groups, through the catalog's log so that nodes that do not see it comply too.
+    /// Likewise, it recalls the placed groups if it sees a release that cannot migrate them.
     fn recall_migrated_groups(&mut self) {
-        if self.peers.other_shard_counts().next().is_none() || is(Bug::GuestsStayApart) {
+        let counts_differ = self.peers.other_shard_counts().next().is_some();
+        if !counts_differ && self.peers.without_roster().next().is_none() || is(Bug::GuestsStayApart) {
             return;
         }
         let shard_map = self.cx.shard_map;
         let recall = |ShardAssignment { id, made: slot, on: current }| {
-            let on = TargetShard { shard: (shard_map.home(id) % u64::from(current.shards)) as u16, ..current };
-            (on != current).then_some(if slot == Slot::ZERO {
+            let on = current.recalled(shard_map.home(id));
+            (on != current && (counts_differ || on.is_for_placed())).then_some(if slot == Slot::ZERO {
                 CatalogCommand::MigrateStatic { id, on }
             } else {
                 CatalogCommand::MigrateDynamic { made: slot, on }
@@ -145,6 +157,8 @@ impl Shard {
             MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
             MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
             MigrationBody::Request(call) => self.on_request(group, call.resume(&self.cx)),
+            MigrationBody::Listing(listing) => self.on_listing(group, listing.map(|listing| *listing)),
+            MigrationBody::ToCatalog(message) => self.send_to_catalog(group, *message),
             MigrationBody::Relayed { node, uid, record } => {
                 if let Some(peer) =
                     self.groups.find_uid(uid).and_then(|idx| self.peers.peer_on(&self.groups[idx], node))
@@ -196,7 +210,7 @@ impl Shard {
             let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
             return post_message(from, message, &mut self.cx);
         }
-        let Handoff { uid, home, creation, replica, initial_members, summary, checkpoint } = handoff;
+        let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, checkpoint } = handoff;
         let (ids, summary) = (GroupIds { id, uid, home }, Summary { arrival: number, ..summary });
         let idx = self.groups.push(self.catalog.dynamic.factory.tombstone(ids.clone()));
         self.storage.forget_records(idx, uid);
@@ -212,6 +226,7 @@ impl Shard {
             ids,
             creation,
             replica,
+            roster_entry,
             initial_members,
             summary,
             recoverer: Recoverer::default(),
@@ -238,7 +253,7 @@ impl Shard {
             unreachable!("the source sends its memory only after the commit")
         };
         mark(Mark::GroupArrived);
-        let (state, RecoveredGroup { apply, indexes, reclaimed_to, .. }) = *found;
+        let (state, RecoveredGroup { apply, indexes, reclaimed_to, incarnation, .. }) = *found;
         let HandoffMemory { machine, machine_next, pins, dropping, promises_from_ns } = memory;
         if let Some(members) = &initial_members {
             self.catalog.dynamic.set_initial_members(self.cx.shard_map.catalog(id) as usize, members);
@@ -250,12 +265,12 @@ impl Shard {
         };
         factory.replica_ids.set_override(uid, replica.0);
         let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
-        let (replica_id, replica) = (replica.0, factory.replica(replica, genesis, state));
+        let (replica_id, replica) = (replica.0, factory.replica(replica_in(replica, incarnation), genesis, state));
         let log = (indexes, reclaimed_to);
         let mut group = Group::new(ids, replica, apply, log, machine, checkpoints, machine_next - 1);
         let kind = creation.as_ref().map_or(GroupKind::Static, |(slot, _)| GroupKind::Dynamic(*slot));
         let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
-        (group.kind, group.migration, group.dropping) = (kind, number, dropping);
+        (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
         group.prefer(&self.cx.config);
         group.lease.withhold_promises_until(promises_from_ns);
@@ -265,6 +280,10 @@ impl Shard {
             self.catalog.dynamic.register_migrated(idx, &self.groups[idx], Some(initial).filter(|_| !is_home));
         }
         tracing::info!(group = id, number, shard = self.cx.shard, "group migrated to this shard");
+        self.catalog.placing.schedule(id);
+        if incarnation > 0 {
+            self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
+        }
         for peer in 0..self.peers.len() {
             self.peers.send_replica_id(peer, uid, replica_id);
         }
@@ -281,8 +300,7 @@ impl Shard {
         // A frozen group is not repaired.
         let awaits_repair = self.storage.has_damaged_records(idx) || self.catch_up.awaits_checkpoint_repair(group);
         let may_start = group.kind == GroupKind::from_creation_slot(created_slot)
-            && group.placed.is_none()
-            && group.incarnation == 0
+            && (group.kind != GroupKind::Static || !self.is_placed_here(group))
             && to < self.cx.shards
             && to != self.cx.shard
             && !group.frozen
@@ -303,6 +321,11 @@ impl Shard {
         let departing = Departing { idx, to, number, stage: DepartureStage::Draining, progress_ns: self.cx.now_ns };
         let earlier = self.catalog.migrations.departing.insert(id, departing);
         assert!(earlier.is_none(), "a departing group is frozen, and starts no second migration");
+    }
+
+    /// Whether this node has acted on a placement of the group.
+    fn is_placed_here(&self, group: &Group) -> bool {
+        group.placed.is_some() || group.incarnation > 0 || is_on_roster(group, &self.cx)
     }
 
     /// Steps down and stops all of the group's messages.
@@ -404,8 +427,17 @@ impl Shard {
         let initial_members = self.catalog.dynamic.initial_members_of(self.cx.shard_map.catalog(id)).cloned();
         let replica = self.catalog.dynamic.factory.replica_id(uid, home);
         let next = group.retention.reclaimed_to().next();
-        let handoff =
-            Handoff { uid, home, creation, replica, initial_members, summary: group.to_summary(), checkpoint };
+        let roster_entry = self.is_placed_here(group).then(|| RosterEntry::migrated(group.incarnation));
+        let handoff = Handoff {
+            uid,
+            home,
+            creation,
+            replica,
+            roster_entry,
+            initial_members,
+            summary: group.to_summary(),
+            checkpoint,
+        };
         self.catalog.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, &self.cx);
         self.catalog.send_to_new_shard(id, MigrationBody::Begin(Box::new(handoff)), &mut self.cx);
     }

@@ -159,12 +159,12 @@ impl Catalog {
             return Err(error.to_string());
         }
         let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..cx.shard_map }.is_with_catalog(id);
-        let mut shard_counts = peers.other_shard_counts().chain([(cx.node, cx.shards)]);
+        let mut shard_counts = peers.without_roster().filter_map(|peer| Some((peer.node, peer.shard?.shards)));
         if let Some((node, shards)) = shard_counts.find(|(_, shards)| is_apart(*shards)) {
             let first = cx.shard_map.first_shards;
             return Err(format!(
-                "group {id} of the config can be placed only while `shards` divides {first}, its first value: node \
-                 {node} has {shards}"
+                "node {node} runs an older release, which can place group {id} of the config only while `shards` \
+                 divides {first}, and it has {shards}: upgrade it"
             ));
         }
         if usage.bytes >= DIRECTORY_BYTES_MAX + catalog.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {

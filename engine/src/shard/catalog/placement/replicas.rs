@@ -1,27 +1,65 @@
 //! Creates and deletes this node's replicas of placed groups to match its catalogs.
 //!
 //! Invariant: the WAL records the catalog's applied slot before a new replica's first record, and durably before an old
-//! replica is deleted. Recovery therefore finds all of a replica's votes or none.
+//! replica is deleted. Recovery therefore finds all of a replica's votes or none. For a group that is apart from its
+//! catalog, the [roster](crate::api::roster) does the same.
 
+use synod_core::Slot;
+
+use crate::api::roster::GroupKey;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::catalog::Catalog;
+use crate::shard::context::Context;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
+use crate::state::placements::Assignment;
+
+/// Whether a replica is in the roster, and so is placed even if the shard has not learned its assignment yet.
+pub(crate) fn is_on_roster(group: &Group, cx: &Context) -> bool {
+    let slot = if let GroupKind::Dynamic(slot) = group.kind { slot } else { Slot::ZERO };
+    cx.placement.roster_entry((group.ids.id, slot)).is_some()
+}
+
+/// Whether a shard may act on an assignment.
+pub(super) enum Clearance {
+    Now,
+    Later,
+    /// Another shard is responsible, or a later assignment has already taken effect.
+    Never,
+}
 
 impl Catalog {
+    /// Checks that this shard hosts the group, and brings the roster up to date if the group needs it.
+    pub(super) fn clear(&mut self, (id, slot): GroupKey, assignment: &Assignment, cx: &Context) -> Clearance {
+        let (away, entry) = (cx.placement.away(id), cx.placement.roster_entry((id, slot)));
+        // An earlier group with this id may still be on another shard.
+        if self.migrations.is_migrating(id) || away.is_some_and(|to| to.created_slot != slot) {
+            return Clearance::Later;
+        }
+        // A group that migrated before it was placed first returns to its default shard.
+        if !away.map_or(cx.shard_map.shard(id) == cx.shard, |to| to.shard == cx.shard && entry.is_some()) {
+            return Clearance::Never;
+        }
+        let (current, next) = (entry.unwrap_or_default(), assignment.roster_entry(cx.node));
+        if entry.is_none() && cx.shard_map.is_with_catalog(id) || next.incarnation() == current.incarnation() {
+            Clearance::Now
+        } else if next.supersedes(current) {
+            self.placing.roster_writer.request((id, slot), next, cx);
+            Clearance::Later
+        } else {
+            Clearance::Never
+        }
+    }
+
     /// Whether a replica can be deleted now. The first call persists the catalog slot that removes it.
-    pub(super) fn may_evict(
-        &mut self,
-        catalog_idx: GroupIdx,
-        idx: GroupIdx,
-        groups: &Groups,
-        storage: &mut Storage,
-    ) -> bool {
-        let persist = || storage.persist_catalog_slot(&groups[catalog_idx]);
-        let frame = *self.placing.evicting.entry(idx).or_insert_with(persist);
-        !groups[idx].is_machine_in_use() && storage.is_durable(frame)
+    pub(super) fn may_evict(&mut self, idx: GroupIdx, groups: &Groups, storage: &mut Storage) -> bool {
+        let frame = groups.catalog_of(groups[idx].ids.id).map(|(catalog, _)| {
+            *self.placing.evicting.entry(idx).or_insert_with(|| storage.persist_catalog_slot(&groups[catalog]))
+        });
+        !groups[idx].is_machine_in_use() && frame.is_none_or(|frame| storage.is_durable(frame))
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.

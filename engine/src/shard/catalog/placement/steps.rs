@@ -8,6 +8,7 @@ use synod_core::{Configuration, Slot, Voter};
 use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
 use super::connections::{CHECK_NS, LINGER_NS, mark_needed};
 use super::layout::{NODE_IDS_MAX, group_layout, node_layouts};
+use super::replicas::Clearance;
 use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, on_reached};
 use super::{INCARNATIONS_MAX, ReplicaPlacement};
 use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_TOLD_MAX};
@@ -23,6 +24,7 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::planted::{Bug, is};
 use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
+use crate::shard::catalog::migration::{MigrationBody, forward_calls};
 use crate::shard::context::events::Event;
 use crate::shard::group::GroupKind;
 use crate::shard::leadership::elections::early_tries;
@@ -43,7 +45,10 @@ impl Shard {
 
     /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
     pub(crate) fn send_to_catalog(&mut self, id: GroupId, message: PlacementMessage) {
-        let Some((idx, _)) = self.groups.catalog_of(id) else { return };
+        let Some((idx, _)) = self.groups.catalog_of(id) else {
+            let shard = self.cx.placement.catalog_shard(id);
+            return forward_calls(id, shard, MigrationBody::ToCatalog(Box::new(message)), &mut self.cx);
+        };
         let knows_voters = !self.groups[idx].replica.members().is_empty();
         for peer in self.peers.replica_peers(&self.groups[idx]) {
             if !knows_voters || self.peers.member_id_of(&self.groups[idx], peer).learner_peer().is_none() {
@@ -77,6 +82,16 @@ impl Shard {
             }
         }
         Ok(())
+    }
+
+    /// Takes a group's listing from the shard of its catalog.
+    pub(crate) fn on_listing(&mut self, id: GroupId, listing: Option<(Slot, Assignment)>) {
+        if listing.is_none() && self.groups.find(id).is_none() {
+            self.writes.forwarding().forget_groups(|other| other == id);
+        }
+        self.groups.listings.set(id, listing);
+        self.catalog.placing.in_use = true;
+        self.catalog.placing.schedule(id);
     }
 
     fn step_connections(&mut self) {
@@ -343,25 +358,24 @@ impl Shard {
     /// Creates or deletes replicas of the groups whose placement changed. Called once per event loop turn.
     pub(crate) fn reconcile_replicas(&mut self) {
         while let Some(id) = self.catalog.placing.changed.pop_first() {
-            if !self.reconcile_replica(id) {
+            let is_published = self.catalog.placing.publisher.publish(id, &mut self.cx, &self.groups);
+            if !self.reconcile_replica(id) || !is_published {
                 self.catalog.placing.deferred.insert(id);
             }
+        }
+        if let Some(write) = self.catalog.placing.roster_writer.start(self.catalog.migrations.write_meta.as_ref()) {
+            self.catch_up.store_ops().push(write);
         }
     }
 
     /// Makes one group's local replica match the catalog. Returns false if it must be retried.
     fn reconcile_replica(&mut self, id: GroupId) -> bool {
-        let Some((catalog_idx, catalog)) = self.groups.catalog_of(id) else { return true };
-        let Some(assignment) = catalog.assignment(id).cloned() else { return true };
-        if let Err(reason) = self.cx.shard_map.check_with_catalog(id) {
-            self.cx.fail(reason);
-            return true;
-        }
-        let slot = catalog.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
-        // The group must first migrate back to its home (default) shard.
-        if self.catalog.migrations.is_migrating(id) || self.cx.placement.away(id).is_some() {
-            return false;
-        }
+        let Some((slot, assignment)) = self.groups.listing_of(id) else { return true };
+        let assignment = match self.catalog.clear((id, slot), assignment, &self.cx) {
+            Clearance::Now => assignment.clone(),
+            Clearance::Later => return false,
+            Clearance::Never => return true,
+        };
         let incarnation = assignment.incarnation_of(self.cx.node);
         if let Some(idx) = self.groups.find(id) {
             let group = &self.groups[idx];
@@ -372,27 +386,23 @@ impl Shard {
                 self.assign(idx, assignment);
                 return true;
             }
-            if !self.cx.started || !self.catalog.may_evict(catalog_idx, idx, &self.groups, &mut self.storage) {
+            if !self.cx.started || !self.catalog.may_evict(idx, &self.groups, &mut self.storage) {
                 return false;
             }
             self.evict(idx);
         }
         let Some(incarnation) = incarnation else { return true };
         if self.cx.started {
-            self.create_replica(catalog_idx, (id, slot), incarnation, assignment);
+            self.create_replica((id, slot), incarnation, assignment);
         }
         self.cx.started
     }
 
-    fn create_replica(
-        &mut self,
-        catalog_idx: GroupIdx,
-        (id, slot): (GroupId, Slot),
-        incarnation: u64,
-        assignment: Assignment,
-    ) {
+    fn create_replica(&mut self, (id, slot): (GroupId, Slot), incarnation: u64, assignment: Assignment) {
         let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) else { return };
-        self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
+        if let Some((catalog_idx, _)) = self.groups.catalog_of(id) {
+            self.storage.persist_catalog_slot(&self.groups[catalog_idx]);
+        }
         if incarnation > 0 {
             let uid = self.cx.config.uid_of_group(id, slot);
             self.storage.persist_incarnation(uid, incarnation);
@@ -456,7 +466,7 @@ impl Shard {
         if let GroupKind::Dynamic(slot) = group.kind {
             self.catalog.dynamic.unregister_moved(group, slot);
         }
-        let is_dropped = self.groups.catalog_of(id).is_some_and(|(_, catalog)| catalog.is_dropping(id));
+        let is_dropped = self.groups.assignment_of(id).is_some_and(|assignment| assignment.wanted.is_empty());
         tracing::info!(group = id, is_dropped, "replica removed from this node");
         // Queries need a replica, but readers of the log continue at the leader.
         self.fail_group_index_reads(idx, &ReadError::UnknownGroup(id));

@@ -15,6 +15,7 @@ use super::history::{Gap, History};
 use super::{RecoveredGroup, Recoverer};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
+use crate::api::shard_map::Placement;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;
@@ -132,7 +133,7 @@ impl Salvager {
     }
 
     /// Checks that the damage hides no live promise or vote. `groups` are the shard's static groups and those that
-    /// migrated here, each with its creation slot; `is_away` selects the groups that migrated to another shard.
+    /// migrated here, each with its creation slot.
     ///
     /// # Errors
     /// What a replica may have lost.
@@ -141,7 +142,7 @@ impl Salvager {
         recoverer: &Recoverer,
         (config, shard): (&Config, usize),
         mut groups: Vec<(GroupId, Slot)>,
-        is_away: impl Fn(GroupId) -> bool,
+        placement: &Placement,
     ) -> Result<(), String> {
         let mut catalogs = HashMap::new();
         for number in config.shard_map().catalogs(shard) {
@@ -149,7 +150,7 @@ impl Salvager {
             self.check_replica(recoverer, (catalog_group(number), uid), 0, true)?;
             if let Some((now, then)) = recoverer.group(uid).zip(self.groups.get(&uid)) {
                 let dynamic = now.apply.catalog.iter().map(|(slot, made)| (made.id, slot));
-                groups.extend(dynamic.filter(|(id, _)| !is_away(*id)));
+                groups.extend(dynamic.filter(|(id, _)| placement.away(*id).is_none()));
                 catalogs.insert(number, (&now.apply.catalog, &then.catalog));
             }
         }
@@ -157,8 +158,11 @@ impl Salvager {
             let incarnation_in = |catalog: &CatalogState| {
                 catalog.assignment(id).map_or(Some(0), |assignment| assignment.incarnation_of(config.node))
             };
-            let catalog = catalogs.get(&config.shard_map().catalog(id));
-            let Some(incarnation) = catalog.map_or(Some(0), |(now, _)| incarnation_in(now)) else { continue };
+            let entry = placement.roster_entry((id, created));
+            let catalog_decides = entry.is_none() && config.shard_map().is_with_catalog(id);
+            let catalog = catalogs.get(&config.shard_map().catalog(id)).filter(|_| catalog_decides);
+            let incarnation = catalog.map_or(entry.unwrap_or_default().incarnation(), |(now, _)| incarnation_in(now));
+            let Some(incarnation) = incarnation else { continue };
             let predates_gap = catalog.is_none_or(|(_, then)| {
                 (created == Slot::ZERO || then.get(created).is_some()) && incarnation_in(then) == Some(incarnation)
             });

@@ -1,0 +1,75 @@
+//! Sends a catalog's assignments to the other shards that need them, as [listings](crate::shard::groups::listings).
+//!
+//! Two shards need a group's assignment: the one that has, or last had, this node's replica; and the one that the group
+//! is assigned to, since only its connections reach the replicas on other nodes.
+
+use std::collections::BTreeMap;
+
+use synod_core::Slot;
+
+use crate::api::outcome::GroupId;
+use crate::api::shard_map::MigratedTo;
+use crate::shard::catalog::migration::{MigrationBody, forward_calls};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::placements::Stage;
+
+/// Identifies a listing and its receivers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Publication {
+    version: u64,
+    stage: Stage,
+    host: usize,
+    target: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct Publisher {
+    sent: BTreeMap<GroupId, Publication>,
+}
+
+impl Publisher {
+    /// Sends or withdraws a group's listing, if it has changed. Returns false if that must be retried.
+    pub(crate) fn publish(&mut self, id: GroupId, cx: &mut Context, groups: &Groups) -> bool {
+        let Some((idx, catalog)) = groups.catalog_of(id) else { return true };
+        let (listing, home, own) = (groups.listing_of(id), cx.shard_map.shard(id), cx.shard);
+        let next = listing.map(|(slot, assignment)| Publication {
+            version: assignment.version,
+            stage: assignment.stage,
+            host: cx.placement.away(id).filter(|to| to.created_slot == slot).map_or(home, |to| to.shard),
+            target: catalog.get(slot).and_then(|group| group.placed?.1.among(cx.shards, true)).unwrap_or(home),
+        });
+        let next = next.filter(|next| next.host != own || next.target != own);
+        if self.sent.get(&id) == next.as_ref() {
+            return true;
+        }
+        if is_replaying(&groups[idx]) {
+            return false;
+        }
+        let previous = self.sent.remove(&id);
+        self.sent.extend(next.map(|next| (id, next)));
+        let receives = |of: Option<Publication>, shard| of.is_some_and(|of| of.host == shard || of.target == shard);
+        for shard in (0..cx.shards).filter(|to| *to != own && (receives(previous, *to) || receives(next, *to))) {
+            let listing = listing.filter(|_| receives(next, shard)).map(|(slot, of)| (slot, of.clone()));
+            forward_calls(id, shard, MigrationBody::Listing(listing.map(Box::new)), cx);
+        }
+        let remote = listing.filter(|(slot, of)| *slot > Slot::ZERO && of.incarnation_of(cx.node).is_none());
+        let route = remote.zip(next).map(|((created_slot, _), next)| MigratedTo { created_slot, shard: next.target });
+        cx.placement.set_route(id, route);
+        true
+    }
+
+    /// Follows the changes that no placement command announces: completed migrations, and drops.
+    pub(crate) fn refresh(&mut self, cx: &mut Context, groups: &Groups) {
+        for id in Vec::from_iter(self.sent.keys().copied()) {
+            self.publish(id, cx, groups);
+        }
+    }
+}
+
+/// Whether a catalog is known to be catching up. Its assignments must not reach the roster then, which never goes back:
+/// they may be from before a `synod repair`, which has reset them.
+pub(crate) fn is_replaying(catalog: &Group) -> bool {
+    catalog.catch_up.known_chosen() > catalog.apply.slot
+}

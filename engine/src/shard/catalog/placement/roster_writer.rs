@@ -1,0 +1,53 @@
+//! Persists a shard's changes to the [roster](crate::api::roster): one write of the `meta` file at a time, for all
+//! groups that wait.
+
+use crate::api::roster::{GroupKey, Roster, RosterEntry};
+use crate::checkpoint::StoreOp;
+use crate::data_dir::meta::MigrationUpdate;
+use crate::shard::catalog::migration::{MetaWriter, meta_op};
+use crate::shard::context::Context;
+use crate::state::group_idx::GroupIdx;
+
+/// The backoff after a failed write.
+const RETRY_NS: u64 = 1_000_000_000;
+
+#[derive(Default)]
+pub(crate) struct RosterWriter {
+    requested: Roster,
+    in_flight: Roster,
+    retry_ns: u64,
+}
+
+impl RosterWriter {
+    /// Identifies the completion of a write. No group has this index.
+    pub(crate) fn ticket() -> GroupIdx {
+        GroupIdx::new(u32::MAX as usize)
+    }
+
+    /// The caller repeats its request until the roster has the entry.
+    pub(super) fn request(&mut self, group: GroupKey, entry: RosterEntry, cx: &Context) {
+        if self.in_flight.is_empty() && self.retry_ns <= cx.now_ns {
+            self.requested.advance([(group, entry)]);
+        }
+    }
+
+    /// The write for this turn's requests, if there were any.
+    pub(super) fn start(&mut self, write_meta: Option<&MetaWriter>) -> Option<StoreOp> {
+        (!self.requested.is_empty()).then(|| {
+            self.in_flight = std::mem::take(&mut self.requested);
+            meta_op(write_meta, Self::ticket(), MigrationUpdate::Roster(self.in_flight.clone()))
+        })
+    }
+
+    /// After an error, the file may hold either version. Both are safe, as no replica was created or deleted yet.
+    pub(crate) fn finish(&mut self, result: Result<(), String>, cx: &Context) {
+        let entries = std::mem::take(&mut self.in_flight);
+        match result {
+            Ok(()) => cx.placement.advance_roster(entries.iter()),
+            Err(reason) => {
+                tracing::error!(reason, "cannot record a replica move in the `meta` file: retrying");
+                self.retry_ns = cx.now_ns + RETRY_NS;
+            }
+        }
+    }
+}

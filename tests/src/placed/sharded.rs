@@ -1,0 +1,106 @@
+//! Placed groups on other shards than their catalog. Five nodes have grown from one shard to three.
+
+use synod::GroupId;
+use synod::placement::{PlacementCommand, Replicas};
+
+use super::{DIRECTORIES, World};
+use crate::schedules::embedding::submit;
+use crate::shards::MS;
+use crate::sim::observe::entry_of;
+
+const STATIC: GroupId = 1;
+const DYNAMIC: GroupId = 2;
+const BOTH: [GroupId; 2] = [STATIC, DYNAMIC];
+/// The first shard of node 5.
+const LAST: usize = 12;
+
+/// Both groups are on shard 1 of nodes 3 to 5.
+fn begin() -> World {
+    let mut world = World::sharded(&[3; 5], 1, true, |_| ());
+    BOTH.into_iter().for_each(|group| world.checker.watch(group));
+    let replicas = Replicas::Nodes(vec![3, 4, 5]);
+    world.order(PlacementCommand::Create { group: DYNAMIC, replicas, phase_2: 0 }).unwrap();
+    world.place(STATIC, &[3, 4, 5]);
+    migrate(&mut world, 1);
+    world
+}
+
+fn migrate(world: &mut World, shard: usize) {
+    let leader = world.leader(DIRECTORIES).unwrap();
+    world.shards.shard(leader).place_group(DYNAMIC, shard, 10_000 * MS, Box::new(|outcome| assert!(outcome.is_ok())));
+    world.wait("the migration", |world| world.shards.nodes.iter().all(|node| node.moves.shard(DYNAMIC) == shard));
+    world.settle();
+}
+
+fn place_both(world: &mut World, nodes: &[u64]) {
+    BOTH.into_iter().for_each(|group| world.place(group, nodes));
+    world.settle();
+}
+
+/// Node 5 deletes its replicas, and then loses the catalog's records of that.
+pub(super) fn a_stale_catalog_on_another_shard_brings_no_replica_back() {
+    let mut world = begin();
+    world.hanging.push(LAST);
+    place_both(&mut world, &[2, 3, 4]);
+    world.cut_power(LAST, &mut false);
+    world.hanging.clear();
+    world.lag(LAST);
+    world.start_all();
+    assert!(world.shards.shard(LAST).layout().groups.iter().all(|of| of.is_on(5)));
+    world.run(3000);
+    assert_eq!(BOTH.map(|group| world.holders(group)), [[2, 3, 4]; 2]);
+    world.end_lag(LAST);
+    world.run(1000);
+    place_both(&mut world, &[3, 4, 5]);
+}
+
+pub(super) fn a_placed_group_outlives_the_wal_of_either_shard() {
+    let mut world = begin();
+    for lost in [LAST + 1, LAST] {
+        place_both(&mut world, &[2, 3, 4]);
+        place_both(&mut world, &[3, 4, 5]);
+        migrate(&mut world, 2);
+        migrate(&mut world, 1);
+        world.cut_power(LAST, &mut false);
+        world.replace_wal(lost);
+        world.start_all();
+        world.run(3000);
+        world.settle();
+    }
+}
+
+pub(super) fn a_node_without_a_replica_follows_a_group_to_its_shard() {
+    let mut world = begin();
+    for (index, shard) in (1..).zip([2, 0, 1]) {
+        migrate(&mut world, shard);
+        // Unneeded connections close.
+        world.run(8000);
+        for group in BOTH {
+            let at = world.shards.nodes[0].moves.shard(group);
+            let told = submit(&mut world.shards, at, group, &entry_of(index, 100), 30_000);
+            world.wait("an answer", |_| told.lock().unwrap().is_some());
+            assert_eq!(told.lock().unwrap().take().unwrap().unwrap().committed.first_index, index);
+        }
+    }
+}
+
+pub(super) fn a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited() {
+    let mut world = begin();
+    place_both(&mut world, &[2, 3, 4]);
+    migrate(&mut world, 2);
+    world.checker = super::Checker::default();
+    let leader = world.leader(DIRECTORIES).unwrap();
+    for group in BOTH {
+        world.shards.shard(leader).change_groups(group, None, 10_000 * MS, Box::new(drop));
+    }
+    world.run(5000);
+    for at in 0..world.shards.nodes.len() {
+        assert_eq!(world.shards.shard(at).memory_of_dynamic_groups(), [""; 0], "at {at}");
+        assert_eq!(world.shards.nodes[at].moves.shard(DYNAMIC), 0);
+    }
+    assert!(world.holders(STATIC).is_empty());
+    world
+        .order(PlacementCommand::Create { group: DYNAMIC, replicas: Replicas::Nodes(vec![4, 5]), phase_2: 0 })
+        .unwrap();
+    world.settle();
+}
