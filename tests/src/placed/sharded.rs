@@ -2,10 +2,11 @@
 
 use synod::GroupId;
 use synod::placement::{PlacementCommand, Replicas};
+use synod::simulation::SimBackup;
 
 use super::{DIRECTORIES, World};
 use crate::schedules::embedding::submit;
-use crate::shards::MS;
+use crate::shards::{MS, answer};
 use crate::sim::observe::entry_of;
 
 const STATIC: GroupId = 1;
@@ -103,4 +104,24 @@ pub(super) fn a_dropped_group_leaves_nothing_on_the_shards_that_it_has_visited()
         .order(PlacementCommand::Create { group: DYNAMIC, replicas: Replicas::Nodes(vec![4, 5]), phase_2: 0 })
         .unwrap();
     world.settle();
+}
+
+pub(super) fn an_archiver_reaches_a_migrated_group_that_is_being_dropped() {
+    let mut world = begin();
+    let archiver = SimBackup(world.shards.shard(LAST + 1).uid(DYNAMIC).unwrap());
+    let claim_through_node_1 = |world: &mut World| {
+        world.wait("a claim", |world| {
+            let (told, tell) = answer();
+            world.shards.shard(1).log_call(DYNAMIC, archiver.claim(0), tell);
+            (0..20).for_each(|_| world.step());
+            told.lock().unwrap().take().is_some_and(|outcome| matches!(outcome.result(), Some(Ok(_))))
+        });
+    };
+    claim_through_node_1(&mut world);
+    world.load(DYNAMIC, 8);
+    world.run(500);
+    let leader = world.leader(DIRECTORIES).unwrap();
+    world.shards.shard(leader).change_groups(DYNAMIC, None, 10_000 * MS, Box::new(drop));
+    world.run(1000);
+    claim_through_node_1(&mut world);
 }

@@ -131,6 +131,7 @@ tests! {
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     what_cannot_be_placed_is_refused_with_what_can,
+    an_archiver_reaches_a_migrated_group_that_is_being_dropped,
     a_stale_catalog_on_another_shard_brings_no_replica_back,
     a_placed_group_outlives_the_wal_of_either_shard,
     a_node_without_a_replica_follows_a_group_to_its_shard,

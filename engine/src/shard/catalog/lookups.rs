@@ -81,6 +81,10 @@ fn is_known(id: GroupId, uid: Option<u128>, cx: &Context, groups: &Groups) -> bo
         Some(group) => {
             uid.map_or(!group.dropping, |uid| uid == group.ids.uid || cx.config.precedes(uid, group.ids.uid))
         }
+        // There is no catalog to read here, and a drop may be waiting for this call of an archiver.
+        None if uid.is_some() && groups.listings.get(id).is_some_and(|(_, of)| !of.wants(cx.node)) => {
+            uid.zip(groups.current_uid(id, cx)).is_some_and(|(uid, now)| uid == now || cx.config.precedes(uid, now))
+        }
         None => {
             let is_elsewhere = groups.assignment_of(id).is_some_and(|assignment| !assignment.wants(cx.node));
             is_elsewhere && groups.is_listed(id) && uid.is_none_or(|uid| groups.current_uid(id, cx) == Some(uid))
