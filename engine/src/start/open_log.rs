@@ -200,23 +200,29 @@ impl Opening<'_> {
             pull_bytes: PULL_BYTES_MAX,
         };
         let cluster = self.config.cluster_id().expect("validated");
+        let check_not_lost = |is_empty: bool| {
+            if is_empty && meta::was_opened(&logs, shard).map_err(failed)? {
+                return Err(AssembleError::Refused(format!(
+                    "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \
+                 it the log store that this node was made with?) or, if they are permanently lost, replace this node \
+                 by a new one (`synod init --replace` in an empty directory)",
+                    log.display()
+                )));
+            }
+            Ok(())
+        };
+        let mut segments = self.logs.segments(&self.place(shard)).map_err(failed)?;
+        // Before recovery, which would take the absence of a migrated group for damage, and replace the WAL.
+        check_not_lost(segments.generations().map_err(failed)?.is_empty())?;
         let files = SystemFiles::open(log.join("checkpoints")).map_err(failed)?;
         let mut store = Store::open(Box::new(files), cluster).map_err(failed)?;
-        let mut segments = self.logs.segments(&self.place(shard)).map_err(failed)?;
         let machines = self.machines.map(|machines| self.checking_formats(machines));
         let (mut shard_machine, recovery) =
             assemble(self.config, &place, &mut *segments, &mut store, machines.as_ref())?;
         let marker = self.directory.marker();
         shard_machine
             .record_formats_with(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
-        if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
-            return Err(AssembleError::Refused(format!(
-                "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \
-                 it the log store that this node was made with?) or, if they are permanently lost, replace this node \
-                 by a new one (`synod init --replace` in an empty directory)",
-                log.display()
-            )));
-        }
+        check_not_lost(recovery.segments.is_empty())?;
         // No group commits before every initial member has opened its first WAL.
         if recovery.segments.is_empty() && self.peers.is_initial_member() && self.directory.is_founder(shard) {
             shard_machine.check_empty_machines().map_err(AssembleError::Refused)?;
@@ -302,6 +308,15 @@ mod tests {
         let node = node(&dir.path().join("node"));
         node.open().unwrap();
         meta::mark_opened(node.directory.path(), 0).unwrap();
+        let moved = meta::MigratedGroup {
+            group: 1,
+            made: None,
+            number: 2,
+            renewed: false,
+            shard: 0,
+            replica: node.directory.log_id(0),
+        };
+        node.directory.persist_migration(meta::MigrationUpdate::Moved(moved, None)).unwrap();
         fs::remove_dir_all(meta::log_dir(node.directory.path(), 0)).unwrap();
         for _ in 0..2 {
             let Err(error) = node.open() else { panic!("its disk may only be missing") };
