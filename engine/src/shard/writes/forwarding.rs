@@ -224,7 +224,7 @@ impl Writes {
         self.forwarding.submitters.update(group, |submitters| {
             let (is_keyed, group_bytes) = (submission.id.is_some(), bytes_of(submitters) + submission.bytes());
             // The submitters of an earlier group with the id fail in their next step.
-            let is_current = |of: &Submitter| !of.is_adopted && (of.uid == uid || is(Bug::SubmissionsFollowTheId));
+            let is_current = |of: &Submitter| !of.is_retired && (of.uid == uid || is(Bug::SubmissionsFollowTheId));
             let i = submitters.iter().position(|of| is_current(of) && of.is_keyed == is_keyed).unwrap_or_else(|| {
                 submitters.reserve_exact(1);
                 submitters.push(Submitter::new(uid, is_keyed));

@@ -47,7 +47,7 @@ impl Shard {
                 self.step_submitter(group, submitter);
                 debug_assert_eq!(submitter.is_idle(), submitter.bytes() == 0);
             }
-            submitters.retain(|of| !of.is_idle() || of.session.is_some() && !of.is_adopted);
+            submitters.retain(|of| !of.is_idle() || of.session.is_some() && !of.is_retired);
             self.writes.forwarding.submitters.end_step(group, submitters);
         }
     }

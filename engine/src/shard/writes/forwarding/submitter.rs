@@ -124,8 +124,8 @@ pub(crate) struct Submitter {
     /// The group that all submissions are for.
     pub(super) uid: u128,
     pub(super) is_keyed: bool,
-    /// Has migrated from another shard: takes no new submissions, and is dropped once drained.
-    pub(super) is_adopted: bool,
+    /// Its group has migrated or is gone. It takes no new submissions, and is dropped once drained.
+    pub(super) is_retired: bool,
     /// Whether the shard has a long link. Otherwise a batch's latency is due to load, and adds no depth.
     pub(super) is_distant: bool,
     queue: VecDeque<Submission>,
@@ -203,7 +203,7 @@ impl Submitter {
 
     /// Called after the group migrated. Batches sent from the old shard may still arrive, even after newer ones.
     pub(super) fn on_migrated(&mut self) {
-        (self.route, self.opening, self.is_adopted) = (None, 0, true);
+        (self.route, self.opening, self.is_retired) = (None, 0, true);
         self.highest_epoch += u64::from(!self.is_keyed || self.in_flight.iter().any(|batch| batch.open_attempts > 0));
         self.in_flight.iter_mut().for_each(|batch| batch.attempt = 0);
         self.watching.clear();

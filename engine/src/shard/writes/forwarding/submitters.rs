@@ -137,9 +137,13 @@ impl Submitters {
         }
     }
 
-    /// Frees the state of groups that are gone. A scheduled group's state goes in its next step.
+    /// Frees the state of groups that are gone. A scheduled group's state goes once its submissions have ended.
     pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
-        self.by_group.retain(|group, entry| entry.is_due || entry.is_polled || !is_gone(*group));
+        self.by_group.retain(|group, entry| {
+            let is_gone = is_gone(*group);
+            entry.submitters.iter_mut().for_each(|submitter| submitter.is_retired |= is_gone);
+            entry.is_due || entry.is_polled || !is_gone
+        });
     }
 
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Submitter> {
