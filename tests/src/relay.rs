@@ -21,6 +21,7 @@ pub struct Relay {
 #[derive(Debug, Default)]
 struct Uplink {
     bytes: AtomicU64,
+    is_held: AtomicBool,
     /// The bytes per second, and when the link is free again.
     limit: Mutex<Option<(u32, Instant)>>,
 }
@@ -28,6 +29,9 @@ struct Uplink {
 impl Uplink {
     fn carry(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::SeqCst);
+        while self.is_held.load(Ordering::SeqCst) {
+            std::thread::sleep(POLL);
+        }
         let arrival = self.limit.lock().unwrap().as_mut().map(|(rate, free_at)| {
             // The slack makes up for sleeps that end late.
             *free_at = (Instant::now() - 10 * POLL).max(*free_at) + Duration::from_secs(bytes as u64) / *rate;
@@ -79,6 +83,11 @@ impl Relay {
     /// The bytes that were sent towards the node.
     pub fn bytes_sent(&self) -> u64 {
         self.uplink.bytes.load(Ordering::SeqCst)
+    }
+
+    /// Holds or releases the bytes towards the node. The first of them count as sent, and responses still pass.
+    pub fn hold_requests(&self, is_held: bool) {
+        self.uplink.is_held.store(is_held, Ordering::SeqCst);
     }
 
     /// Stalls or resumes all connections.

@@ -206,17 +206,17 @@ fn what_a_killed_import_had_on_its_way_takes_no_effect_later() {
     });
     let relay = relay.unwrap();
     let (import, mut stdin) = blocks.import_first(&cluster, &relayed);
-    relay.stand_still(true);
+    relay.hold_requests(true);
+    let sent = relay.bytes_sent();
     stdin.write_all(&blocks.export[TwoBlocks::SECOND..]).unwrap();
-    // Time to send it. If that is too short, the second block never arrives, and the test fails.
-    std::thread::sleep(Duration::from_secs(1));
+    wait_for("the second block", || (relay.bytes_sent() > sent + 4096).then_some(()));
     drop(import);
 
     blocks.import_all(&cluster).success();
     check_entries(&cluster, 2, &blocks.entries);
     // Now the node gets the second block of the killed import, which takes a slot of the log.
     let before = applied_slot(&cluster, 2);
-    relay.stand_still(false);
+    relay.hold_requests(false);
     wait_for("the second block of the killed import", || (before < applied_slot(&cluster, 2)).then_some(()));
     check_entries(&cluster, 2, &blocks.entries);
 }
