@@ -361,7 +361,7 @@ void synod_result_free(struct synod_result *result);
 // The call returns at once. If it returns an error, it has no effect and `callback` never runs. Otherwise `callback`
 // runs exactly once, on the handle's callback thread, before synod_stop returns. All calls of a handle share that
 // thread. The callback may begin before the call returns, and may free the call's writer or subscription. With a NULL
-// `callback`, the outcome is discarded. While 128 MiB of calls await their callbacks, at 2 KiB each plus their entries,
+// `callback`, the outcome is discarded. While 128 MiB of calls await their callbacks, at up to 2 KiB each plus entries,
 // further calls may fail with SYNOD_ERROR_OVERLOADED.
 struct synod_completion synod_then(synod_callback callback, void *context);
 

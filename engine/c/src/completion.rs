@@ -22,7 +22,7 @@ pub struct synod_completion {
 /// The call returns at once. If it returns an error, it has no effect and `callback` never runs. Otherwise `callback`
 /// runs exactly once, on the handle's callback thread, before synod_stop returns. All calls of a handle share that
 /// thread. The callback may begin before the call returns, and may free the call's writer or subscription. With a NULL
-/// `callback`, the outcome is discarded. While 128 MiB of calls await their callbacks, at 2 KiB each plus their entries,
+/// `callback`, the outcome is discarded. While 128 MiB of calls await their callbacks, at up to 2 KiB each plus entries,
 /// further calls may fail with SYNOD_ERROR_OVERLOADED.
 #[unsafe(no_mangle)]
 pub extern "C" fn synod_then(callback: synod_callback, context: *mut c_void) -> synod_completion {
