@@ -149,9 +149,11 @@ impl World {
             let state = &mut self.nodes[node];
             let mut recovered =
                 SimShard::recover(&state.config, place, &mut state.disks[shard], &state.files[shard], Some(&machines));
-            if let Err(NoShard::Damaged(_)) = &recovered
-                && state.logs[shard].corruption.is_some()
-            {
+            // A node refuses to start if its only segment was deleted, and the operator replaces the WAL.
+            let corruption = state.logs[shard].corruption;
+            let is_lost = corruption == Some(Corruption::Damaged)
+                && recovered.as_ref().is_ok_and(|(_, found)| found.segments.is_empty());
+            if is_lost || matches!(recovered, Err(NoShard::Damaged(_))) && corruption.is_some() {
                 self.mark("damaged log set aside");
                 let here = (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard);
                 let here: Vec<GroupId> = here.collect();
