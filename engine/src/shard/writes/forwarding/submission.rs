@@ -105,8 +105,9 @@ impl Submission {
         let Some(SubmitReply::Each(callers)) = self.reply.take_if(|reply| matches!(reply, SubmitReply::Each(_))) else {
             return vec![self];
         };
-        let single = |(position, caller)| {
-            Self::new(self.entries.slice(position..position + 1), self.deadline_ns, SubmitReply::Each(caller))
+        let single = |(position, caller)| Self {
+            queued_ns: self.queued_ns,
+            ..Self::new(self.entries.slice(position..position + 1), self.deadline_ns, SubmitReply::Each(caller))
         };
         callers.split().enumerate().map(single).collect()
     }
