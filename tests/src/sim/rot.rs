@@ -69,6 +69,8 @@ impl World {
         let mut trial = self.nodes[node].disks[shard].clone();
         harm.apply(&mut trial, target, &mut Dice::new(seed));
         trial.crash(&mut false);
+        // The superblock may show that the frame is redundant, but only until the running node's next vote.
+        trial.lose_superblock();
         let keeps_vote = self.keeps_vote(node, shard, trial);
         if keeps_vote {
             let state = &mut self.nodes[node];
