@@ -277,7 +277,6 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a message from another replica of the group.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
-        self.check_invariants();
         if let Some((Acceptance { appended, vote, chosen }, batch)) = self.accept_next(from, &message) {
             let (seq, record) = (appended.seq, appended.record(batch.clone()));
             out.push(Action::Persist { seq, chosen: appended.chosen, record });
@@ -377,7 +376,6 @@ impl<P: Payload> Replica<P> {
 
     /// Reports that WAL record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
-        self.check_invariants();
         if let Some(tally) = self.count_own_votes(seq) {
             return out.extend(tally.action());
         }

@@ -182,10 +182,10 @@ impl<P: Payload> Replica<P> {
             if slot <= self.log().last() {
                 mark(Mark::AcceptOverOlder);
             }
-            self.acceptor.accept(ballot, slot, value.clone());
+            let appended = self.append(ballot, first, slot, value.clone());
             self.acceptor.gap = None;
-            let seq = self.persist(Record::Accept { slot, ballot, first, value }, out);
-            self.acknowledge(ballot, first, seq, out);
+            out.push(appended.action(value));
+            self.acknowledge(ballot, first, appended.seq, out);
         } else if self.acceptor.gap != Some((ballot, up_to)) {
             mark(Mark::AcceptLeavesGap);
             self.acceptor.gap = Some((ballot, up_to));

@@ -69,6 +69,7 @@ impl<P: Payload> Replica<P> {
     /// Like [`Self::receive`], for the followed leader's next batch, which is returned too.
     #[inline]
     pub fn accept_next<'a>(&mut self, from: MemberId, message: &'a Message<P>) -> Option<(Acceptance<P>, &'a P)> {
+        self.check_invariants();
         let Message::Accept { ballot, first, slot, chosen, value: Value { origin, body: Body::Batch(ref batch) } } =
             *message
         else {
@@ -101,6 +102,7 @@ impl<P: Payload> Replica<P> {
     /// voters. [`Self::timer`] may change.
     #[inline]
     pub fn propose_next(&mut self, batch: &P) -> Option<(Appended, impl Iterator<Item = MemberId> + use<P>)> {
+        self.check_invariants();
         if !self.can_propose() || self.electorate.has_witnesses() {
             return None;
         }
@@ -117,6 +119,7 @@ impl<P: Payload> Replica<P> {
     /// Like [`Self::receive_vote`], for [`Vote::Accepted`].
     #[inline]
     pub fn count_vote(&mut self, from: MemberId, ballot: Ballot, up_to: Slot, stable: Slot) -> Option<Tally> {
+        self.check_invariants();
         let index = self.electorate.voters.iter().position(|voter| *voter == from)?;
         let is_steady =
             self.leads_steadily() && self.electorate.me != Some(from) && !self.leader_mut().is_catching_up(index);
@@ -129,6 +132,7 @@ impl<P: Payload> Replica<P> {
     /// If there is no such record.
     #[inline]
     pub fn count_own_votes(&mut self, seq: RecordSeq) -> Option<Tally> {
+        self.check_invariants();
         assert!(seq <= self.last_record(), "a record that was never appended cannot be durable");
         self.leads_steadily().then(|| if self.record_own_votes(seq) { self.tally() } else { Tally::Counted })
     }
