@@ -97,7 +97,7 @@ classify!(LogError {
     Self::Refused => ErrorKind::Refused,
     Self::Denied(_) => ErrorKind::Denied,
     Self::NeedsUpgrade(_) => ErrorKind::NeedsUpgrade,
-    Self::Unavailable(_) => ErrorKind::Unavailable,
+    Self::Unavailable(obstacle) => ErrorKind::of_obstacle(obstacle),
 } effect: Self::OutcomeUnknown(_) | Self::IndexLost);
 
 classify!(ReadError {

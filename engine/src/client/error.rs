@@ -15,6 +15,11 @@ use crate::protocol::texts;
 use crate::protocol::v1::ReplyV1;
 
 impl ErrorKind {
+    /// Classifies a timeout by its last obstacle, for which the released variants have only a text.
+    pub(crate) fn of_obstacle(text: &str) -> Self {
+        if text.contains(texts::OVERLOADED) { Self::Overloaded } else { Self::Unavailable }
+    }
+
     /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
         const KINDS: [(&str, ErrorKind); 17] = [
@@ -106,7 +111,7 @@ impl ClientError {
         match self {
             Self::Connection { reason, .. } if reason.starts_with(texts::CANNOT_CONNECT) => ErrorKind::Unreachable,
             Self::Connection { .. } => ErrorKind::Disconnected,
-            Self::NoLeader { .. } => ErrorKind::Unavailable,
+            Self::NoLeader { last, .. } => ErrorKind::of_obstacle(last),
             Self::Unknown(_) => ErrorKind::NotFound,
             Self::Trimmed { .. } => ErrorKind::Trimmed,
             Self::SessionExpired { .. } => ErrorKind::SessionExpired,

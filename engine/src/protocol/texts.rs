@@ -1,7 +1,7 @@
 //! The message fragments by which clients classify errors.
 //!
 //! Nodes report many errors only as text, which released clients and nodes match. So these fragments must never change,
-//! and each must remain part of its message. Only [`ErrorKind::of_text`](crate::ErrorKind::of_text) matches them.
+//! and each must remain part of its message. Only `client/error.rs` matches them.
 
 /// The entire response to an unknown request.
 pub(crate) const MALFORMED: &str = "malformed request";
@@ -19,6 +19,8 @@ pub(crate) const GROUP_EXISTS: &str = "exists already: drop it first, or choose 
 pub(crate) const NO_GROUP: &str = "there is no group ";
 pub(crate) const WITNESS: &str = "this node is a witness: it keeps no entries and answers no reads; ask another";
 pub(crate) const READS_OVERLOADED: &str = "too many reads wait: read again later";
+/// Precedes the resource in a rejection by admission control.
+pub(crate) const OVERLOADED: &str = "overloaded: ";
 pub(crate) const REFUSED: &str = "the group's state machine refuses the entry";
 pub(crate) const TOO_LARGE: &str = "an entry is larger than 64 MiB";
 pub(crate) const OUT_OF_SEQUENCE: &str = "retry the earlier entries first";

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use synod::client::{AsyncClient, Client};
 use synod::{
-    CommittedBatch, Entries, Error, ErrorKind, MachineError, MembershipChange, Options, RequestId, StateMachine,
+    CommittedBatch, Entries, Error, ErrorKind, MachineError, MembershipChange, Options, Overload, Rejection, RequestId,
+    StateMachine, SubmitError,
 };
 use synod_sim::{Cluster, PATIENCE};
 
@@ -75,6 +76,31 @@ async fn handles_and_clients_report_closed_logs_and_outages_alike() {
     let timeout = Duration::from_millis(300);
     let client = client.with_timeout(timeout);
     refused!(ErrorKind::Unavailable; node.open_log(3).with_timeout(timeout).seal().await, client.open_log(3).seal().await);
+}
+
+#[tokio::test]
+async fn handles_and_clients_report_a_full_log_alike() {
+    let cluster = Cluster::start(1, |config| (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 40));
+    let (node, file, entry) = (cluster.leader(1), cluster.configs[0].cluster(), vec![7; 256 << 10]);
+    let (mut blocking, client) = (Client::new(file.clone()), AsyncClient::new(file).unwrap());
+    let (session, timeout) = (blocking.open_session(1).unwrap(), Duration::from_secs(3));
+    let client = client.with_timeout(timeout);
+    let writers = [node.open_log(1).with_timeout(timeout).writer().await, client.open_log(1).writer().await];
+    node.set_trimming_paused(1, true).unwrap();
+    let is_full =
+        |outcome| matches!(outcome, Err(SubmitError::Rejected(Rejection::Overloaded { what: Overload::Log, .. })));
+    assert!((0..1000).any(|_| is_full(node.submit(1, &entry, timeout).wait())));
+
+    refused!(ErrorKind::Overloaded; client.submit(1, &entry).await);
+    for writer in writers {
+        let mut writer = writer.unwrap();
+        refused!(ErrorKind::Overloaded; writer.append(&entry).await.unwrap().await);
+    }
+    blocking.set_timeout(timeout);
+    assert_eq!(
+        blocking.append(1, session, 1, &Entries::one(&entry).unwrap()).unwrap_err().kind(),
+        ErrorKind::Overloaded
+    );
 }
 
 struct Refusing;

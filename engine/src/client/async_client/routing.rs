@@ -3,8 +3,11 @@
 //! A route is only a hint: every node forwards submissions, and every replica that stores entries serves reads.
 
 use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use futures_util::future::{Either, select};
 
 use super::connection::{Connection, Purpose};
 use super::pool::Pool;
@@ -192,7 +195,10 @@ impl Router {
             // A saturated link makes all nodes silent.
             let is_last_hope = found.is_empty()
                 && queue.iter().all(|other| queried.contains(other) || self.pool.failed_at(*other).is_some());
-            match self.view(node, group, is_last_hope).await {
+            let view = pin!(self.view(node, group, is_last_hope));
+            let next = queue.iter().copied().find(|other| !queried.contains(other));
+            let Either::Left((view, _)) = select(view, pin!(self.hedge(next, group))).await else { continue };
+            match view {
                 Ok(View::Replica { leader }) => {
                     found.insert(0, node);
                     if let Some(leader) = leader {
@@ -226,6 +232,17 @@ impl Router {
         let others =
             Vec::from_iter(others.into_iter().filter(|of| !found.contains(of) && self.pool.failed_at(*of).is_none()));
         Ok([found, others].concat())
+    }
+
+    /// Waits until `node` knows a leader. A lookup then need not wait for the node before it, which may be frozen.
+    async fn hedge(&self, node: Option<NodeId>, group: GroupId) {
+        let Some(node) = node else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if let Ok(View::Replica { leader: Some(_) }) = self.view(node, group, false).await {
+                return;
+            }
+        }
     }
 
     /// A replica in the router's zone that follows a leader. `informant` is asked for the nodes' zones.

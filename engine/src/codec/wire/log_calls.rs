@@ -204,7 +204,7 @@ impl From<Rejection> for LogOutcome {
             Rejection::NotLeader { leader } => Self::NotLeader(leader),
             Rejection::UnknownGroup | Rejection::HandleClosed | Rejection::Stopping => Self::NotLeader(None),
             Rejection::Overloaded { what, retry_after_ms } => {
-                Self::Retry { reason: what.to_string(), after_ms: retry_after_ms }
+                Self::Retry { reason: format!("overloaded: {what}"), after_ms: retry_after_ms }
             }
             Rejection::TooLarge => Self::Rejected(LogError::TooLarge),
             Rejection::GroupDropped => Self::Rejected(LogError::NotFound),
