@@ -124,6 +124,8 @@ synod_core::bugs! {
     AppliedCountsAsDurable,
     /// On a node with a different shard count, any shard is mistaken for the one that hosts a group.
     AnyShardStandsForItsNode,
+/// A group keeps routing to a peer as a voter after the peer's replica has changed.
+RoutesOutliveReplicas,
     /// A migrated group stays on its shard, where nodes with a different shard count cannot reach it.
     GuestsStayApart,
     /// Thousands of elections restart before a slow host can respond to them.

@@ -38,9 +38,10 @@ mod steps;
 pub(crate) mod storage;
 pub(crate) mod writes;
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use synod_core::{Action, Body, MemberId, Message, Record, RecordSeq, Replica, Slot, Vote};
+use synod_core::{Action, Body, MemberId, Message, Record, Replica, Vote};
 use synod_wal::index::Index;
 use synod_wal::ops::DiskDone;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
@@ -56,7 +57,6 @@ use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
 use crate::planted::{Bug, is};
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::is_command;
 use crate::state::large::SplitLimits;
 use crate::state::payload::Payload;
 use apply::Applier;
@@ -413,7 +413,15 @@ impl Shard {
     fn perform_action(&mut self, idx: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
         let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
         match action {
-            Action::Persist { seq, chosen, record } => self.persist(idx, (seq, chosen), &record, received),
+            Action::Persist { seq, chosen, record } => {
+                if let Record::Accept { value, .. } = &record {
+                    catch_up.record_live_traffic(cx);
+                    if let Body::Batch(batch) = &value.body {
+                        writes.on_accepted(&mut groups[idx], batch.header(), cx.now_ns);
+                    }
+                }
+                storage.persist(idx, (seq, chosen), &record, received, cx, &mut groups[idx]);
+            }
             Action::Send { to, message: accept @ Message::Accept { .. } } => {
                 storage.send_accept(&mut groups[idx], to, accept, peers)
             }
@@ -423,7 +431,7 @@ impl Shard {
             Action::Send { to, message } => peers.send_message(&groups[idx], to, &message),
             Action::SendAfter { seq, to, vote } => {
                 let Some(peer) = peers.peer_of(&groups[idx], to) else { return };
-                storage.send_vote_after(idx, seq, (peer as u16, vote), groups, peers);
+                storage.send_vote_after((idx, &groups[idx]), seq, (peer as u16, vote), peers);
             }
             Action::Chosen { up_to } => self.on_chosen(idx, up_to),
             Action::ServeLearn { to, from, bytes } => {
@@ -458,22 +466,6 @@ impl Shard {
             Action::Reconfigured => on_reconfigured(&groups[idx], cx),
             Action::CaughtUp { learner } => self.promote_learner(idx, learner),
             Action::RestartTimer => *rearm = true,
-        }
-    }
-
-    #[inline(always)]
-    fn persist(&mut self, idx: GroupIdx, header: (RecordSeq, Slot), record: &Record<Payload>, received: &[u8]) {
-        let Self { cx, groups, storage, catch_up, writes, .. } = self;
-        if let Record::Accept { value, .. } = record {
-            catch_up.record_live_traffic(cx);
-            if let Body::Batch(batch) = &value.body
-                && !is_command(batch.header().client)
-            {
-                writes.on_accepted(&mut groups[idx], batch.header().bytes as usize, cx.now_ns);
-            }
-        }
-        if let Some(spare) = storage.persist(idx, header, record, received, cx, groups) {
-            writes.recycle(spare);
         }
     }
 
@@ -512,58 +504,75 @@ impl Shard {
     /// Handles a wire frame of records: Paxos messages and votes, and catch-up traffic.
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
+        let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
         let resolved = self.groups.resolve_uids(unchecked_uids(body));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
-            self.groups.prefetch(PrefetchFor::Event, step, idx_at);
-            let (header, record_body, range) = record.map_err(|_| wire::Malformed("a record"))?;
-            let start = range.start + RECORD_HEADER_BYTES;
-            let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
-            if let Incoming::ReplicaId(replica) = incoming {
-                self.on_replica_id(peer, header.uid, replica)?;
-                continue;
+            self.groups.prefetch(PrefetchFor::Accept, step, idx_at);
+            let Ok((header, record_body, range)) = record else { return Err(wire::Malformed("a record")) };
+            let idx = self.groups.find_uid_again(header.uid, idx_at(step));
+            if idx.filter(|_| takes_accepts).and_then(|idx| self.accept_next(idx, peer, &header, record_body)).is_none()
+            {
+                self.on_record(idx, peer, may_vote, body, range)?;
             }
-            let Some(idx) = self.groups.find_uid_again(header.uid, idx_at(step)) else {
-                if header.uid == wire::placement::GREETING {
-                    on_greeting(peer, &header, &self.cx, &mut self.peers);
-                }
-                relay_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
-                // The group is unknown here, which does not prove that it was dropped.
-                continue;
-            };
-            let member = self.peers.member_id_of(&self.groups[idx], peer);
-            match incoming {
-                _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
-                _ if self.on_repair_record(idx, peer, &incoming, (&header, record_body)) => {}
-                Incoming::Damaged(_) | Incoming::Doubtful => {}
-                Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
-                    self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
-                }
-                Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
-                Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
-                Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
-                Incoming::Vote(vote, _)
-                    if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
-                Incoming::Message(message) => {
-                    self.on_message(idx, (peer, member), message, (&header, range.len()), body)
-                }
-                Incoming::Vote(vote, log_end) => {
-                    self.peers.record_peer_log_end(peer, log_end);
-                    self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
-                    if matches!(vote, Vote::Report { .. }) {
-                        self.leadership.on_report(idx, &mut self.cx, &mut self.groups, &self.peers);
-                    }
-                    self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
-                }
-                // A witness's apply state is useless to a replica that lacks the trimmed entries.
-                Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
-                Incoming::State(state) => self.on_peer_state(idx, peer, state),
-                Incoming::Checkpoint(message) => self.on_checkpoint_message(idx, peer, message),
-                Incoming::Applied { slot, chain } => {
-                    on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
-                }
-                Incoming::ReplicaId(_) => unreachable!("a replica id is handled above"),
+        }
+        Ok(())
+    }
+
+    /// Handles any intact record, at `range` in its wire frame's `body`.
+    #[inline(never)]
+    fn on_record(
+        &mut self,
+        idx: Option<GroupIdx>,
+        peer: usize,
+        may_vote: bool,
+        body: &[u8],
+        range: Range<usize>,
+    ) -> Result<(), wire::Malformed> {
+        let (header, start) = (RecordHeader::decode_unchecked(&body[range.start..]), range.start + RECORD_HEADER_BYTES);
+        let record_body = &body[start..][..header.body_len as usize];
+        let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
+        if let Incoming::ReplicaId(replica) = incoming {
+            return self.on_replica_id(peer, header.uid, replica);
+        }
+        let Some(idx) = idx else {
+            if header.uid == wire::placement::GREETING {
+                on_greeting(peer, &header, &self.cx, &mut self.peers);
             }
+            relay_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
+            // The group is unknown here, which does not prove that it was dropped.
+            return Ok(());
+        };
+        let member = self.peers.member_id_of(&self.groups[idx], peer);
+        match incoming {
+            _ if !self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) => {}
+            _ if self.on_repair_record(idx, peer, &incoming, (&header, record_body)) => {}
+            Incoming::Damaged(_) | Incoming::Doubtful => {}
+            Incoming::Message(message) if !may_vote && !matches!(message, Message::LearnRequest { .. }) => {
+                self.storage.defer_announcement(header.uid, peer, message, &self.cx, &self.peers);
+            }
+            Incoming::Vote(..) | Incoming::Hint(_) if !may_vote => {}
+            Incoming::State(_) | Incoming::Checkpoint(_) if self.storage.is_reserve_spent() => {}
+            Incoming::Hint(hint) => self.step_replica(idx, &[], |r, out| r.receive_hint(member, hint, out)),
+            Incoming::Vote(vote, _)
+                if self.leadership.withholds_vote(&self.groups[idx], peer, &vote, &self.cx, &self.peers) => {}
+            Incoming::Message(message) => self.on_message(idx, (peer, member), message, (&header, range.len()), body),
+            Incoming::Vote(vote, log_end) => {
+                self.peers.record_peer_log_end(peer, log_end);
+                self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
+                if matches!(vote, Vote::Report { .. }) {
+                    self.leadership.on_report(idx, &mut self.cx, &mut self.groups, &self.peers);
+                }
+                self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
+            }
+            // A witness's apply state is useless to a replica that lacks the trimmed entries.
+            Incoming::State(_) if self.peers.replica_of(&self.groups[idx], peer).is_witness() => {}
+            Incoming::State(state) => self.on_peer_state(idx, peer, state),
+            Incoming::Checkpoint(message) => self.on_checkpoint_message(idx, peer, message),
+            Incoming::Applied { slot, chain } => {
+                on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
+            }
+            Incoming::ReplicaId(_) => unreachable!("a replica id is handled above"),
         }
         Ok(())
     }
@@ -593,7 +602,7 @@ impl Shard {
         let progress = CatchUpProgress::from_message(&message, header);
         catch_up.account_learned(&mut groups[idx], progress, bytes, cx);
         pin_if_manual_transfer(&mut groups[idx], &message, peers);
-        self.receive(idx, (peer, member), message, received);
+        self.step_replica(idx, received, |replica, out| replica.receive(member, message, out));
         self.update_catch_up(idx, member, progress);
         self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
     }
@@ -605,14 +614,10 @@ impl Shard {
         let resolved = self.groups.resolve_uids(acks.clone().map(|ack| ack.uid));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.groups.prefetch(PrefetchFor::Event, step, idx_at);
-            let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) else { continue };
-            let member = self.peers.member_id_of(&self.groups[idx], peer);
-            let group = &mut self.groups[idx];
-            let needed = (group.replica.quorums().phase_2 - 1).max(1);
-            group.proposals.record_ack_time(&ack, needed, self.cx.now_ns);
-            self.count_vote(idx, member, ack);
-            self.leadership.end_lingering(idx, &mut self.groups);
+            self.groups.prefetch(PrefetchFor::Vote, step, idx_at);
+            if let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) {
+                self.count_vote(idx, peer, ack);
+            }
         }
         Ok(())
     }
@@ -660,17 +665,15 @@ impl Shard {
             self.leadership.record_sync_time(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             let idx_at = |step: usize| waiters.last_records.get(step).map(|record| record.group);
-            let awaited_at = |step: usize| idx_at(step).filter(|_| waiters.last_records[step].is_awaited);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
-                self.groups.prefetch(PrefetchFor::Durable, step, idx_at);
-                self.groups.prefetch(PrefetchFor::Event, step, awaited_at);
                 self.groups[idx].records.set_durable(seq);
                 if is_awaited {
+                    self.groups.prefetch(PrefetchFor::Vote, step, idx_at);
                     self.groups[idx].proposals.record_durable_time(submitted_ns, self.cx.now_ns);
                     self.count_own_votes(idx, seq);
                 }
-                self.catch_up.restore_state_machine(idx, &mut self.groups);
             }
+            self.catch_up.restore_installed(&mut self.groups);
             self.storage.release_votes(waiters, wal_us, &self.groups, &mut self.peers);
         }
     }

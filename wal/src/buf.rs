@@ -73,10 +73,16 @@ impl AlignedBuf {
     /// # Panics
     /// If they do not fit.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
-        assert!(bytes.len() <= self.remaining(), "{} bytes into {} left", bytes.len(), self.remaining());
+        self.extend_by(bytes.len()).copy_from_slice(bytes);
+    }
+
+    /// Appends `count` bytes from the buffer's earlier use, which the caller must overwrite.
+    #[inline]
+    pub(crate) fn extend_by(&mut self, count: usize) -> &mut [u8] {
+        assert!(count <= self.remaining(), "{count} bytes into {} left", self.remaining());
         let at = self.len;
-        self.len += bytes.len();
-        self[at..].copy_from_slice(bytes);
+        self.len += count;
+        &mut self[at..]
     }
 
     fn block(&self) -> &Block {

@@ -127,23 +127,23 @@ impl Frame {
     ///
     /// # Panics
     /// If it does not fit, or the header's `body_len` differs (in debug builds also its `body_crc`).
+    #[inline(always)]
     pub fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> RecordSpan {
         let body_len: usize = body.iter().map(|part| part.len()).sum();
-        assert_eq!(body_len, header.body_len as usize, "the header states another body length");
-        assert!(self.fits(body_len), "a record of {} bytes into {}", record_bytes(body_len), self.remaining());
+        assert!(body_len == header.body_len as usize, "the header states another body length");
         debug_assert_eq!(body_crc(body), header.body_crc, "the header states another body CRC");
-        let encoded = header.encode();
         let start = self.buf.len();
-        self.buf.extend_from_slice(&encoded);
+        let (body_end, end) = (start + RECORD_HEADER_BYTES + body_len, start + header.record_bytes());
+        let record = self.buf.extend_by(header.record_bytes());
+        // The padding is the part of these zeros that is not overwritten.
+        *record.last_chunk_mut().expect("a record has a header") = [0; RECORD_ALIGN];
+        let (encoded, mut rest) = record.split_first_chunk_mut().expect("a record has a header");
+        let crc = header.encode_into(encoded);
         for part in body {
-            self.buf.extend_from_slice(part);
+            rest.split_off_mut(..part.len()).expect("the parts fit the body").copy_from_slice(part);
         }
-        let body_end = self.buf.len();
-        let end = start + record_bytes(body_len);
-        self.buf.resize(end);
         self.records += 1;
-        self.records_crc =
-            crc32c_append_array::<4>(self.records_crc, encoded.last_chunk().expect("a header ends in its CRC"));
+        self.records_crc = crc32c_append_array(self.records_crc, &crc.to_le_bytes());
         RecordSpan {
             start: start as u32,
             end: end as u32,
@@ -203,7 +203,7 @@ impl SharedFrame {
     }
 
     /// Like [`Self::push`], unless the frame would exceed its buffer or `bytes_max`.
-    #[inline]
+    #[inline(always)]
     pub fn push_within(&self, bytes_max: usize, header: &RecordHeader, body: &[&[u8]]) -> Option<RecordSpan> {
         let fits = |frame: &&mut Frame| frame.buf.len() + header.record_bytes() <= bytes_max.min(frame.buf.capacity());
         Some(self.building.borrow_mut().as_mut().filter(fits)?.push(header, body))
@@ -262,15 +262,21 @@ impl SharedFrame {
     }
 
     /// Calls `f` with the bytes so far, sealed or not. `f` must not push to this frame.
+    #[inline(always)]
     pub fn with_bytes<R>(&self, f: impl FnOnce(&[u8]) -> R) -> R {
         self.with(|frame| f(frame.bytes()))
     }
 
+    #[inline(always)]
     fn with<R>(&self, f: impl FnOnce(&Frame) -> R) -> R {
-        match self.sealed.get() {
-            Some(frame) => f(frame),
-            None => f(self.building.borrow().as_ref().expect("a frame that is not sealed is being built")),
-        }
+        let building;
+        f(match self.sealed.get() {
+            Some(frame) => frame,
+            None => {
+                building = self.building.borrow();
+                building.as_ref().expect("a frame that is not sealed is being built")
+            }
+        })
     }
 }
 

@@ -58,18 +58,28 @@ impl Index {
     ///
     /// # Panics
     /// If the location is empty or misaligned.
+    #[inline]
     pub fn insert(&mut self, uid: u128, slot: u64, place: SlotLocation) {
+        let place = PackedLoc::new(place);
+        if let Some(slots) = self.groups.get_mut(&uid)
+            && let (Some((key, chunk)), Some((generation, highest))) = (&mut slots.open, &mut slots.segment)
+            && (*key, *generation) == (slot / CHUNK_SLOTS, place.generation)
+            && slot >= slots.trimmed_end
+        {
+            *highest = slot.max(*highest);
+            return chunk.set((slot % CHUNK_SLOTS) as usize, place);
+        }
+        self.insert_elsewhere(uid, slot, place);
+    }
+
+    /// For a slot outside the chunk or the segment that its group wrote last.
+    #[cold]
+    fn insert_elsewhere(&mut self, uid: u128, slot: u64, place: PackedLoc) {
         let slots = self.groups.entry(uid).or_default();
         if slot < slots.trimmed_end {
             return;
         }
-        if let (Some((key, chunk)), Some((generation, highest))) = (&mut slots.open, &mut slots.segment)
-            && (*key, *generation) == (slot / CHUNK_SLOTS, place.generation)
-        {
-            *highest = slot.max(*highest);
-            return chunk.set((slot % CHUNK_SLOTS) as usize, PackedLoc::new(place));
-        }
-        self.chunks += slots.insert(slot, PackedLoc::new(place));
+        self.chunks += slots.insert(slot, place);
         if slots.record_segment(place.generation, slot) {
             self.segments.entry(place.generation).or_default().push(uid);
         }
@@ -221,6 +231,7 @@ struct Chunk {
 type ChunkLocations = [PackedLoc; CHUNK_SLOTS as usize];
 
 impl Chunk {
+    #[inline]
     fn set(&mut self, index: usize, place: PackedLoc) {
         if self.occupied & 1 << index != 0 {
             self.bytes -= u64::from(self.places[index].bytes);
@@ -233,6 +244,7 @@ impl Chunk {
 
 impl GroupSlots {
     /// Reads the memory that an insert of `slot` needs. The result has no meaning.
+    #[inline]
     fn touch(&self, slot: u64) -> u64 {
         let place =
             self.open.as_ref().map_or(PackedLoc::VACANT, |(_, chunk)| chunk.places[(slot % CHUNK_SLOTS) as usize]);
@@ -335,6 +347,7 @@ struct PackedLoc {
 impl PackedLoc {
     const VACANT: Self = Self { generation: 0, ballot: 0, offset_units: 0, bytes: 0 };
 
+    #[inline]
     fn new(place: SlotLocation) -> Self {
         assert!(place.bytes != 0, "a record has bytes");
         assert!(place.offset.is_multiple_of(RECORD_ALIGN as u64), "a record is aligned");

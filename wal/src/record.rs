@@ -10,7 +10,7 @@ use std::ops::Range;
 use thiserror::Error;
 
 use crate::checksum::{crc32c, crc32c_append, crc32c_append_array};
-use crate::codec::{is_zero, put, round_up, u16_at, u32_at, u64_at, u128_at};
+use crate::codec::{put, round_up, u16_at, u32_at, u64_at, u128_at};
 
 /// Bytes of a record header.
 pub const RECORD_HEADER_BYTES: usize = 96;
@@ -83,28 +83,36 @@ impl RecordHeader {
     /// If `body_len` is over [`RECORD_BODY_BYTES_MAX`].
     #[inline]
     pub fn encode(&self) -> [u8; RECORD_HEADER_BYTES] {
+        let mut bytes = [0u8; RECORD_HEADER_BYTES];
+        self.encode_into(&mut bytes);
+        bytes
+    }
+
+    /// Returns the header's CRC.
+    #[inline(always)]
+    pub(crate) fn encode_into(&self, bytes: &mut [u8; RECORD_HEADER_BYTES]) -> u32 {
         assert!(self.body_len as usize <= RECORD_BODY_BYTES_MAX, "record body of {} bytes", self.body_len);
-        let mut bytes = [0; RECORD_HEADER_BYTES];
         bytes[0] = self.kind;
         bytes[1] = self.flags;
-        put(&mut bytes, 2, self.version.to_le_bytes());
-        put(&mut bytes, 4, self.body_len.to_le_bytes());
-        put(&mut bytes, 8, self.uid.to_le_bytes());
+        put(bytes, 2, self.version.to_le_bytes());
+        put(bytes, 4, self.body_len.to_le_bytes());
+        put(bytes, 8, self.uid.to_le_bytes());
         for (index, number) in self.numbers.iter().enumerate() {
-            put(&mut bytes, 24 + 8 * index, number.to_le_bytes());
+            put(bytes, 24 + 8 * index, number.to_le_bytes());
         }
-        put(&mut bytes, 80, self.entries.to_le_bytes());
-        put(&mut bytes, 84, self.body_crc.to_le_bytes());
-        let crc = header_crc(&bytes);
-        put(&mut bytes, 92, crc.to_le_bytes());
-        bytes
+        put(bytes, 80, self.entries.to_le_bytes());
+        put(bytes, 84, self.body_crc.to_le_bytes());
+        put(bytes, 88, [0; 4]);
+        let crc = header_crc(bytes);
+        put(bytes, 92, crc.to_le_bytes());
+        crc
     }
 
     /// Reads a header from the first 96 bytes of `bytes`.
     ///
     /// # Errors
     /// If there are fewer bytes, the CRC does not match, or a field is out of bounds.
-    #[inline]
+    #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         if bytes.len() < RECORD_HEADER_BYTES {
             return Err(RecordError::Short { need: RECORD_HEADER_BYTES, have: bytes.len() });
@@ -119,22 +127,34 @@ impl RecordHeader {
         if body_len as usize > RECORD_BODY_BYTES_MAX {
             return Err(RecordError::BodyTooLong(body_len));
         }
-        Ok(Self {
+        Ok(Self::decode_unchecked(bytes))
+    }
+
+    /// Reads a header that this process has encoded. Only the fields that the caller uses are loaded.
+    ///
+    /// # Panics
+    /// If there are fewer than 96 bytes.
+    #[inline(always)]
+    pub fn decode_unchecked(bytes: &[u8]) -> Self {
+        let bytes = &bytes[..RECORD_HEADER_BYTES];
+        let number = |index: usize| u64_at(bytes, 24 + 8 * index);
+        Self {
             kind: bytes[0],
             flags: bytes[1],
             version: u16_at(bytes, 2),
-            body_len,
+            body_len: u32_at(bytes, 4),
             uid: u128_at(bytes, 8),
-            numbers: std::array::from_fn(|index| u64_at(bytes, 24 + 8 * index)),
+            numbers: [number(0), number(1), number(2), number(3), number(4), number(5), number(6)],
             entries: u32_at(bytes, 80),
             body_crc: u32_at(bytes, 84),
-        })
+        }
     }
 
     /// Checks that `body` is the body of this header.
     ///
     /// # Errors
     /// If its length or its CRC differ.
+    #[inline]
     pub fn check_body(&self, body: &[u8]) -> Result<(), RecordError> {
         if body.len() != self.body_len as usize {
             return Err(RecordError::BodyLength { stated: self.body_len, have: body.len() });
@@ -162,6 +182,7 @@ fn header_crc(header: &[u8]) -> u32 {
 }
 
 /// CRC32C of a body given in several parts.
+#[inline]
 pub fn body_crc(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c_append(crc, part))
 }
@@ -202,9 +223,9 @@ impl<'a> Records<'a> {
         Self { bytes, at: 0, bodies: Bodies::Checked }
     }
 
-    #[inline]
-    fn record(&self) -> Result<(RecordHeader, &'a [u8], Range<usize>), RecordError> {
-        let rest = &self.bytes[self.at..];
+    #[inline(always)]
+    fn record(&mut self, start: usize) -> Result<(RecordHeader, &'a [u8], Range<usize>), RecordError> {
+        let rest = &self.bytes[start..];
         let header = RecordHeader::decode(rest)?;
         let need = header.record_bytes();
         if rest.len() < need {
@@ -215,10 +236,12 @@ impl<'a> Records<'a> {
         if self.bodies == Bodies::Check {
             header.check_body(body)?;
         }
-        if !is_zero(&rest[body_end..need]) {
+        // The padding is the upper end of the record's last word.
+        if (u128_at(rest, need - RECORD_ALIGN).leading_zeros() as usize) < 8 * (need - body_end) {
             return Err(RecordError::Padding);
         }
-        Ok((header, body, self.at..self.at + need))
+        self.at = start + need;
+        Ok((header, body, start..self.at))
     }
 }
 
@@ -226,16 +249,12 @@ impl<'a> Iterator for Records<'a> {
     /// The header, the body, and the byte range of the whole padded record.
     type Item = Result<(RecordHeader, &'a [u8], Range<usize>), RecordError>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at == self.bytes.len() {
             return None;
         }
-        let record = self.record();
-        self.at = match &record {
-            Ok((_, _, range)) => range.end,
-            Err(_) => self.bytes.len(),
-        };
-        Some(record)
+        let start = std::mem::replace(&mut self.at, self.bytes.len());
+        Some(self.record(start))
     }
 }

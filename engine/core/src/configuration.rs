@@ -252,6 +252,8 @@ pub(crate) struct Electorate {
     /// A bit for each position in `voters` that is a witness.
     witnesses: u16,
     pub(crate) quorums: Quorums,
+    /// See [`Replica::revision`](crate::Replica::revision).
+    pub(crate) revision: u64,
 }
 
 /// The voters' member ids. Inline, because every event reads them.
@@ -280,7 +282,9 @@ impl Electorate {
             witnesses |= u16::from(voter.is_witness()) << voters.len;
             voters.len += 1;
         }
-        Self { me: configuration.member_of(replica), voters, witnesses, quorums: configuration.quorums() }
+        // An unknown configuration has version 0 too.
+        let revision = configuration.version.wrapping_add((*configuration != Configuration::default()).into());
+        Self { me: configuration.member_of(replica), voters, witnesses, revision, quorums: configuration.quorums() }
     }
 
     pub(crate) fn has_witnesses(&self) -> bool {
@@ -292,8 +296,14 @@ impl Electorate {
         self.me.expect("only a voter gets here")
     }
 
+    #[inline]
     pub(crate) fn is_voter(&self, member: MemberId) -> bool {
         self.voters.contains(&member)
+    }
+
+    #[inline]
+    pub(crate) fn own_index(&self) -> usize {
+        self.index_of(self.own())
     }
 
     pub(crate) fn is_witness(&self, member: MemberId) -> bool {
@@ -308,6 +318,7 @@ impl Electorate {
         others.find(|voter| Some(*voter) != self.me && !self.is_witness(*voter))
     }
 
+    #[inline]
     pub(crate) fn index_of(&self, member: MemberId) -> usize {
         self.voters.iter().position(|v| *v == member).expect("only voters are looked up")
     }

@@ -7,7 +7,7 @@
 use alloc::collections::VecDeque;
 
 use crate::ids::{Ballot, Slot};
-use crate::value::{Payload, Value};
+use crate::value::{Body, Payload, Value};
 
 /// The contents of one slot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -53,14 +53,26 @@ impl<P: Payload> Log<P> {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// For prefetching: calls `visit` with the address and size of the last entry and, most likely, the next one.
-    pub(crate) fn visit_end(&self, visit: impl FnOnce(*const u8, usize)) {
-        let last = self.entries.back().map_or(self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
-        visit(last.cast(), 2 * size_of::<Entry<P>>());
+    /// For prefetching: calls `visit` with the addresses of the last entry and, most likely, the next one.
+    #[inline(always)]
+    pub(crate) fn visit_end(&self, mut visit: impl FnMut(*const u8)) {
+        let last = self.entries.back().map_or_else(|| self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
+        visit(last.cast());
+        visit(last.wrapping_add(1).cast());
+    }
+
+    /// See [`Replica::relocate`](crate::Replica::relocate).
+    pub(crate) fn relocate(&mut self, slot: Slot, origin: Ballot, copy: P) {
+        if self.get(slot).is_some_and(|entry| entry.value.origin == origin)
+            && let Body::Batch(batch) = &mut self.entries[(slot.0 - self.floor.0 - 1) as usize].value.body
+        {
+            assert!(batch.agrees(&copy), "(slot, origin) identifies a value");
+            *batch = copy;
+        }
     }
 
     /// Appends an entry, or overwrites one that is not chosen yet.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn put(&mut self, slot: Slot, entry: Entry<P>) {
         assert!(slot > self.chosen, "slot {slot} is chosen and never written again");
         assert!(slot <= self.last().next(), "slot {slot} would leave a gap after {}", self.last());

@@ -20,8 +20,8 @@ use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message, Vote};
 use crate::planted::{Bug, is};
-use crate::steady::Acceptance;
-use crate::value::{Payload, Value};
+use crate::steady::{AcceptHeader, Acceptance};
+use crate::value::{Body, Payload, Value};
 
 pub use crate::configuration::VOTERS_MAX;
 
@@ -101,7 +101,9 @@ pub(crate) struct Learning {
     pub(crate) since: Slot,
 }
 
+/// The tag comes first, because a follower reads nothing else.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[repr(u8)]
 pub(crate) enum Role<P> {
     Follower,
     Candidate(Candidate<P>),
@@ -112,20 +114,20 @@ pub(crate) enum Role<P> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[repr(C)]
 pub struct Replica<P> {
-    // Hot fields first: see `HOT_BYTES`.
-    pub(crate) role: Role<P>,
+    // Ordered by use: see `FOLLOWER_BYTES` and `LEADER_BYTES`.
+    pub(crate) following: Option<Following>,
+    pub(crate) learning: Option<Learning>,
+    pub(crate) electorate: Electorate,
     records: RecordSeq,
     /// The chosen prefix (commit index) stored in the last WAL record.
     pub(crate) chosen_recorded: Slot,
+    pub(crate) acceptor: Acceptor<P>,
     /// The low watermark: see [`Replica::low`].
     pub(crate) low: Slot,
-    pub(crate) acceptor: Acceptor<P>,
-    pub(crate) electorate: Electorate,
-    pub(crate) following: Option<Following>,
-    pub(crate) learning: Option<Learning>,
-    pub(crate) configuration: Configuration,
+    pub(crate) role: Role<P>,
     pub(crate) config: Config,
 
+    pub(crate) configuration: Configuration,
     /// The slot in which the current configuration was chosen.
     pub(crate) configured_at: Slot,
     /// The voters of the previous configuration.
@@ -145,8 +147,10 @@ pub struct Replica<P> {
 pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
-    /// For prefetching: the number of leading bytes of this struct that replicating a slot normally touches.
-    pub const HOT_BYTES: usize = core::mem::offset_of!(Self, config.genesis);
+    /// For prefetching: the leading bytes of this struct that a slot touches in a follower.
+    pub const FOLLOWER_BYTES: usize = core::mem::offset_of!(Self, role) + 1;
+    /// Likewise, in a leader.
+    pub const LEADER_BYTES: usize = core::mem::offset_of!(Self, config.genesis);
 
     /// How many slots are known to be chosen elsewhere and not yet learned here.
     pub fn lag(&self) -> u64 {
@@ -200,14 +204,21 @@ impl<P: Payload> Replica<P> {
         &self.acceptor.log
     }
 
-    /// For prefetching: reports the address and size of the heap memory that the next slot is likely to touch.
-    #[inline]
-    pub fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
-        visit(self.configuration.voters.as_ptr().cast(), size_of_val(&self.configuration.voters[..]));
+    /// For prefetching: reports the heap addresses that the next slot is likely to touch.
+    #[inline(always)]
+    pub fn visit_heap(&self, mut visit: impl FnMut(*const u8)) {
         self.log().visit_end(&mut visit);
         if let Role::Leader(leader) = &self.role {
             leader.visit_heap(visit);
         }
+    }
+
+    /// Replaces the handle of a slot's batch by that of a copy, unless the slot has another value by now.
+    ///
+    /// # Panics
+    /// If the copy differs.
+    pub fn relocate(&mut self, slot: Slot, origin: Ballot, copy: P) {
+        self.acceptor.log.relocate(slot, origin, copy);
     }
 
     /// The highest ballot promised here.
@@ -277,9 +288,16 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a message from another replica of the group.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
-        if let Some((Acceptance { appended, vote, chosen }, batch)) = self.accept_next(from, &message) {
-            let (seq, record) = (appended.seq, appended.record(batch.clone()));
-            out.push(Action::Persist { seq, chosen: appended.chosen, record });
+        self.check_invariants();
+        if let Message::Accept { ballot, first, slot, chosen, value: Value { origin, body: Body::Batch(ref batch) } } =
+            message
+            && origin == ballot
+            && !batch.is_stub()
+            && let Some(Acceptance { seq, vote, chosen }) =
+                self.accept_next(from, AcceptHeader { ballot, first, slot, chosen }, |seq, record| {
+                    record.persist_batch(seq, batch, out)
+                })
+        {
             out.push(Action::SendAfter { seq, to: from, vote });
             return out.extend(chosen.map(|up_to| Action::Chosen { up_to }));
         }
@@ -459,6 +477,11 @@ impl<P: Payload> Replica<P> {
     /// All voters of the group.
     pub fn members(&self) -> &[MemberId] {
         &self.electorate.voters
+    }
+
+    /// A number that grows whenever the configuration changes.
+    pub fn revision(&self) -> u64 {
+        self.electorate.revision
     }
 
     /// The quorum sizes of the two Paxos phases.

@@ -97,7 +97,7 @@ impl Entries {
     pub(crate) fn append(&mut self, more: &Self) {
         let base = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&more.bytes);
-        self.ends.extend(more.ends.iter().map(|end| base + end));
+        more.ends.iter().for_each(|end| self.ends.push(base + end));
     }
 
     /// Appends one entry; the caller has checked that there is room.
@@ -118,7 +118,8 @@ impl Entries {
     pub(crate) fn slice(&self, positions: std::ops::Range<usize>) -> Self {
         let (start, end) =
             (positions.start.checked_sub(1).map_or(0, |last| self.ends[last]), self.ends[positions.end - 1]);
-        let ends = self.ends[positions].iter().map(|end| end - start).collect();
+        let mut ends = SmallVec::with_capacity(positions.len());
+        self.ends[positions].iter().for_each(|end| ends.push(end - start));
         Self { ends, bytes: self.bytes[start as usize..end as usize].to_vec() }
     }
 

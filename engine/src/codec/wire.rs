@@ -4,6 +4,7 @@
 //! for byte the record in the leader's WAL. [`ACKS`] is a list of fixed-size acknowledgements. [`HEARTBEAT`],
 //! [`HEARTBEAT_ACK`] and [`UDP_OFFER`] are per pair of shards, not per group. The decoders validate all input.
 
+use synod_core::steady::AcceptHeader;
 use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RecordHeader, body_crc};
 
@@ -123,6 +124,47 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
             (CONFIGURATION, BatchHeader { bytes: len, crc, ..BatchHeader::default() })
         }
     };
+    header_with((kind, flags), uid, fields, value.origin, batch)
+}
+
+/// Like [`value_header`], for an Accept in the [steady state](synod_core::steady).
+#[inline(always)]
+pub(crate) fn accept_header(uid: u128, accept: AcceptHeader, batch: BatchHeader) -> RecordHeader {
+    let AcceptHeader { ballot, first, slot, chosen } = accept;
+    let (flags, entries) = batch.part.map_or((BATCH, batch.entries), |part| (PART, part.pack()));
+    header_with(
+        (kind::ACCEPT, flags),
+        uid,
+        &ValueFields { slot, ballot, first, chosen },
+        ballot,
+        BatchHeader { entries, ..batch },
+    )
+}
+
+/// Like [`decode_record`], for a well-formed Accept of a whole batch at the ballot that first proposes it.
+#[inline(always)]
+pub(crate) fn decode_accept(header: &RecordHeader, body: &[u8]) -> Option<AcceptHeader> {
+    let [slot, ballot, origin, first, chosen, ..] = header.numbers;
+    let is_accept = (header.kind, header.flags, header.version, origin)
+        == (kind::ACCEPT, BATCH, RECORD_VERSION, ballot)
+        && header.entries > 0
+        && compression::count_entries(body).is_ok_and(|count| count == header.entries as usize);
+    is_accept.then(|| AcceptHeader {
+        ballot: Ballot::unpack(ballot),
+        first: Slot(first),
+        slot: Slot(slot),
+        chosen: Slot(chosen),
+    })
+}
+
+#[inline(always)]
+fn header_with(
+    (kind, flags): (u8, u8),
+    uid: u128,
+    fields: &ValueFields,
+    origin: Ballot,
+    batch: BatchHeader,
+) -> RecordHeader {
     RecordHeader {
         kind,
         flags,
@@ -132,7 +174,7 @@ pub(crate) fn value_header(kind: u8, uid: u128, fields: &ValueFields, value: &Va
         numbers: [
             fields.slot.0,
             fields.ballot.pack(),
-            value.origin.pack(),
+            origin.pack(),
             fields.first.0,
             fields.chosen.0,
             batch.client,
@@ -198,15 +240,10 @@ pub(crate) fn value_with(
     let body = match header.flags {
         NOOP if header.body_len == 0 => Body::Noop,
         EPOCH_START if header.body_len == 0 => Body::EpochStart,
-        BATCH if header.entries > 0 => {
-            let (entries, bytes, crc) = (header.entries, header.body_len, header.body_crc);
-            Body::Batch(Payload::new(BatchHeader { entries, bytes, crc, client, sequence, part: None }, location))
-        }
+        BATCH if header.entries > 0 => Body::Batch(Payload::new(BatchHeader::of(header), location)),
         PART => {
-            let (bytes, crc) = (header.body_len, header.body_crc);
-            let part = PartOf::unpack(header.entries, bytes).ok_or(Malformed("the part of an entry"))?;
-            let batch = BatchHeader { entries: 1, bytes, crc, client, sequence, part: Some(part) };
-            Body::Batch(Payload::new(batch, location))
+            PartOf::unpack(header.entries, header.body_len).ok_or(Malformed("the part of an entry"))?;
+            Body::Batch(Payload::new(BatchHeader::of(header), location))
         }
         BATCH_STUB if header.entries > 0 => {
             let (bytes, crc) = stubbed(body)?;
@@ -465,11 +502,17 @@ pub(crate) struct Ack {
 pub(crate) const ACK_BYTES: usize = 48;
 
 impl Ack {
+    #[inline]
     pub(crate) fn append(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.uid.to_le_bytes());
-        for number in [self.ballot.pack(), self.up_to.0, self.stable.0, u64::from(self.wal_us)] {
-            out.extend_from_slice(&number.to_le_bytes());
-        }
+        let words = [
+            self.uid as u64,
+            (self.uid >> 64) as u64,
+            self.ballot.pack(),
+            self.up_to.0,
+            self.stable.0,
+            self.wal_us.into(),
+        ];
+        out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
     }
 
     /// Decodes an [`ACKS`] frame: the durable end of the WAL that the votes depend on, and the acknowledgements.

@@ -158,8 +158,13 @@ const ASLEEP: u8 = 3;
 
 impl Shared {
     /// Passes on the next message, or the requests of the next batch of calls. Returns how many were posted.
-    fn take(&self, spare: &mut Option<CallBatch>, mut take: impl FnMut(Mail)) -> Option<usize> {
-        let Posted::Mail(mail) = self.mail.try_recv().ok()? else { return Some(self.calls.take(spare, take)) };
+    fn take(
+        &self,
+        spare: &mut Option<CallBatch>,
+        mut take: impl FnMut(Mail),
+        take_calls: impl FnOnce(&mut CallBatch),
+    ) -> Option<usize> {
+        let Posted::Mail(mail) = self.mail.try_recv().ok()? else { return Some(self.calls.take(spare, take_calls)) };
         match mail.weight() {
             0 => {}
             weight => drop(self.bytes.fetch_sub(weight, Ordering::Relaxed)),
@@ -178,7 +183,9 @@ impl Shared {
             Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
             _ => {}
         };
-        while self.take(&mut None, refuse).is_some() {}
+        let refuse_calls =
+            |calls: &mut CallBatch| calls.drain(|group, request| refuse(Mail::Request(Target::Group(group), request)));
+        while self.take(&mut None, refuse, refuse_calls).is_some() {}
     }
 
     /// Wakes the shard if its sleep state is `from` or higher, or if this is the last proposal that it awaits.
@@ -349,10 +356,10 @@ pub(crate) struct Mailbox {
 
 impl Mailbox {
     /// Passes on messages until the mailbox is empty, or about `limit` posts are handled.
-    pub(crate) fn drain(&self, limit: usize, mut take: impl FnMut(Mail)) {
+    pub(crate) fn drain(&self, limit: usize, mut take: impl FnMut(Mail), mut take_calls: impl FnMut(&mut CallBatch)) {
         let mut posts = 0;
         while posts < limit
-            && let Some(count) = self.shared.take(&mut self.spare.borrow_mut(), &mut take)
+            && let Some(count) = self.shared.take(&mut self.spare.borrow_mut(), &mut take, &mut take_calls)
         {
             posts += count;
         }
@@ -456,9 +463,16 @@ mod tests {
 
     impl Mailbox {
         pub(crate) fn take(&self) -> Option<Mail> {
-            let mut last = None;
-            self.drain(1, |mail| last = Some(mail));
-            last
+            self.take_all(1).pop()
+        }
+
+        fn take_all(&self, limit: usize) -> Vec<Mail> {
+            let all = RefCell::new(Vec::new());
+            let push = |mail| all.borrow_mut().push(mail);
+            self.drain(limit, push, |calls| {
+                calls.drain(|group, request| push(Mail::Request(Target::Group(group), request)))
+            });
+            all.into_inner()
         }
     }
 
@@ -470,7 +484,7 @@ mod tests {
         sender.deliver(Mail::Wake).unwrap();
         calls.extend([call(2, b"e", 7), call(2, b"late", 1 << 30)]);
         let mut requests = Vec::new();
-        mailbox.drain(99, |mail| {
+        mailbox.take_all(99).into_iter().for_each(|mail| {
             let Mail::Request(_, ShardRequest::Propose { entries, reply: ProposalReply::Each(callers), .. }) = mail
             else {
                 return requests.push("other".to_owned());

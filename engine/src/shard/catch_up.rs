@@ -21,6 +21,7 @@ pub(crate) mod steps;
 pub(crate) mod streams;
 
 use crate::checkpoint::StoreOp;
+use crate::state::group_idx::GroupIdx;
 use checkpoints::{CheckpointPolicy, Checkpoints};
 use damage::CheckpointDamage;
 use limit::{CatchUpLimit, RateLimit};
@@ -28,6 +29,8 @@ use scrub::CheckpointScrub;
 
 /// A shard's checkpoint scheduler and catch-up throttle.
 pub(crate) struct CatchUp {
+    /// Groups whose state machines are yet to be restored from a checkpoint.
+    installed: Vec<GroupIdx>,
     checkpoints: Checkpoints,
     limit: CatchUpLimit,
     damage: CheckpointDamage,
@@ -38,6 +41,7 @@ impl CatchUp {
     /// Without a `rate`, chosen values are fetched as fast as they arrive.
     pub(crate) fn new(policy: CheckpointPolicy, rate: Option<RateLimit>) -> Self {
         Self {
+            installed: Vec::new(),
             checkpoints: Checkpoints::new(policy),
             limit: CatchUpLimit::new(rate),
             damage: CheckpointDamage::default(),

@@ -4,8 +4,6 @@
 //! - A batch of a session, or with a large entry, is never shared with other proposals.
 //! - The WAL keeps every slot after [`GroupRetention::reclaimed_to`].
 
-use std::mem::offset_of;
-
 use smallvec::SmallVec;
 use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
@@ -16,6 +14,7 @@ use super::catch_up::checkpoints::GroupCheckpoints;
 use super::catch_up::divergence::DivergenceCheck;
 use super::catch_up::install::MissingEntries;
 use super::catch_up::limit::LearnState;
+use super::groups::routes::VoterRoutes;
 use super::leadership::announcements::CommitAnnouncer;
 use super::leadership::elections::{GroupElection, LeaderHistory};
 use super::leadership::leases::GroupLease;
@@ -210,13 +209,6 @@ pub(crate) struct Group {
     pub(crate) delivery: GroupDelivery,
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
-    pub(crate) divergence: DivergenceCheck,
-
-    // Used by proposals.
-    /// The leadership transfer in progress.
-    pub(crate) transfer: Option<Box<LeaderTransfer>>,
-    pub(crate) proposals: GroupProposals,
-
     // Used by every event.
     pub(crate) ids: GroupIds,
     pub(crate) kind: GroupKind,
@@ -224,13 +216,25 @@ pub(crate) struct Group {
     pub(crate) dropping: bool,
     /// Frozen for migration to another shard: the group neither sends nor receives.
     pub(crate) frozen: bool,
+    /// Checksums of peers await comparison in `divergence`.
+    pub(crate) has_peer_checksums: bool,
+    /// In the shard's list of groups with chosen slots to apply.
+    pub(crate) has_chosen_slots: bool,
     pub(crate) records: GroupRecords,
+    /// Read through [`Peers::routes`](super::peers::Peers::routes).
+    pub(crate) routes: VoterRoutes,
+    pub(crate) replica: Replica<Payload>,
+
+    // Used by a leader.
+    /// The leadership transfer in progress.
+    pub(crate) transfer: Option<Box<LeaderTransfer>>,
+    pub(crate) proposals: GroupProposals,
     pub(crate) election: GroupElection,
     pub(crate) announcer: CommitAnnouncer,
-    pub(crate) replica: Replica<Payload>,
 
     // Rarely used, like the last fields of the replica; except the first cache line of `checkpoints`.
     pub(crate) checkpoints: GroupCheckpoints,
+    pub(crate) divergence: DivergenceCheck,
     pub(crate) reads: GroupReads,
     pub(crate) leaders: LeaderHistory,
     /// Entries that peers have trimmed and this replica lacks.
@@ -263,11 +267,6 @@ pub(crate) struct PendingWork {
     pub(crate) state: bool,
 }
 
-/// The first offset in [`Group`] that every event reads, for prefetching.
-pub(crate) const EVENT_START: usize = offset_of!(Group, proposals) + GroupProposals::EVENT_START;
-/// The offset of the only earlier field that an event touches when it chooses a slot.
-pub(crate) const CHOSEN_FLAG: usize = offset_of!(Group, delivery) + GroupDelivery::CHOSEN_FLAG;
-
 impl Group {
     /// The group's unfinished work. It decides whether the group may migrate or be deleted, and the simulator checks
     /// that an idle shard has none.
@@ -283,6 +282,7 @@ impl Group {
             reads,
             checkpoints,
             change,
+            has_chosen_slots,
             // Identity, and replicated state.
             ids: _,
             kind: _,
@@ -291,6 +291,7 @@ impl Group {
             migration: _,
             incarnation: _,
             placed: _,
+            routes: _,
             replica: _,
             apply: _,
             indexes: _,
@@ -302,6 +303,7 @@ impl Group {
             lease: _,
             preference: _,
             divergence: _,
+            has_peer_checksums: _,
             missing: _,
             catch_up: _,
         } = self;
@@ -309,7 +311,10 @@ impl Group {
             proposals: !proposals.is_empty(),
             reads: !reads.is_empty(),
             admin_commands: change.is_some() || transfer.is_some(),
-            state: !records.are_durable() || delivery.is_in_progress() || checkpoints.is_in_progress(),
+            state: *has_chosen_slots
+                || !records.are_durable()
+                || delivery.is_in_progress()
+                || checkpoints.is_in_progress(),
         }
     }
 
@@ -329,6 +334,9 @@ impl Group {
             kind: GroupKind::Static,
             dropping: false,
             frozen: false,
+            has_peer_checksums: false,
+            has_chosen_slots: false,
+            routes: VoterRoutes::default(),
             transfer: None,
             proposals: GroupProposals::new(machine.as_deref()),
             election: GroupElection::default(),
@@ -432,9 +440,13 @@ impl Group {
         matches!(self.kind, GroupKind::Vacant)
     }
 
-    /// The replica, if it takes events.
+    /// Whether the replica takes events.
+    pub(crate) fn is_live(&self) -> bool {
+        !self.is_vacant() && !self.frozen
+    }
+
     pub(crate) fn live_replica(&mut self) -> Option<&mut Replica<Payload>> {
-        (!self.is_vacant() && !self.frozen).then_some(&mut self.replica)
+        self.is_live().then_some(&mut self.replica)
     }
 
     /// The epoch at which this node accepts proposals for the group.

@@ -7,6 +7,7 @@
 
 pub(crate) mod listings;
 pub(crate) mod prefetch;
+pub(crate) mod routes;
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -116,6 +117,7 @@ impl Groups {
     }
 
     /// The user group with this number.
+    #[inline]
     pub(crate) fn find(&self, id: GroupId) -> Option<GroupIdx> {
         match self.dense_position(id) {
             Some(position) => self.by_number.get(position).copied().flatten(),
@@ -159,8 +161,9 @@ impl Groups {
     }
 
     /// Like [`Self::find_uid`], without hashing if the result of an `earlier` lookup still holds.
+    #[inline(always)]
     pub(crate) fn find_uid_again(&self, uid: u128, earlier: Option<GroupIdx>) -> Option<GroupIdx> {
-        let is_valid = |group: &Group| group.ids.uid == uid && !group.frozen && !group.is_vacant();
+        let is_valid = |group: &Group| group.ids.uid == uid && group.is_live();
         let earlier = earlier.filter(|idx| is_valid(&self[*idx]));
         debug_assert!(earlier.is_none() || earlier == self.find_uid(uid));
         earlier.or_else(|| self.find_uid(uid))

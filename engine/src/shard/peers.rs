@@ -54,6 +54,8 @@ const PEER_BROKEN_NS: u64 = 100_000_000;
 pub(crate) struct Peers {
     all: Vec<Peer>,
     nodes: NodeTable,
+    /// Grows whenever a peer is added or retired, or its identity changes.
+    revision: u64,
     longest_round_trip_ns: u64,
     udp: UdpHeartbeats,
     registry: NodeRegistry,
@@ -73,6 +75,7 @@ impl Peers {
         let mut peers = Self {
             all: Vec::new(),
             nodes: NodeTable::default(),
+            revision: 1,
             longest_round_trip_ns: 0,
             udp: UdpHeartbeats::default(),
             registry: NodeRegistry::new(cx.node, nodes),

@@ -43,8 +43,11 @@ impl Shard {
         if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
             return self.start_lookup(group, request, call);
         }
-        let request = if self.applier.scheduler().has_threads() { self.defer(group, request) } else { Some(request) };
-        request.into_iter().for_each(|request| self.dispatch(group, request));
+        if !self.may_defer(group) {
+            self.dispatch(group, request);
+        } else if let Some(request) = self.defer(group, request) {
+            self.dispatch(group, request);
+        }
     }
 
     fn start_lookup(&mut self, group: GroupId, request: ShardRequest, call: (Option<u128>, u64)) {
@@ -187,7 +190,8 @@ impl Shard {
     }
 
     /// Reports a rejection, if any, to the proposer.
-    fn report_rejection(&mut self, proposed: Result<(), (ProposalRun, Rejection)>) {
+    #[inline]
+    pub(super) fn report_rejection(&mut self, proposed: Result<(), (ProposalRun, Rejection)>) {
         let Err((run, rejection)) = proposed else { return };
         let Self { cx, groups, peers, clients, writes, .. } = self;
         cx.counters.count(run.count, Some(rejection.into()));

@@ -1,59 +1,91 @@
 //! The steps of a slot: its proposal, its Accepts, and the votes. Each takes the core's [shortcut](synod_core::steady)
 //! where that applies, and otherwise [`Shard::step_replica`].
 
-use synod_core::steady::{Acceptance, Appended, Tally};
-use synod_core::{MemberId, Message, RecordSeq, Vote};
+use synod_core::steady::{Acceptance, Tally};
+use synod_core::{RecordSeq, Vote};
+use synod_wal::record::RecordHeader;
 
 use super::Shard;
-use super::peers::peer::RecordChunk;
-use crate::codec::wire::Ack;
+use super::storage::frames::LastRecord;
+use crate::codec::wire::{Ack, accept_header, decode_accept};
 use crate::state::group_idx::GroupIdx;
-use crate::state::payload::Payload;
+use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
 
 impl Shard {
     /// Proposes a batch in a group that can propose.
-    pub(super) fn propose_slot(&mut self, idx: GroupIdx, batch: Payload) {
-        let Some((appended, voters)) = self.groups[idx].live_replica().and_then(|of| of.propose_next(&batch)) else {
-            return self.step_replica(idx, &[], |replica, out| _ = replica.propose(batch, out));
+    #[inline]
+    pub(super) fn propose_slot(&mut self, idx: GroupIdx, batch: BatchHeader, location: PayloadLocation) {
+        let spare = if location.with_parts(&[], |body| self.propose_next(idx, batch, body)).is_some() {
+            Some(location)
+        } else {
+            let payload = Payload::new(batch, location);
+            self.step_replica(idx, &[], |replica, out| _ = replica.propose(payload.clone(), out));
+            payload.into_location()
         };
-        self.persist_batch(idx, appended, &batch, &[]);
-        let ((frame, span), group) = (batch.framed().expect("it was just appended"), &mut self.groups[idx]);
-        for to in voters {
-            self.storage.send_record(
-                group,
-                to,
-                RecordChunk::Shared(frame.clone(), span.start, span.end),
-                &mut self.peers,
-            );
+        if let Some(PayloadLocation::Closed(entries)) = spare {
+            self.writes.recycle(entries);
         }
-        self.leadership.arm_timer(idx, false, &mut self.cx, &mut self.groups, &self.peers);
     }
 
-    /// `received` is the buffer that holds the message's value.
-    #[inline]
-    pub(super) fn receive(
-        &mut self,
-        idx: GroupIdx,
-        (peer, member): (usize, MemberId),
-        message: Message<Payload>,
-        received: &[u8],
-    ) {
-        let accepted = self.groups[idx].live_replica().and_then(|replica| replica.accept_next(member, &message));
-        let Some((Acceptance { appended, vote, chosen }, batch)) = accepted else {
-            return self.step_replica(idx, received, |replica, out| replica.receive(member, message, out));
-        };
-        self.persist_batch(idx, appended, batch, received);
-        self.storage.send_vote_after(idx, appended.seq, (peer as u16, vote), &self.groups, &mut self.peers);
-        chosen.into_iter().for_each(|up_to| self.on_chosen(idx, up_to));
+    #[inline(never)]
+    fn propose_next(&mut self, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
+        let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
+        let (group, mut appended) = (Some(&mut groups[idx]).filter(|group| group.is_live())?, None);
+        let recipients = group.replica.propose_next(|seq, record| {
+            let (last, header) =
+                (LastRecord { group: idx, seq, is_awaited: true }, accept_header(group.ids.uid, record, batch));
+            let (payload, span) = storage.append_value(last, &mut group.records, &header, body, cx);
+            appended = Some(span);
+            payload
+        })?;
+        catch_up.record_live_traffic(cx);
+        writes.on_accepted(group, batch, cx.now_ns);
+        for position in recipients {
+            match peers.routes(group).peer_at(position) {
+                Some(peer) => storage.send_appended(peer, appended.expect("the core has called `append`")),
+                None => group.replica.disconnected(group.replica.members()[position]),
+            }
+        }
+        leadership.arm_timer(idx, false, cx, groups, peers);
+        Some(())
     }
 
-    #[inline]
-    pub(super) fn count_vote(&mut self, idx: GroupIdx, member: MemberId, Ack { ballot, up_to, stable, .. }: Ack) {
-        match self.groups[idx].live_replica().and_then(|replica| replica.count_vote(member, ballot, up_to, stable)) {
+    /// Handles a record of a live group if it is the leader's next Accept. The shard must be allowed to vote, and have
+    /// room on its disk.
+    #[inline(always)]
+    pub(super) fn accept_next(&mut self, idx: GroupIdx, peer: usize, header: &RecordHeader, body: &[u8]) -> Option<()> {
+        let Self { cx, groups, peers, storage, catch_up, writes, applier, reads, .. } = self;
+        let accept = decode_accept(header, body).filter(|_| !storage.memory_full())?;
+        let (group, batch) = (&mut groups[idx], BatchHeader::of(header));
+        let leader = peers.voter_on(group, peer)?;
+        let Acceptance { seq, vote, chosen } = group.replica.accept_next(leader, accept, |seq, record| {
+            let (last, header) =
+                (LastRecord { group: idx, seq, is_awaited: false }, accept_header(header.uid, record, batch));
+            storage.append_value(last, &mut group.records, &header, &[body], cx).0
+        })?;
+        catch_up.record_live_traffic(cx);
+        writes.on_accepted(group, batch, cx.now_ns);
+        storage.send_vote_after((idx, group), seq, (peer as u16, vote), peers);
+        if chosen.is_some() {
+            applier.schedule(idx, group);
+        }
+        reads.subscribe_to_hints(idx, cx, groups, peers);
+        Some(())
+    }
+
+    /// Handles a vote in a live group.
+    #[inline(always)]
+    pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: usize, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
+        let group = &mut self.groups[idx];
+        let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
+        group.proposals.record_ack_time(&ack, (group.replica.quorums().phase_2 - 1).max(1), self.cx.now_ns);
+        match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
-            None => self
-                .step_replica(idx, &[], |r, out| r.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)),
+            None => self.step_replica(idx, &[], move |r, out| {
+                r.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)
+            }),
         }
+        self.leadership.end_lingering(idx, &mut self.groups);
     }
 
     #[inline]
@@ -70,11 +102,5 @@ impl Shard {
             self.on_chosen(idx, up_to);
             self.leadership.arm_timer(idx, false, &mut self.cx, &mut self.groups, &self.peers);
         }
-    }
-
-    /// The one copy of [`Self::persist`] that is specialised for batches.
-    #[inline(never)]
-    fn persist_batch(&mut self, idx: GroupIdx, appended: Appended, batch: &Payload, received: &[u8]) {
-        self.persist(idx, (appended.seq, appended.chosen), &appended.record(batch.clone()), received);
     }
 }

@@ -26,7 +26,9 @@ use super::context::Context;
 use super::group::Group;
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
+use crate::state::kind::is_command;
 use crate::state::large::{LargeBudget, SplitLimits};
+use crate::state::payload::BatchHeader;
 use admission::Admission;
 use deferred::DeferredRequests;
 use forwarding::Forwarding;
@@ -104,9 +106,10 @@ impl Writes {
         &mut self.proposals.pacing
     }
 
-    /// A batch of `bytes` enters the WAL, whichever node leads its group.
-    pub(crate) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) {
-        if self.proposals.sharing.on_accepted(group, bytes, now_ns) {
+    /// A batch enters the WAL, whichever node leads its group.
+    #[inline]
+    pub(crate) fn on_accepted(&mut self, group: &mut Group, batch: BatchHeader, now_ns: u64) {
+        if !is_command(batch.client) && self.proposals.sharing.on_accepted(group, batch.bytes as usize, now_ns) {
             self.proposals.pacing.on_light_slot(now_ns);
         }
     }

@@ -15,7 +15,7 @@ use crate::state::backup::{BackupCommand, BackupState, Change, Phase, RESTORER};
 use crate::state::catalog::CatalogState;
 use crate::state::configuration;
 use crate::state::control::LogControl;
-use crate::state::kind::BatchKind;
+use crate::state::kind::{BatchKind, is_session};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::requests::{RequestKey, RequestStatus, Requests};
@@ -139,6 +139,17 @@ impl ApplyState {
 
     /// Like [`ApplyState::apply`], when only the value's header is available.
     pub(crate) fn apply_header(&mut self, slot: Slot, value: &Value<BatchHeader>) -> Effect {
+        self.advance(slot, value)
+    }
+
+    /// The copy of [`ApplyState::apply_header`] that is specialised for batches.
+    #[inline(always)]
+    pub(crate) fn apply_batch(&mut self, slot: Slot, origin: Ballot, batch: BatchHeader) -> Effect {
+        self.advance(slot, &Value { origin, body: Body::Batch(batch) })
+    }
+
+    #[inline(always)]
+    fn advance(&mut self, slot: Slot, value: &Value<BatchHeader>) -> Effect {
         assert!(slot == self.slot.next(), "slots are applied in order, each once");
         self.slot = slot;
         let takes_effect = self.epoch.apply(value);
@@ -154,8 +165,11 @@ impl ApplyState {
             }
             Body::Batch(batch) => match batch.part {
                 Some(part) => self.apply_part(slot, batch, part, unfinished),
-                None if !self.has_control() && matches!(batch.kind(), BatchKind::Plain) => {
+                None if !self.has_control() && batch.client == 0 => {
                     (Effect::Entries { first_index: self.next_index }, batch.crc)
+                }
+                None if !self.has_control() && is_session(batch.client) => {
+                    (self.append_in(batch.client, batch.sequence, slot, batch), batch.crc)
                 }
                 None => (self.sequence(slot, batch), batch.crc),
             },

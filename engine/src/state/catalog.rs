@@ -155,7 +155,7 @@ pub(crate) struct InitialConfig {
 
 impl InitialConfig {
     /// A fixed, valid sample, for tests of the encoding.
-    #[cfg(feature = "simulation")]
+    #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn specimen() -> Self {
         Self { phase_2: 2, voters: vec![(1, 5), (2, 8)] }
     }

@@ -94,14 +94,6 @@ impl Sessions {
         }
     }
 
-    /// Likewise, for the oldest position of each, which the next batch replaces.
-    pub(crate) fn visit_positions(&self, mut visit: impl FnMut(*const u8, usize)) {
-        if self.len() <= PREFETCHED_MAX {
-            let oldest = self.by_id.iter().filter_map(|session| session.positions.front());
-            oldest.for_each(|position| visit(std::ptr::from_ref(position).cast(), size_of::<Position>()));
-        }
-    }
-
     /// Whether any session was last used in this slot or before.
     pub(crate) fn any_idle_since(&self, slot: Slot) -> bool {
         self.by_id.iter().any(|session| session.used <= slot.0)

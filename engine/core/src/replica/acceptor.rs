@@ -67,7 +67,7 @@ impl<P: Payload> Acceptor<P> {
     }
 
     /// Stores a value accepted at `ballot`, which also promises that ballot.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn accept(&mut self, ballot: Ballot, slot: Slot, value: Value<P>) {
         assert!(ballot >= self.promised, "never accept below the promise");
         debug_assert!(
@@ -182,10 +182,10 @@ impl<P: Payload> Replica<P> {
             if slot <= self.log().last() {
                 mark(Mark::AcceptOverOlder);
             }
-            let appended = self.append(ballot, first, slot, value.clone());
+            let (seq, record) = self.next_accept(ballot, first, slot);
+            self.acceptor.accept(ballot, slot, record.persist(seq, value, out));
             self.acceptor.gap = None;
-            out.push(appended.action(value));
-            self.acknowledge(ballot, first, appended.seq, out);
+            self.acknowledge(ballot, first, seq, out);
         } else if self.acceptor.gap != Some((ballot, up_to)) {
             mark(Mark::AcceptLeavesGap);
             self.acceptor.gap = Some((ballot, up_to));

@@ -23,7 +23,7 @@ use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role, VOTERS_MAX};
-use crate::steady::Appended;
+use crate::steady::AcceptHeader;
 use crate::value::{Body, Payload, Value};
 
 /// A leader steps down after more than this many consecutive timeouts without progress.
@@ -106,9 +106,11 @@ impl Leader {
     }
 
     /// See [`Replica::visit_heap`].
-    pub(crate) fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
-        visit(self.peers.as_ptr().cast(), size_of_val(&self.peers[..]));
-        visit(self.pending_votes.as_slices().0.as_ptr().cast(), 1);
+    #[inline(always)]
+    pub(crate) fn visit_heap(&self, mut visit: impl FnMut(*const u8)) {
+        visit(self.peers.as_ptr().cast());
+        visit(self.peers.as_ptr().wrapping_add(2).cast());
+        visit(self.pending_votes.as_slices().0.as_ptr().cast());
     }
 
     /// Whether the epoch start (initial no-op) is chosen and no configuration change is in progress.
@@ -247,12 +249,14 @@ impl<P: Payload> Replica<P> {
         assert!(self.can_propose(), "the caller checks `can_propose` first");
         debug_assert!(self.log().chosen() >= self.leader_mut().epoch_start, "batches follow a chosen epoch start");
         let slot = self.log().last().next();
-        let origin = self.leader_mut().ballot;
-        let (next, value) = (self.propose_next(&payload), Value { origin, body: Body::Batch(payload) });
-        if let Some((appended @ Appended { ballot, first, .. }, voters)) = next {
-            out.push(appended.action(value.clone()));
+        let Leader { ballot, first, .. } = *self.leader_mut();
+        let recipients = self.propose_next(|seq, record| record.persist_batch(seq, &payload, out));
+        let value = Value { origin: ballot, body: Body::Batch(payload) };
+        if let Some(recipients) = recipients {
             let message = Message::Accept { ballot, first, slot, chosen: self.log().chosen(), value };
-            out.extend(voters.map(|to| Action::Send { to, message: message.clone() }));
+            out.extend(
+                recipients.map(|index| Action::Send { to: self.electorate.voters[index], message: message.clone() }),
+            );
         } else {
             self.propose_at(slot, value, out);
         }
@@ -260,28 +264,28 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(crate) fn propose_at(&mut self, slot: Slot, value: Value<P>, out: Out<'_, P>) {
-        out.push(self.accept_own(slot, value.clone()).action(value));
+        self.accept_own(slot, |seq, record| record.persist(seq, value, out));
         for index in 0..self.electorate.voters.len() {
             self.send_accepts(index, out);
         }
     }
 
-    #[inline]
-    pub(crate) fn accept_own(&mut self, slot: Slot, value: Value<P>) -> Appended {
-        let leader = self.leader_mut();
-        let (ballot, first) = (leader.ballot, leader.first);
-        assert!(slot == leader.proposed.next(), "slots are proposed in order");
+    #[inline(always)]
+    pub(crate) fn accept_own(&mut self, slot: Slot, append: impl FnOnce(RecordSeq, AcceptHeader) -> Value<P>) {
+        let Leader { ballot, first, proposed, .. } = *self.leader_mut();
+        assert!(slot == proposed.next(), "slots are proposed in order");
+        let (seq, record) = self.next_accept(ballot, first, slot);
+        let (value, chosen) = (append(seq, record), self.log().chosen());
         debug_assert!(!value.is_stub(), "a value is proposed with its payload");
+        let leader = self.leader_mut();
         leader.proposed = slot;
         leader.unchosen_bytes += value.bytes();
-        let appended = self.append(ballot, first, slot, value);
-        let chosen = self.log().chosen();
-        self.leader_mut().pending_votes.push_back((appended.seq, slot, chosen));
+        leader.pending_votes.push_back((seq, slot, chosen));
+        self.acceptor.accept(ballot, slot, value);
         if is(Bug::OwnVoteCountsEarly) {
-            let me = self.electorate.index_of(self.electorate.own());
+            let me = self.electorate.own_index();
             self.leader_mut().peers[me].acked = slot;
         }
-        appended
     }
 
     /// Sends a peer its unsent Accepts.
@@ -390,7 +394,7 @@ impl<P: Payload> Replica<P> {
     /// Returns whether any vote has become durable.
     #[inline]
     pub(crate) fn record_own_votes(&mut self, seq: RecordSeq) -> bool {
-        let index = self.electorate.index_of(self.electorate.own());
+        let index = self.electorate.own_index();
         let leader = self.leader_mut();
         let mut advanced = false;
         while let Some((record, slot, chosen)) = leader.pending_votes.front().copied()
@@ -436,6 +440,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Takes the slots that a quorum has acknowledged out of the window. The caller must choose them.
+    #[inline(always)]
     pub(crate) fn take_acknowledged(&mut self) -> Option<Slot> {
         debug_assert_eq!(
             self.leader_mut().peers.len(),
@@ -445,8 +450,8 @@ impl<P: Payload> Replica<P> {
         let quorum = self.electorate.quorums.phase_2;
         let chosen = self.log().chosen();
         // Most votes come too early or too late to choose a slot.
-        let votes = self.leader_mut().peers.iter().filter(|peer| peer.acked > chosen).count();
-        if votes < quorum && !is(Bug::SameVoteCountsTwice) && !is(Bug::WitnessesAloneChoose) {
+        let has_quorum = self.leader_mut().peers.iter().filter(|peer| peer.acked > chosen).nth(quorum - 1).is_some();
+        if !has_quorum && !is(Bug::SameVoteCountsTwice) && !is(Bug::WitnessesAloneChoose) {
             return None;
         }
         let up_to = self.leader_mut().quorum_acked(quorum);
@@ -468,9 +473,11 @@ impl<P: Payload> Replica<P> {
         Some(up_to)
     }
 
+    #[inline]
     fn update_low(&mut self) {
-        let low = self.leader_mut().peers.iter().map(|p| p.stable).min().expect("a leader is a voter");
-        self.low = self.low.max(low);
+        let low = self.low;
+        let mut stable = self.leader_mut().peers.iter().map(|peer| peer.stable);
+        self.low = stable.try_fold(Slot(u64::MAX), |min, slot| (slot > low).then(|| min.min(slot))).unwrap_or(low);
     }
 
     pub(crate) fn on_reject(&mut self, ballot: Ballot, promised: Ballot, out: Out<'_, P>) {

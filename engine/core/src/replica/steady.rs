@@ -3,47 +3,68 @@
 //! Each function applies only in the *steady state*: one leader's batches, in order, without witnesses, catch-up or a
 //! change of voters. Otherwise it changes nothing, and the caller uses the general function. That one tries the same
 //! shortcut first, so every caller runs the same code.
+//!
+//! In place of [`Action::Persist`], a function calls `append`, which must append the batch's record to the WAL and
+//! return a handle to that copy.
 
 use crate::action::{Action, Record, RecordSeq};
 use crate::ids::{Ballot, MemberId, Slot};
-use crate::message::{Message, Vote};
-use crate::replica::{Following, Replica, Role};
+use crate::message::Vote;
+use crate::planted::{Bug, is};
+use crate::replica::{Following, Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
-/// A vote that the caller must append to the WAL, as for [`Action::Persist`].
+/// An Accept without its value: a batch that is first proposed at this ballot.
 #[derive(Clone, Copy, Debug)]
-pub struct Appended {
-    /// The record's sequence number.
-    pub seq: RecordSeq,
-    /// The chosen prefix to store in the record.
+pub struct AcceptHeader {
+    /// The leader's ballot.
+    pub ballot: Ballot,
+    /// The first slot proposed at that ballot.
+    pub first: Slot,
+    /// The batch's slot.
+    pub slot: Slot,
+    /// The chosen prefix of the message's sender, or of the record's writer.
     pub chosen: Slot,
-    pub(crate) slot: Slot,
-    pub(crate) ballot: Ballot,
-    pub(crate) first: Slot,
 }
 
-impl Appended {
-    /// The record for the batch.
-    #[inline]
-    pub fn record<P>(&self, batch: P) -> Record<P> {
-        self.record_of(Value { origin: self.ballot, body: Body::Batch(batch) })
+impl AcceptHeader {
+    pub(crate) fn persist<P: Payload>(self, seq: RecordSeq, value: Value<P>, out: Out<'_, P>) -> Value<P> {
+        let Self { ballot, first, slot, chosen } = self;
+        out.push(Action::Persist { seq, chosen, record: Record::Accept { slot, ballot, first, value: value.clone() } });
+        value
+    }
+
+    pub(crate) fn persist_batch<P: Payload>(self, seq: RecordSeq, batch: &P, out: Out<'_, P>) -> P {
+        self.persist(seq, self.value(batch.clone()), out);
+        batch.clone()
     }
 
     #[inline]
-    fn record_of<P>(&self, value: Value<P>) -> Record<P> {
-        Record::Accept { slot: self.slot, ballot: self.ballot, first: self.first, value }
+    fn value<P>(self, batch: P) -> Value<P> {
+        Value { origin: self.ballot, body: Body::Batch(batch) }
     }
+}
 
-    pub(crate) fn action<P>(&self, value: Value<P>) -> Action<P> {
-        Action::Persist { seq: self.seq, chosen: self.chosen, record: self.record_of(value) }
+/// The result of [`Replica::propose_next`].
+#[derive(Debug)]
+pub struct Recipients(u16);
+
+impl Iterator for Recipients {
+    type Item = usize;
+
+    #[inline]
+    fn next(&mut self) -> Option<usize> {
+        let position = self.0.trailing_zeros() as usize;
+        self.0 &= self.0.checked_sub(1)?;
+        Some(position)
     }
 }
 
 /// The result of [`Replica::accept_next`].
 #[derive(Debug)]
 pub struct Acceptance<P> {
-    /// To append first.
-    pub appended: Appended,
+    /// The record that was appended.
+    pub seq: RecordSeq,
     /// To send to the leader once that record is durable; never earlier.
     pub vote: Vote<P>,
     /// The chosen prefix, if it has grown.
@@ -66,58 +87,55 @@ impl Tally {
 }
 
 impl<P: Payload> Replica<P> {
-    /// Like [`Self::receive`], for the followed leader's next batch, which is returned too.
-    #[inline]
-    pub fn accept_next<'a>(&mut self, from: MemberId, message: &'a Message<P>) -> Option<(Acceptance<P>, &'a P)> {
+    /// Like [`Self::receive`], for the followed leader's next batch, with its payload.
+    #[inline(always)]
+    pub fn accept_next(
+        &mut self,
+        from: MemberId,
+        accept: AcceptHeader,
+        append: impl FnOnce(RecordSeq, AcceptHeader) -> P,
+    ) -> Option<Acceptance<P>> {
         self.check_invariants();
-        let Message::Accept { ballot, first, slot, chosen, value: Value { origin, body: Body::Batch(ref batch) } } =
-            *message
-        else {
-            return None;
-        };
+        let AcceptHeader { ballot, first, slot, chosen } = accept;
         let (before, last) = (self.log().chosen(), self.log().last());
         let is_batch =
             |earlier| self.log().get(Slot(earlier + 1)).is_some_and(|of| matches!(of.value.body, Body::Batch(_)));
         let is_steady = self.following == Some(Following { ballot, first })
-            && (origin, self.promised(), ballot.member()) == (ballot, ballot, from)
+            && (self.promised(), ballot.member()) == (ballot, from)
             && slot == last.next()
             && self.acceptor.run == Some((ballot, last))
             && (1..=before.0 + 1).contains(&first.0)
             && self.learning.is_none()
             && self.is_voting_peer(from)
-            && !self.is_witness()
-            && !batch.is_stub()
+            && !(self.electorate.has_witnesses() && self.is_witness())
             && (before.0..chosen.0).all(is_batch);
         if !is_steady {
             return None;
         }
-        let appended = self.append(ballot, first, slot, Value { origin, body: Body::Batch(batch.clone()) });
+        let (seq, record) = self.next_accept(ballot, first, slot);
+        self.acceptor.accept(ballot, slot, record.value(append(seq, record)));
         (self.acceptor.run, self.acceptor.gap) = (Some((ballot, slot)), None);
         // The run shows that all unchosen slots are accepted at this ballot.
         let chosen = Some(chosen).filter(|chosen| *chosen > before).inspect(|up_to| self.acceptor.log.choose(*up_to));
-        Some((Acceptance { appended, vote: Vote::Accepted { ballot, up_to: slot, stable: before }, chosen }, batch))
+        Some(Acceptance { seq, vote: Vote::Accepted { ballot, up_to: slot, stable: before }, chosen })
     }
 
     /// Like [`Self::propose`], if all earlier slots were sent. The caller sends the record as an Accept to the returned
-    /// voters. [`Self::timer`] may change.
-    #[inline]
-    pub fn propose_next(&mut self, batch: &P) -> Option<(Appended, impl Iterator<Item = MemberId> + use<P>)> {
+    /// positions in [`Self::members`]. [`Self::timer`] may change.
+    #[inline(always)]
+    pub fn propose_next(&mut self, append: impl FnOnce(RecordSeq, AcceptHeader) -> P) -> Option<Recipients> {
         self.check_invariants();
         if !self.can_propose() || self.electorate.has_witnesses() {
             return None;
         }
-        let (slot, own) = (self.log().last().next(), self.electorate.index_of(self.electorate.own()));
-        let (streams, origin) = (self.leader_mut().advance_streams(slot, own)?, self.leader_mut().ballot);
-        let (appended, voters) =
-            (self.accept_own(slot, Value { origin, body: Body::Batch(batch.clone()) }), self.electorate.voters.clone());
-        Some((
-            appended,
-            (0..voters.len()).filter(move |index| streams >> index & 1 == 1).map(move |index| voters[index]),
-        ))
+        let (slot, own) = (self.log().last().next(), self.electorate.own_index());
+        let streams = self.leader_mut().advance_streams(slot, own)?;
+        self.accept_own(slot, |seq, record| record.value(append(seq, record)));
+        Some(Recipients(streams))
     }
 
     /// Like [`Self::receive_vote`], for [`Vote::Accepted`].
-    #[inline]
+    #[inline(always)]
     pub fn count_vote(&mut self, from: MemberId, ballot: Ballot, up_to: Slot, stable: Slot) -> Option<Tally> {
         self.check_invariants();
         let index = self.electorate.voters.iter().position(|voter| *voter == from)?;
@@ -142,15 +160,16 @@ impl<P: Payload> Replica<P> {
         matches!(&self.role, Role::Leader(leader) if leader.takes_proposals()) && !self.electorate.has_witnesses()
     }
 
-    #[inline]
+    #[inline(always)]
     fn tally(&mut self) -> Tally {
         self.take_acknowledged().inspect(|up_to| self.acceptor.log.choose(*up_to)).map_or(Tally::Counted, Tally::Chosen)
     }
 
+    /// The WAL record for a vote that the caller is about to cast.
     #[inline]
-    pub(crate) fn append(&mut self, ballot: Ballot, first: Slot, slot: Slot, value: Value<P>) -> Appended {
-        self.acceptor.accept(ballot, slot, value);
+    pub(crate) fn next_accept(&mut self, ballot: Ballot, first: Slot, slot: Slot) -> (RecordSeq, AcceptHeader) {
         let (seq, chosen) = self.next_record();
-        Appended { seq, chosen, slot, ballot, first }
+        let chosen = if is(Bug::UnchosenIsRecordedChosen) { chosen.max(slot) } else { chosen };
+        (seq, AcceptHeader { ballot, first, slot, chosen })
     }
 }

@@ -9,12 +9,10 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::Mail;
 use crate::api::batch::Entries;
 use crate::api::limits::MAILBOX_MAX;
 use crate::api::outcome::{Executed, GroupId, Outcome, ProposeError};
 use crate::api::responses::{Response, Responses};
-use crate::api::shard_map::Target;
 use crate::api::submit::SubmitError;
 use crate::node::handle::alarms::Alarm;
 use crate::node::handle::pending::GRACE;
@@ -97,7 +95,8 @@ impl CallBatch {
     }
 
     /// Empties the batch. The entries are copied, so that no buffer is allocated on one core and freed on another.
-    fn drain(&mut self, mut take: impl FnMut(Mail)) {
+    #[inline]
+    pub(crate) fn drain(&mut self, mut take: impl FnMut(GroupId, ShardRequest)) {
         let (proposed, submitted, mut numbers) = (self.proposed.take(), self.submitted.take(), 0..0);
         for Run { group, is_submit, time_ns, calls } in self.runs.drain(..) {
             numbers = numbers.end..numbers.end + calls;
@@ -111,7 +110,7 @@ impl CallBatch {
                 let responses = proposed.as_ref().expect("a run has responses");
                 ShardRequest::propose_each(entries, time_ns, responses.responder(numbers.clone()))
             };
-            take(Mail::Request(Target::Group(group), request));
+            take(group, request);
         }
         self.entries.clear();
     }
@@ -177,15 +176,15 @@ impl CallBatches {
         }
     }
 
-    /// Takes the batch of a token, and returns the number of its calls. `spare` keeps its buffers until the next call.
-    pub(super) fn take(&self, spare: &mut Option<CallBatch>, take: impl FnMut(Mail)) -> usize {
+    /// Passes a token's batch on to be drained, and returns the number of its calls. `spare` keeps its buffers until the next call.
+    pub(super) fn take(&self, spare: &mut Option<CallBatch>, drain: impl FnOnce(&mut CallBatch)) -> usize {
         let mut queue = self.lock();
         let batch = queue.batches.pop_front().expect("each token has a batch");
         let (calls, has_room) = (batch.entries.len(), queue.spares.len() < SPARES_MAX);
         queue.calls -= calls;
         queue.spares.extend(spare.take_if(|_| has_room));
         drop(queue);
-        spare.insert(batch).drain(take);
+        drain(spare.insert(batch));
         calls
     }
 }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use super::Driver;
+use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::node::mailbox::{Mail, Mailbox};
 use crate::node::shard_stream;
@@ -14,7 +15,15 @@ const MAIL_PER_TURN: usize = 4096;
 
 impl Driver {
     pub(super) fn drain_mailbox(self: &Rc<Self>, mailbox: &Mailbox) {
-        mailbox.drain(MAIL_PER_TURN, |mail| self.on_mail(mail));
+        mailbox.drain(
+            MAIL_PER_TURN,
+            |mail| self.on_mail(mail),
+            |calls| {
+                self.event(|shard| {
+                    calls.drain(|group, request| self.route_request(shard, Target::Group(group), request))
+                })
+            },
+        );
     }
 
     fn on_mail(self: &Rc<Self>, mail: Mail) {

@@ -14,6 +14,7 @@ use crate::node::registration::{RegistrarMessage, StatusQuery};
 use crate::protocol::log_requests::{LogReply, LogRequest, ShardStatistics};
 use crate::protocol::message::{ClientRequest, Response};
 use crate::protocol::v1::rejected;
+use crate::shard::Shard;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::requests::translation::ClientCaller;
 
@@ -69,18 +70,16 @@ impl Driver {
             ShardRequest::Log { request: LogRequest::DropReader { group, name }, reply } => {
                 self.store_reader(group, None, name, None, reply);
             }
-            request => {
-                let (to, here) = {
-                    let shard = self.shard.borrow();
-                    (shard.shard_for(target), shard.number())
-                };
-                if to == here {
-                    self.event(|shard| shard.on_request(target.number(), request));
-                } else {
-                    // The group has migrated since the request was posted.
-                    let _ = self.senders[to].send(Mail::Request(target, request));
-                }
-            }
+            request => self.event(|shard| self.route_request(shard, target, request)),
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn route_request(&self, shard: &mut Shard, target: Target, request: ShardRequest) {
+        match shard.shard_for(target) {
+            to if to == shard.number() => shard.on_request(target.number(), request),
+            // The group has migrated since the request was posted.
+            to => _ = self.senders[to].send(Mail::Request(target, request)),
         }
     }
 

@@ -93,8 +93,6 @@ pub(crate) struct GroupDelivery {
     pub(super) responses: Arc<Answers>,
     /// The first slot of the large entry being reassembled for the state machine.
     pub(super) reassembling_from: Option<Slot>,
-    /// In the shard's list of groups with chosen slots to apply.
-    pub(super) has_chosen_slots: bool,
     /// A WAL read or a large entry's reassembly for the state machine is in progress.
     pub(super) replaying: bool,
     /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
@@ -102,9 +100,6 @@ pub(crate) struct GroupDelivery {
 }
 
 impl GroupDelivery {
-    /// The offset of the only field that choosing a slot touches.
-    pub(crate) const CHOSEN_FLAG: usize = std::mem::offset_of!(Self, has_chosen_slots);
-
     /// `restored` is the index of the checkpoint from which the state machine was restored, or 0.
     pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
         let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);
@@ -118,7 +113,7 @@ impl GroupDelivery {
 
     /// Whether chosen entries are still on their way to the state machine.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.has_chosen_slots || self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
+        self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
     /// The state machine, unless it is on an apply thread or being restored.
@@ -138,10 +133,6 @@ impl GroupDelivery {
 
     pub(crate) fn responses(&self) -> &Answers {
         &self.responses
-    }
-
-    pub(crate) fn has_chosen_slots(&self) -> bool {
-        self.has_chosen_slots
     }
 
     pub(crate) fn is_replaying(&self) -> bool {
@@ -255,6 +246,14 @@ pub(crate) fn ahead_of_history(group: GroupId, durable_index: u64, last_index: u
 }
 
 impl Applier {
+    /// Notes that a group has newly chosen slots.
+    #[inline]
+    pub(crate) fn schedule(&mut self, idx: GroupIdx, group: &mut Group) {
+        if !std::mem::replace(&mut group.has_chosen_slots, true) {
+            self.chosen.push(idx);
+        }
+    }
+
     /// Whether the apply queues have room for the group's next batch. If not, delivery is retried when a job finishes.
     pub(super) fn has_apply_room(&mut self, idx: GroupIdx, groups: &Groups) -> bool {
         let Some((queue_bytes, total_bytes)) = self.scheduler.limits else { return true };

@@ -1,7 +1,7 @@
 //! The apply path's steps that span components: applying chosen slots, finishing apply jobs, and driving replays and
 //! reassemblies.
 
-use synod_core::{Body, Slot, Value};
+use synod_core::{Ballot, Body, Slot};
 use synod_wal::ops::DiskError;
 
 use super::job::ApplyDone;
@@ -12,7 +12,7 @@ use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catch_up::divergence::record_checksum;
-use crate::shard::group::GroupKind;
+use crate::shard::group::{GroupKind, ProposalReply, ProposalRun};
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::storage::batches::batches_within;
 use crate::shard::storage::records::split_value_record;
@@ -21,8 +21,8 @@ use crate::state::apply::Effect;
 use crate::state::backup::BackupCommand;
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
-use crate::state::kind::BatchKind;
-use crate::state::payload::Payload;
+use crate::state::kind::{BatchKind, is_session};
+use crate::state::payload::BatchHeader;
 use crate::state::requests::RequestStatus;
 
 impl Shard {
@@ -30,24 +30,23 @@ impl Shard {
     pub(crate) fn on_chosen(&mut self, idx: GroupIdx, up_to: Slot) {
         let group = &mut self.groups[idx];
         group.proposals.record_chosen_time(up_to, self.cx.now_ns);
-        if !group.delivery.has_chosen_slots {
-            group.delivery.has_chosen_slots = true;
-            self.applier.chosen.push(idx);
+        self.applier.schedule(idx, group);
+        if group.replica.leads() {
+            self.leadership.mark_active(idx, &mut self.groups);
         }
-        self.leadership.mark_active(idx, &mut self.groups);
     }
 
     /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
         for step in 0.. {
-            self.groups.prefetch(PrefetchFor::Apply, step, |later| {
-                self.applier.chosen.iter().rev().nth(later - step).copied()
-            });
-            let ids = self.applier.chosen.iter().rev().map(|idx| self.groups[*idx].ids.id);
-            self.writes.forwarding().prefetch(step, ids, &self.groups);
-            let Some(idx) = self.applier.chosen.pop() else { return };
-            self.groups[idx].delivery.has_chosen_slots = false;
-            let chosen = self.groups[idx].replica.log().chosen();
+            let Some(&idx) = self.applier.chosen.last() else { return };
+            let later = self.applier.chosen.iter().rev().copied();
+            self.groups.prefetch(PrefetchFor::Apply, step, |at| later.clone().nth(at - step));
+            self.writes.forwarding().prefetch(step, later.map(|idx| self.groups[idx].ids.id), &self.groups);
+            self.applier.chosen.pop();
+            let group = &mut self.groups[idx];
+            group.has_chosen_slots = false;
+            let chosen = group.replica.log().chosen();
             while self.groups[idx].apply.slot < chosen {
                 self.apply_next(idx);
                 if self.cx.has_failed() {
@@ -60,20 +59,62 @@ impl Shard {
     }
 
     /// Applies a group's next slot to the apply state and the state machine, and decides the slot's proposals.
+    #[inline(always)]
     fn apply_next(&mut self, idx: GroupIdx) {
-        let Self { cx, groups, peers, storage, applier, catch_up, writes, catalog, .. } = self;
-        let group = &mut groups[idx];
+        let group = &mut self.groups[idx];
         let slot = group.apply.slot.next();
         debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
-        let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
-        let value: Value<Payload> = entry.value.clone();
+        let value = &group.replica.log().get(slot).expect("unapplied chosen slots are in memory").value;
+        let (origin, leads) = (value.origin, group.replica.leads());
+        // A witness (a vote-only replica) stores no payloads and has no state machine.
+        let batch = match &value.body {
+            Body::Batch(batch) if !value.is_stub() => Some(batch.header()),
+            _ => None,
+        };
+        let effect = match batch {
+            Some(batch) if batch.client == 0 || is_session(batch.client) => {
+                group.apply.apply_batch(slot, origin, batch)
+            }
+            _ => self.apply_special(idx, slot),
+        };
+        match (effect, batch) {
+            (Effect::Entries { first_index }, Some(batch)) => {
+                self.deliver_entries(
+                    idx,
+                    (batch, origin),
+                    Committed { slot: slot.0, first_index, count: batch.entries },
+                );
+                if self.cx.has_failed() {
+                    return;
+                }
+            }
+            (Effect::Part, Some(batch)) => {
+                self.catch_up.count_towards_checkpoint(idx, 0, batch.bytes.into(), &self.cx, &mut self.groups)
+            }
+            (Effect::Void, _) => mark(Mark::BatchVoid),
+            (Effect::Duplicate(_), _) => mark(Mark::BatchDuplicate),
+            (Effect::UnknownSession, _) => mark(Mark::SessionUnknown),
+            _ => {}
+        }
+        let Self { cx, groups, peers, applier, writes, .. } = self;
+        record_checksum(&mut groups[idx], cx, peers);
+        debug_assert!(leads || groups[idx].proposals.in_flight().is_empty(), "stepping down fails all proposals");
+        if leads {
+            writes.resolve_slot(idx, (slot, origin), effect, cx, groups, applier);
+        }
+    }
+
+    /// Applies a value that may concern other parts of the shard, such as a command.
+    #[inline(never)]
+    fn apply_special(&mut self, idx: GroupIdx, slot: Slot) -> Effect {
+        let Self { cx, groups, peers, storage, applier, writes, catalog, .. } = self;
+        let group = &mut groups[idx];
+        let value = group.replica.log().get(slot).expect("the slot is in memory").value.clone();
         let catalog_len = group.apply.catalog.len();
         let kind = if let Body::Batch(batch) = &value.body { batch.header().kind() } else { BatchKind::Plain };
         let status = if let BatchKind::Request(key) = kind { Some(group.apply.request_status(key)) } else { None };
         let effect = group.apply.apply(slot, &value);
         match effect {
-            Effect::Void => mark(Mark::BatchVoid),
-            Effect::Duplicate(_) => mark(Mark::BatchDuplicate),
             Effect::Command if group.kind == GroupKind::Catalog => {
                 // A placement command affects one group, so avoid rescanning a catalog that may have very many.
                 let is_piece = matches!(kind, BatchKind::Catalog(CatalogCommand::Piece(_)));
@@ -105,39 +146,41 @@ impl Shard {
                     group.delivery.responses.release(index..index + 1);
                 }
             }
-            Effect::UnknownSession => mark(Mark::SessionUnknown),
             _ => {}
         }
-        let group = &mut groups[idx];
-        if value.is_stub() {
-            // A witness (a vote-only replica) stores no payloads and has no state machine.
-        } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {
-            let header = payload.header();
-            group.indexes.push(slot, header.slots(), first_index);
-            group.expect_responses(slot, value.origin, first_index);
-            let committed = Committed { slot: slot.0, first_index, count: header.entries };
-            let watcher = (header.client != 0)
-                .then(|| writes.watch_batch(group, (header, value.origin), committed, cx))
-                .flatten();
-            if header.part.is_some() {
-                if groups[idx].delivery.machine_next == first_index {
-                    applier.replay_to_machine(idx, cx, groups, peers, storage);
-                }
-            } else if applier.has_apply_room(idx, groups) {
-                payload.with_body(|body| applier.deliver_batch(idx, slot, first_index, body, cx, groups));
-                if cx.has_failed() {
-                    return;
-                }
-            }
-            catch_up.count_towards_checkpoint(idx, u64::from(header.entries), u64::from(header.bytes), cx, groups);
-            if let Some(run) = watcher {
-                writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
-            }
-        } else if let (Effect::Part, Body::Batch(payload)) = (effect, &value.body) {
-            catch_up.count_towards_checkpoint(idx, 0, u64::from(payload.header().bytes), cx, groups);
+        effect
+    }
+
+    /// Passes entries that have just taken effect to the state machine, and tells a submitter that watches them.
+    #[inline(always)]
+    fn deliver_entries(&mut self, idx: GroupIdx, (batch, origin): (BatchHeader, Ballot), committed: Committed) {
+        let Self { cx, groups, peers, storage, applier, catch_up, writes, .. } = self;
+        let (group, slot, first_index) = (&mut groups[idx], Slot(committed.slot), committed.first_index);
+        group.indexes.push(slot, batch.slots(), first_index);
+        if group.replica.leads() {
+            group.expect_responses(slot, origin, first_index);
         }
-        record_checksum(&mut groups[idx], cx, peers);
-        writes.resolve_slot(idx, (slot, value.origin), effect, cx, groups, applier);
+        let is_watched = batch.client != 0 && writes.forwarding().has_watchers();
+        let watcher = if is_watched { writes.watch_batch(group, (batch, origin), committed) } else { None };
+        if batch.part.is_some() {
+            if group.delivery.machine_next == first_index {
+                applier.replay_to_machine(idx, cx, groups, peers, storage);
+            }
+        } else if group.has_machine()
+            && applier.has_apply_room(idx, groups)
+            && let Some(Body::Batch(payload)) = groups[idx].replica.log().get(slot).map(|entry| &entry.value.body)
+        {
+            payload.clone().with_body(|body| applier.deliver_batch(idx, slot, first_index, body, cx, groups));
+            if cx.has_failed() {
+                return;
+            }
+        }
+        catch_up.count_towards_checkpoint(idx, batch.entries.into(), batch.bytes.into(), cx, groups);
+        if let Some(watcher) = watcher {
+            let reply = ProposalReply::Watched(watcher);
+            let run = ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None };
+            writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
+        }
     }
 
     /// Takes back a state machine from a finished apply job.

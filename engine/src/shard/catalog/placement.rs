@@ -116,7 +116,7 @@ impl Catalog {
     pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
         (peers[peer].profile, peers[peer].profile_requested_ns) = (None, cx.now_ns);
         peers[peer].has_roster = None;
-        peers[peer].incarnations.clear();
+        peers.identity_mut(peer).incarnations.clear();
         peers[peer].push_control(append_greeting);
         let moved = groups.iter().filter(|group| group.incarnation > 0);
         let incarnations: Vec<_> = moved.map(|group| (group.ids.uid, group.incarnation)).collect();

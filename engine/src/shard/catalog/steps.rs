@@ -181,7 +181,7 @@ impl Shard {
         self.remove_group(idx, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
         self.catalog.dynamic.unregister((home, slot));
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
-        self.peers.iter_mut().for_each(|peer| peer.replica_ids.forget(uid));
+        (0..self.peers.len()).for_each(|peer| self.peers.identity_mut(peer).replica_ids.forget(uid));
         self.writes.forwarding().forget_groups(|other| other == id);
         if has_migrated {
             self.catalog.schedule_meta_deletion(idx, id, slot);

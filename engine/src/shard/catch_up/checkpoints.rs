@@ -88,13 +88,15 @@ pub(crate) struct PeerRetention {
 
 /// A group's checkpoints and the operations in progress on them.
 #[derive(Default)]
-#[repr(C)]
+#[repr(C, align(64))]
 pub(crate) struct GroupCheckpoints {
     // The fields used for every slot come first, in one cache line.
     /// The state machine supports checkpoints.
     pub(crate) supported: bool,
     /// Checkpoints are taken only when a replica needs one.
     pub(super) on_demand: bool,
+    /// The checkpoint store holds the state machine and is restoring it.
+    pub(crate) restoring: bool,
     /// Entries and bytes applied since the last checkpoint.
     entries: u64,
     bytes: u64,
@@ -117,8 +119,6 @@ pub(crate) struct GroupCheckpoints {
     not_before_ns: u64,
     /// The checkpoint and log retained for each peer that is catching up, by peer index.
     pub(super) served: BTreeMap<usize, PeerRetention>,
-    /// The checkpoint store holds the state machine and is restoring it.
-    pub(crate) restoring: bool,
     /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
     pub(crate) needs_fetch: bool,
     pub(super) fetch: Option<Box<CheckpointFetch>>,
@@ -250,6 +250,7 @@ impl Checkpoints {
 
 impl CatchUp {
     /// Counts an applied batch towards the checkpoint thresholds.
+    #[inline]
     pub(crate) fn count_towards_checkpoint(
         &mut self,
         idx: GroupIdx,

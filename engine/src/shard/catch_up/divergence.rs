@@ -51,12 +51,6 @@ pub(crate) struct DivergenceCheck {
 }
 
 impl DivergenceCheck {
-    /// Whether the checksum after `slot` is needed.
-    pub(crate) fn needs_checksum(&self, slot: Slot) -> bool {
-        slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS)
-            || self.peer_checksums.iter().any(|remote| remote.sum.slot == slot)
-    }
-
     /// The number of unmatched peer checksums.
     #[cfg(feature = "simulation")]
     pub(crate) fn peer_checksums(&self) -> usize {
@@ -91,9 +85,12 @@ fn at_slot(sums: &[SlotChecksum], slot: Slot) -> Option<SlotChecksum> {
 }
 
 /// Called after each applied slot.
+#[inline]
 pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
     let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
-    if group.divergence.needs_checksum(sum.slot) {
+    let is_awaited =
+        group.has_peer_checksums && group.divergence.peer_checksums.iter().any(|of| of.sum.slot == sum.slot);
+    if is_awaited || sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
         group.divergence.record(sum);
         if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
             broadcast_checksum(group, sum, peers);
@@ -148,6 +145,7 @@ fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
         broadcast_checksum(group, own, peers);
         on_divergence(group, own, cx, peers);
     }
+    group.has_peer_checksums = !group.divergence.peer_checksums.is_empty();
 }
 
 /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.

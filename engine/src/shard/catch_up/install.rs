@@ -51,6 +51,14 @@ impl MissingEntries {
 }
 
 impl CatchUp {
+    /// Called when a WAL frame is durable, which may hold the record of an installed checkpoint.
+    pub(crate) fn restore_installed(&mut self, groups: &mut Groups) {
+        for idx in std::mem::take(&mut self.installed) {
+            self.restore_state_machine(idx, groups);
+            self.installed.extend(groups[idx].checkpoints.restore.map(|_| idx));
+        }
+    }
+
     /// Sends the state machine to the checkpoint store to be restored, once the checkpoint's WAL record is durable.
     pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];

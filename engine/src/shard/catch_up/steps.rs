@@ -137,6 +137,7 @@ impl Shard {
         if is_needed {
             let group = &mut self.groups[idx];
             group.checkpoints.restore = Some(group.records.appended());
+            self.catch_up.installed.push(idx);
             self.catch_up.restore_state_machine(idx, &mut self.groups);
         }
     }

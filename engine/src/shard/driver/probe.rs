@@ -28,9 +28,12 @@ impl Shard {
     /// The names of the structures that hold state of dynamic groups.
     pub(crate) fn memory_of_dynamic_groups(&mut self) -> Vec<&'static str> {
         let (config, statics) = (&self.cx.config, self.cx.shard_map.groups);
-        let mut overrides = self.peers.iter().flat_map(|peer| peer.replica_ids.named().map(|(uid, _)| uid));
-        let mut incarnations =
-            self.peers.iter().filter(|peer| peer.connection.is_some()).flat_map(|peer| peer.incarnations.keys());
+        let mut overrides = self.peers.iter().flat_map(|peer| peer.identity().replica_ids.named().map(|(uid, _)| uid));
+        let mut incarnations = self
+            .peers
+            .iter()
+            .filter(|peer| peer.connection.is_some())
+            .flat_map(|peer| peer.identity().incarnations.keys());
         let mut indexed =
             self.storage.writer().segments().flat_map(|segment| self.storage.index().segment_slots(segment.generation));
         let uses = [

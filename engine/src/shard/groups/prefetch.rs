@@ -9,7 +9,7 @@ use std::mem::offset_of;
 use synod_core::{Body, Replica};
 
 use super::Groups;
-use crate::shard::group::{CHOSEN_FLAG, EVENT_START, Group};
+use crate::shard::group::Group;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -22,78 +22,31 @@ const LINE_BYTES: usize = 64;
 /// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// The part of `Group` that a typical slot touches.
-const HOT_START: usize = offset_of!(Group, apply) + ApplyState::HOT_START;
-const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
-const _: () = assert!(EVENT_START < HOT_END && HOT_END <= size_of::<Group>());
-
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
 pub(crate) enum PrefetchFor {
-    /// Passes an event to the replica.
-    Event,
-    /// Notes that records are durable, and sends their votes.
-    Durable,
+    /// Accepts a slot as a follower.
+    Accept,
+    /// Counts a vote as the leader.
+    Vote,
     /// Closes the open batch into a slot.
     Close,
     /// Applies the next slot.
     Apply,
-    /// Evicts the oldest Paxos value from memory.
-    Evict,
-}
-
-impl PrefetchFor {
-    /// How many steps a stage is ahead of the loop.
-    fn lead(self, stage: usize) -> usize {
-        (self.stages().max(2) - 1 - stage) * STAGE_GROUPS + 1
-    }
-
-    fn stages(self) -> usize {
-        match self {
-            Self::Durable => 1,
-            Self::Event => 2,
-            Self::Close | Self::Evict => 3,
-            Self::Apply => 4,
-        }
-    }
 }
 
 impl Groups {
     /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
     #[inline(always)]
     pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        if !self.are_many() {
-            return;
-        } else if step == 0 {
-            self.prefetch_first(work, &group);
-        }
-        // Unrolled, so that each stage compiles to its few instructions.
-        self.prefetch_stage(work, 0, step, &group);
-        self.prefetch_stage(work, 1, step, &group);
-        self.prefetch_stage(work, 2, step, &group);
-        self.prefetch_stage(work, 3, step, &group);
-    }
-
-    #[inline(always)]
-    fn prefetch_stage(&self, work: PrefetchFor, stage: usize, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        if stage < work.stages()
-            && let Some(idx) = group(step + work.lead(stage))
-        {
-            self[idx].prefetch(work, stage);
-        }
-    }
-
-    #[inline(never)]
-    fn prefetch_first(&self, work: PrefetchFor, group: &dyn Fn(usize) -> Option<GroupIdx>) {
-        for stage in 0..work.stages() {
-            (0..work.lead(stage)).map_while(group).for_each(|idx| self[idx].prefetch(work, stage));
-        }
-    }
-
-    /// Prefetches one field of each group, before a loop that does little else with them.
-    pub(crate) fn prefetch_all<T>(&self, indexes: impl Iterator<Item = GroupIdx>, field: impl Fn(&Group) -> &T) {
         if self.are_many() {
-            indexes.for_each(|idx| fetch_one(field(&self[idx])));
+            let ahead = |stages: usize| self.all.get(group(step + stages * STAGE_GROUPS)?.position());
+            if let Some(group) = ahead(2) {
+                group.prefetch_fields(work);
+            }
+            if let Some(group) = ahead(1) {
+                group.prefetch_heap(work);
+            }
         }
     }
 
@@ -108,73 +61,53 @@ impl Groups {
 
 impl Group {
     #[inline(always)]
-    fn prefetch(&self, work: PrefetchFor, stage: usize) {
+    fn prefetch_fields(&self, work: PrefetchFor) {
         // A group is aligned, so the number of lines is a constant.
         let fields = |from: usize, to: usize| {
             for line in from / LINE_BYTES..to.div_ceil(LINE_BYTES) {
                 fetch_line(std::ptr::from_ref(self).cast::<u8>().wrapping_add(line * LINE_BYTES));
             }
         };
-        let log = self.replica.log();
-        let payload = |slot| match &log.get(slot)?.value.body {
-            Body::Batch(payload) => Some(payload),
-            _ => None,
-        };
-        match (work, stage) {
-            (PrefetchFor::Event, 0) => {
-                fields(EVENT_START, HOT_END);
-                fields(CHOSEN_FLAG, CHOSEN_FLAG + 1);
+        let (ids, replica, checkpoints) =
+            (offset_of!(Self, ids), offset_of!(Self, replica), offset_of!(Self, checkpoints));
+        match work {
+            PrefetchFor::Accept => fields(ids, replica + Replica::<Payload>::FOLLOWER_BYTES),
+            PrefetchFor::Vote | PrefetchFor::Close => {
+                fields(ids, replica + Replica::<Payload>::LEADER_BYTES);
+                fields(offset_of!(Self, transfer), checkpoints);
             }
-            (PrefetchFor::Durable, _) => {
-                fields(offset_of!(Self, ids), offset_of!(Self, election));
-                fetch_one(self.checkpoints.restore());
+            // The event that chose the slot has loaded the other fields.
+            PrefetchFor::Apply => {
+                fields(offset_of!(Self, apply) + ApplyState::HOT_START, ids);
+                fields(checkpoints, checkpoints + 1);
             }
-            (PrefetchFor::Event, _) => {
-                self.replica.visit_heap(fetch);
+        }
+    }
+
+    #[inline(always)]
+    fn prefetch_heap(&self, work: PrefetchFor) {
+        match work {
+            PrefetchFor::Accept => self.replica.visit_heap(fetch_line),
+            PrefetchFor::Vote => {
+                self.replica.visit_heap(fetch_line);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);
             }
-            (PrefetchFor::Close, 0) => fields(offset_of!(Self, transfer), HOT_END),
-            (PrefetchFor::Close, 1) => {
-                self.replica.visit_heap(fetch);
+            PrefetchFor::Close => {
+                self.replica.visit_heap(fetch_line);
                 self.proposals.open().front().into_iter().for_each(fetch_one);
                 fetch_end(self.proposals.in_flight());
             }
-            (PrefetchFor::Close, _) => {
-                if let Some(batch) = self.proposals.open().front() {
-                    batch.entries.ends.first().into_iter().for_each(fetch_one);
-                    fetch_start(&batch.entries.bytes);
-                }
-            }
-            (PrefetchFor::Apply, 0) => {
-                fields(HOT_START, HOT_END);
-                fetch_one(self.checkpoints.restore());
-            }
-            (PrefetchFor::Apply, 1) => {
-                log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
-                self.proposals.in_flight().front().into_iter().for_each(fetch_one);
-                fetch_end(&self.indexes);
+            PrefetchFor::Apply => {
+                self.indexes
+                    .back()
+                    .into_iter()
+                    .for_each(|last| fetch_line(std::ptr::from_ref(last).wrapping_add(1).cast()));
                 self.apply.sessions.visit_heap(fetch);
-                if self.apply.sessions.len() > 0 && self.replica.leads() {
-                    fetch(std::ptr::from_ref(self.delivery.responses()).cast(), LINE_BYTES);
+                self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
+                let next = self.replica.log().get(self.apply.slot.next());
+                if let Some(Body::Batch(Payload::Framed(frame, start))) = next.map(|entry| &entry.value.body) {
+                    fetch(frame.with_bytes(<[u8]>::as_ptr).wrapping_add(*start as usize), 3 * LINE_BYTES);
                 }
-                self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
-            }
-            (PrefetchFor::Apply, 2) => {
-                payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch));
-                self.apply.sessions.visit_positions(fetch);
-            }
-            (PrefetchFor::Apply, _) => {
-                if let Some(body) = payload(self.apply.slot.next()).and_then(|payload| payload.framed_body()) {
-                    fetch(body.cast(), body.len().min(BATCH_BYTES_MAX));
-                }
-            }
-            (PrefetchFor::Evict, 0) => {
-                fetch_one(log);
-                fetch_one(self.records.reappended());
-            }
-            (PrefetchFor::Evict, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
-            (PrefetchFor::Evict, _) => {
-                payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
             }
         }
     }

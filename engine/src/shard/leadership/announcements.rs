@@ -16,7 +16,6 @@ use crate::shard::catch_up::learners::notify_learners;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::fetch_one;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
 
@@ -26,8 +25,10 @@ pub(super) const REANNOUNCE_TICKS: u32 = 25;
 pub(super) const IDLE_TICKS: u32 = 2;
 /// Idle maintenance ticks before a group quiesces, on a shard with many active groups.
 pub(super) const QUIESCE_TICKS: u32 = 12;
-/// A shard with more non-quiescent groups than this counts as having many.
-pub(super) const ACTIVE_GROUPS_MAX: usize = 250;
+/// A shard that leads more non-quiescent groups than this counts as having many.
+pub(super) const ACTIVE_GROUPS_MAX: usize = 100;
+/// How many lingering groups announce in one maintenance tick.
+pub(super) const LINGERING_PER_TICK: usize = 10;
 
 /// How far a group is from being quiescent: idle, with its commit index persisted by every voter.
 #[derive(Default)]
@@ -49,6 +50,7 @@ impl CommitAnnouncer {
 
 impl Leadership {
     /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
+    #[inline]
     pub(crate) fn mark_active(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
         match &mut group.announcer.idle_ticks {
@@ -80,11 +82,6 @@ impl Leadership {
 
     pub(crate) fn forget_announcements(&mut self, idx: GroupIdx) {
         self.active_groups.retain(|other| *other != idx);
-    }
-
-    /// Prefetches the counters of the groups that the next maintenance tick checks.
-    pub(super) fn prefetch_active(&self, groups: &Groups) {
-        self.active_groups.iter().for_each(|idx| fetch_one(&groups[*idx].announcer.idle_ticks));
     }
 }
 

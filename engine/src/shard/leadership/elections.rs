@@ -191,6 +191,17 @@ impl Group {
     }
 }
 
+#[cold]
+fn learn_timeout_ns(group: &Group, cx: &Context, peers: &Peers) -> u64 {
+    if !group.is_learn_queued() && is_learn_peer_unreachable(group, peers) {
+        LEARN_UNREACHABLE_NS
+    } else if polls_rarely(group, cx, peers) {
+        LEARN_RARELY_NS
+    } else {
+        cx.timeouts.scaled(LEARN_NS)
+    }
+}
+
 impl Leadership {
     /// Arms the timer that the replica needs. A timer of that kind keeps its deadline unless `rearm` is set.
     #[inline]
@@ -202,53 +213,50 @@ impl Leadership {
         groups: &mut Groups,
         peers: &Peers,
     ) {
-        if rearm || groups[idx].replica.timer() != groups[idx].election.timer.0 {
-            self.restart_timer(idx, cx, groups, peers);
+        let group = &mut groups[idx];
+        let wanted = group.replica.timer();
+        if rearm || wanted != group.election.timer.0 {
+            let deadline = match wanted {
+                Timer::Off => None,
+                Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
+                Timer::Election => Some(self.election_deadline(group, cx, peers)),
+                Timer::Learn => Some(cx.now_ns + learn_timeout_ns(group, cx, peers)),
+            };
+            group.election.timer = (wanted, deadline);
+            self.queue_timer(idx, groups);
         }
     }
 
     #[inline(never)]
-    fn restart_timer(&mut self, idx: GroupIdx, cx: &mut Context, groups: &mut Groups, peers: &Peers) {
-        let group = &mut groups[idx];
-        let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);
-        let deadline = match wanted {
-            Timer::Off => None,
-            Timer::Election => {
-                let is_new = group.replica.promised() == Ballot::ZERO;
-                // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
-                let defers = self.avoids_leadership() || group.transfer.is_some();
-                let range = match election {
-                    ElectionState::Running => ELECTION_NS,
-                    ElectionState::Transferring => ELECTION_DEFERRED_NS,
-                    ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
-                    ElectionState::None | ElectionState::Due if group.election.early_tries > 0 => ELECTION_PREFERRED_NS,
-                    ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
-                    ElectionState::None | ElectionState::Due => ELECTION_NS,
-                };
-                let round_trip_ns = peers.quorum_round_trip_ns(group, group.replica.quorums().both());
-                let timeouts = cx.timeouts.over(round_trip_ns);
-                let range = timeouts.scaled(range.start)..timeouts.scaled(range.end);
-                // A first timer only starts an election. A later one would restart the election, and its reports.
-                let reports_ns = if armed == Timer::Election { reports_ns(group, round_trip_ns) } else { 0 };
-                // No replica campaigns before it may promise.
-                let from = cx.now_ns.max(self.promises_from(group));
-                // An election that restarts before the disks have synced would never finish.
-                let sync_ns = if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(group, peers) };
-                Some(from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns))
-            }
-            Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
-            Timer::Learn if !group.is_learn_queued() && is_learn_peer_unreachable(group, peers) => {
-                Some(cx.now_ns + LEARN_UNREACHABLE_NS)
-            }
-            Timer::Learn if polls_rarely(group, cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
-            Timer::Learn => Some(cx.now_ns + cx.timeouts.scaled(LEARN_NS)),
+    #[cold]
+    fn election_deadline(&self, group: &Group, cx: &mut Context, peers: &Peers) -> u64 {
+        let (armed, election) = (group.election.timer.0, group.election.state);
+        let is_new = group.replica.promised() == Ballot::ZERO;
+        // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
+        let defers = self.avoids_leadership() || group.transfer.is_some();
+        let range = match election {
+            ElectionState::Running => ELECTION_NS,
+            ElectionState::Transferring => ELECTION_DEFERRED_NS,
+            ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
+            ElectionState::None | ElectionState::Due if group.election.early_tries > 0 => ELECTION_PREFERRED_NS,
+            ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
+            ElectionState::None | ElectionState::Due => ELECTION_NS,
         };
-        group.election.timer = (wanted, deadline);
-        self.queue_timer(idx, groups);
+        let round_trip_ns = peers.quorum_round_trip_ns(group, group.replica.quorums().both());
+        let timeouts = cx.timeouts.over(round_trip_ns);
+        let range = timeouts.scaled(range.start)..timeouts.scaled(range.end);
+        // A first timer only starts an election. A later one would restart the election, and its reports.
+        let reports_ns = if armed == Timer::Election { reports_ns(group, round_trip_ns) } else { 0 };
+        // No replica campaigns before it may promise.
+        let from = cx.now_ns.max(self.promises_from(group));
+        // An election that restarts before the disks have synced would never finish.
+        let sync_ns = if is(Bug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(group, peers) };
+        from + reports_ns + cx.random_in(range.start + sync_ns..range.end + 2 * sync_ns)
     }
 
     /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
     /// timer for every slot.
+    #[inline]
     pub(super) fn queue_timer(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
         let Some(deadline) = group.election.timer.1 else { return };

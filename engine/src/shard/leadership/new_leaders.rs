@@ -30,7 +30,7 @@ impl NewLeaders {
         self.0.retain_mut(|NewLeader { uid, epoch, next_index }| {
             let group = groups.find_uid(*uid).map(|idx| &groups[idx]);
             let Some(group) = group.filter(|group| group.epoch() == Some(*epoch)) else { return false };
-            if group.delivery.has_chosen_slots() {
+            if group.has_chosen_slots {
                 return true;
             }
             let is_behind = group.applied_next() < *next_index.get_or_insert(group.apply.next_index);

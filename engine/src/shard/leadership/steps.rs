@@ -3,7 +3,7 @@
 
 use synod_core::{MemberId, Timer};
 
-use super::announcements::{ACTIVE_GROUPS_MAX, IDLE_TICKS, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
+use super::announcements::{IDLE_TICKS, LINGERING_PER_TICK, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
 use super::elections::{ElectionState, QUORUM_RECHECK_NS};
 use super::heartbeats::HEARTBEAT_NS;
 use super::leases::give_up_lease;
@@ -39,7 +39,6 @@ impl Shard {
             self.leadership.active_groups.len() + self.leadership.lingering.len() > self.leadership.active_groups_max;
         let quiesce_ticks = if are_many && !is(Bug::PausesAreRecorded) { QUIESCE_TICKS } else { IDLE_TICKS };
         let rolled = self.storage.take_rolled();
-        self.leadership.prefetch_active(&self.groups);
         let mut active = std::mem::take(&mut self.leadership.active_groups);
         active.retain(|idx| {
             let group = &mut self.groups[*idx];
@@ -91,7 +90,7 @@ impl Shard {
     }
 
     fn announce_lingering(&mut self) {
-        for _ in 0..ACTIVE_GROUPS_MAX / REANNOUNCE_TICKS as usize {
+        for _ in 0..LINGERING_PER_TICK {
             let Some(&(_, idx)) = self.leadership.lingering.front().filter(|(due_ns, _)| *due_ns <= self.cx.now_ns)
             else {
                 return;

@@ -59,6 +59,7 @@ impl Peers {
         self.nodes.by_id.insert(node, node_idx);
         self.nodes.peers.push(vec![self.all.len()]);
         self.nodes.retired.push(Vec::new());
+        self.revision += 1;
         self.all.push(Peer::new(node, node_idx, self.own_shard(), issued_grant));
     }
 
@@ -132,6 +133,7 @@ impl Peers {
                 None => self.all.push(peer),
             }
             self.nodes.peers[node_idx].push(idx);
+            self.revision += 1;
         }
     }
 }

@@ -4,19 +4,60 @@
 //! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
 //! votes do not count.
 
+use rustc_hash::FxHashMap;
 use synod_core::{Configuration, MemberId, ReplicaId, Value};
 
 use super::Peers;
 use super::peer::Peer;
+use crate::api::shard_map::ReplicaIds;
 use crate::codec::wire;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
 use crate::shard::group::{Group, GroupIds};
+use crate::shard::groups::routes::VoterRoutes;
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 
+/// The replicas that a peer runs. Changes go through [`Peers::identity_mut`].
+#[derive(Debug)]
+pub(crate) struct Identity {
+    /// The replica ids of the groups in the peer's WAL.
+    pub(crate) replica_ids: ReplicaIds,
+    /// The incarnations of replicas that have moved to the peer's node, by group uid.
+    pub(crate) incarnations: FxHashMap<u128, u64>,
+}
+
 impl Peers {
+    /// Outdates all groups' routes.
+    pub(crate) fn identity_mut(&mut self, peer: usize) -> &mut Identity {
+        self.revision += u64::from(!is(Bug::RoutesOutliveReplicas));
+        &mut self.all[peer].identity
+    }
+
+    /// The results of [`Self::peer_of`] for all voters.
+    #[inline(always)]
+    pub(crate) fn routes<'a>(&self, group: &'a mut Group) -> &'a VoterRoutes {
+        // Both numbers only grow, so their sum changes whenever one does.
+        let revision = self.revision.wrapping_add(group.replica.revision());
+        if group.routes.revision() != revision {
+            group.routes = self.find_routes(group, revision);
+        }
+        debug_assert_eq!(group.routes, self.find_routes(group, revision), "cached routes are current");
+        &group.routes
+    }
+
+    #[cold]
+    fn find_routes(&self, group: &Group, revision: u64) -> VoterRoutes {
+        VoterRoutes::new(revision, group.replica.members().iter().map(|member| self.peer_of(group, *member)))
+    }
+
+    /// Like [`Self::member_id_of`], if the peer runs a voter.
+    #[inline(always)]
+    pub(crate) fn voter_on(&self, group: &mut Group, peer: usize) -> Option<MemberId> {
+        self.routes(group).position_of(peer).map(|position| group.replica.members()[position])
+    }
+
     /// The member id by which a group addresses a peer's replica.
     pub(crate) fn member_id_of(&self, group: &Group, peer: usize) -> MemberId {
         let configuration = group.replica.configuration();
@@ -37,8 +78,12 @@ impl Peers {
             return ReplicaId(0);
         }
         let GroupIds { uid, home, .. } = group.ids;
-        let by_rule = || if self.shard_map.shard_of(home) == self.shard { peer.replica_ids.of(home) } else { 0 };
-        replica_in(ReplicaId(peer.replica_ids.override_of(uid).unwrap_or_else(by_rule)), peer.incarnation_of(uid))
+        let by_rule =
+            || if self.shard_map.shard_of(home) == self.shard { peer.identity.replica_ids.of(home) } else { 0 };
+        replica_in(
+            ReplicaId(peer.identity.replica_ids.override_of(uid).unwrap_or_else(by_rule)),
+            peer.incarnation_of(uid),
+        )
     }
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.

@@ -15,6 +15,7 @@ use synod_wal::frame::SharedFrame;
 use super::flow::Link;
 use super::grants::{IssuedGrant, ReceivedGrant};
 use super::health::Fitness;
+use super::identity::Identity;
 use super::udp_heartbeats::UdpChannel;
 use crate::api::limits::{PEER_OUTBOX_BYTES_MAX, SHARD_WINDOW_BYTES};
 use crate::api::outcome::Overload;
@@ -95,12 +96,9 @@ pub(crate) struct Peer {
     pub(crate) shard: Option<ShardOf>,
     /// The id of the peer's WAL; 0 before the first connection.
     pub(crate) log: u128,
-    /// The replica ids of the groups in that WAL.
-    pub(crate) replica_ids: ReplicaIds,
+    pub(super) identity: Identity,
     /// Whether the peer runs placed groups apart from their catalogs; `None` until its greeting.
     pub(crate) has_roster: Option<bool>,
-    /// The incarnations of replicas that have moved to the peer's node, by group uid.
-    pub(crate) incarnations: FxHashMap<u128, u64>,
     /// The placement profile from the peer's last connection, if its release supports placement.
     pub(crate) profile: Option<Profile>,
     /// When the peer's placement profile was requested.
@@ -186,9 +184,8 @@ impl Peer {
             node_idx,
             shard: Some(shard),
             log: 0,
-            replica_ids: ReplicaIds::all(0),
+            identity: Identity { replica_ids: ReplicaIds::all(0), incarnations: FxHashMap::default() },
             has_roster: None,
-            incarnations: FxHashMap::default(),
             profile: None,
             profile_requested_ns: 0,
             needed: true,
@@ -237,8 +234,12 @@ impl Peer {
         cx.timeouts.over(self.link.round_trip_ns())
     }
 
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
     pub(super) fn incarnation_of(&self, uid: u128) -> u64 {
-        self.incarnations.get(&uid).copied().unwrap_or(0)
+        self.identity.incarnations.get(&uid).copied().unwrap_or(0)
     }
 
     /// Resets the connection state and drops all queued messages.
@@ -267,6 +268,7 @@ impl Peer {
     }
 
     /// Queues an acknowledgement that depends on this shard's WAL up to frame `log_end`.
+    #[inline]
     pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64) {
         if self.connection.is_some() {
             ack.append(&mut self.acks);
@@ -349,13 +351,10 @@ impl Peer {
     ///
     /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
     pub(crate) fn flush(&mut self, log_end: u64) -> bool {
-        if self.connection.is_none() {
-            assert!(
-                self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty(),
-                "nothing is queued without a connection"
-            );
+        if self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty() {
             return true;
         }
+        assert!(self.connection.is_some(), "nothing is queued without a connection");
         self.flush_acks(log_end);
         self.flush_control();
         let was_full = self.outbox_full;

@@ -53,6 +53,7 @@ impl Shard {
             }
             self.peers.revoke_lease_grants(peer);
             (self.peers[peer].shard, self.peers[peer].needed) = (None, false);
+            self.peers.revision += 1;
         }
         self.peers.nodes.retired[node_idx].append(&mut self.peers.nodes.peers[node_idx]);
     }
@@ -177,6 +178,7 @@ impl Shard {
         self.peers.mark_peer_up(peer, &self.cx);
         self.storage.check_own_log(node, seen, !self.peers[peer].has_connected, &mut self.cx);
         self.storage.check_resharded_log(node, lost, &mut self.cx);
+        self.peers.identity_mut(peer).replica_ids = replica_ids;
         let state = &mut self.peers[peer];
         state.connection.into_iter().for_each(|replaced| self.writes.forwarding().forget_connection(replaced));
         state.disconnect();
@@ -186,7 +188,6 @@ impl Shard {
             // A different WAL has its own sequence numbers.
             (state.log, state.log_end) = (log, 0);
         }
-        state.replica_ids = replica_ids;
         state.has_connected = true;
         let now_ns = self.cx.now_ns;
         (state.received_ns, state.heartbeat_ns, state.acked_ns, state.healthy_since_ns) =

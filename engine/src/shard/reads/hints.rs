@@ -47,6 +47,7 @@ impl HintSubscriptions {
 
 impl Reads {
     /// Subscribes to the leader's commit notifications if a local reader waits for a value that may already be chosen.
+    #[inline(always)]
     pub(crate) fn subscribe_to_hints(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         if self.tailing.waiters + self.read_index.waiting == 0 {
             return;
@@ -69,7 +70,9 @@ impl Reads {
     /// Sends commit notifications to a group's subscribers after its commit index has advanced.
     pub(crate) fn hint_subscribers(&self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let mut from = 0;
-        while let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next() {
+        while !self.hints.followers.is_empty()
+            && let Some((&(_, peer), &until_ns)) = self.hints.followers.range((idx, from)..=(idx, usize::MAX)).next()
+        {
             if until_ns > cx.now_ns {
                 send_hint_now(&groups[idx], peer, peers);
             }

@@ -406,6 +406,7 @@ impl Shard {
     }
 
     /// Retries a group's tailing reads. A read that still has no entries and has not timed out waits again.
+    #[inline(always)]
     pub(crate) fn wake_readers(&mut self, idx: GroupIdx) {
         if self.reads.tailing.waiters > 0 && !self.groups[idx].reads.waiters.is_empty() {
             for request in self.reads.take_waiters(&mut self.groups[idx]) {

@@ -44,6 +44,7 @@ impl Shard {
         let memory =
             self.storage.memory().full_bytes() + self.storage.memory().replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
         let queue_bytes = self.cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX);
+        let is_replicating = self.writes.has_slots_in_flight() && self.next_tick_ns() <= self.maintenance_due_ns;
         let [index_reads, tailing_reads] = self.reads.sizes();
         let [submitted, large, closed_proposers] = self.writes.sizes();
         [
@@ -77,7 +78,7 @@ impl Shard {
             bound("undelivered outcomes", self.writes.completions(), 0),
             bound(
                 "unfinished groups on an idle shard",
-                if self.is_busy() { 0 } else { unfinished_groups(&self.groups, self.is_replicating()) },
+                if self.is_busy() { 0 } else { unfinished_groups(&self.groups, is_replicating) },
                 0,
             ),
             bound("index bytes", self.storage.index_bytes(), 2 * self.storage.index_bytes_max() + (1 << 20)),

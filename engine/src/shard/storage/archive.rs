@@ -42,7 +42,7 @@ impl Group {
         let (backup, log) = (self.apply.backup(), self.replica.log());
         let is_archived = backup.claim().is_none_or(|claim| claim.next_index.max(1) >= self.apply.next_index);
         log.last() == log.chosen()
-            && !self.delivery.has_chosen_slots()
+            && !self.has_chosen_slots
             && (is_archived || backup.is_restoring() || is(Bug::DropsIgnoreClaims))
     }
 

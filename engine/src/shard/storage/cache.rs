@@ -16,7 +16,6 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::PrefetchFor;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
@@ -70,7 +69,7 @@ impl MemoryLimits {
 const WITNESS_FRAMES_MAX: usize = 256;
 /// The cache size while no reader or follower needs the cache. Promptly reused memory stays in the CPU cache, and each
 /// new huge page delays a commit while the kernel zeroes it.
-const IDLE_CACHE_BYTES_MAX: usize = 4 << 20;
+const IDLE_CACHE_BYTES_MAX: usize = 128 << 10;
 const IDLE_FRAMES_MAX: usize = 16;
 /// How long the full cache size applies after a log read.
 const FULL_CACHE_NS: u64 = 10_000_000_000;
@@ -170,8 +169,7 @@ impl Storage {
     }
 
     fn evict_values(&self, values: &[(GroupIdx, Slot)], groups: &mut Groups) {
-        for (step, (idx, slot)) in values.iter().enumerate() {
-            groups.prefetch(PrefetchFor::Evict, step, |step| values.get(step).map(|(idx, _)| *idx));
+        for (idx, slot) in values {
             let group = &mut groups[*idx];
             debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
             if let Some((lowest, frame)) = group.records.reappended

@@ -8,9 +8,10 @@
 
 use std::sync::Arc;
 
-use synod_core::{Body, Record};
+use synod_wal::record::RecordHeader;
 
 use super::Storage;
+use super::records::GroupRecords;
 use crate::api::batch::Batch;
 use crate::api::formats::{Format, Formats};
 use crate::codec::persist::base_record;
@@ -21,8 +22,8 @@ use crate::state::apply::ApplyState;
 use crate::state::catalog::CatalogCommand;
 use crate::state::compression;
 use crate::state::formats::{COMPRESSION, of_batch, of_state};
-use crate::state::kind::{BatchKind, is_command, is_session};
-use crate::state::payload::Payload;
+use crate::state::kind::{BatchKind, has_user_entries, is_session};
+use crate::state::payload::{BATCH, BatchHeader};
 use crate::state::sessions::command::Command;
 
 /// The group uid in a fence record, which makes the first release reject the WAL. No group has this uid.
@@ -64,36 +65,31 @@ impl Storage {
         formats.into_iter().flatten().for_each(|format| self.require_format(format, cx));
     }
 
-    /// Records the formats and fence that a record needs, before it is appended. `received` is the buffer with its
-    /// value.
+    /// Marks the formats that a value's record needs, before it is appended.
     #[inline(always)]
-    pub(super) fn guard_record(
+    pub(super) fn guard_value(
         &mut self,
-        group: &mut Group,
-        record: &Record<Payload>,
-        received: &[u8],
+        records: &mut GroupRecords,
+        header: &RecordHeader,
+        body: &[&[u8]],
         cx: &mut Context,
     ) {
-        match record {
-            Record::Accept { value, .. } | Record::Learned { value, .. } => {
-                let Body::Batch(payload) = &value.body else { return };
-                let header = payload.header();
-                if header.client != 0 && !is_session(header.client) {
-                    self.guard_kind(header.kind(), cx);
-                }
-                if payload.is_compressed(received) {
-                    self.require_format(COMPRESSION, cx);
-                }
-                if group.records.unused_formats.is_some() && !value.is_stub() && !is_command(header.client) {
-                    self.guard_entries(group, payload, received, cx);
-                }
-            }
-            Record::Installed { .. } => {
-                of_state(&group.apply).for_each(|format| self.require_format(format, cx));
-                self.fence_if(group.apply.keep.is_some());
-            }
-            Record::Promise { .. } | Record::Chosen => {}
+        let [.., client, sequence] = header.numbers;
+        if client != 0 && !is_session(client) {
+            self.guard_kind(BatchKind::of((client, sequence)), cx);
         }
+        if header.flags == BATCH && compression::is_compressed(body[0]) {
+            self.require_format(COMPRESSION, cx);
+        }
+        if records.unused_formats.is_some() && has_user_entries(header.flags, client) {
+            self.guard_entries(records, BatchHeader::of(header), body, cx);
+        }
+    }
+
+    /// Likewise, for a state that was installed from a peer.
+    pub(super) fn guard_state(&mut self, state: &ApplyState, cx: &mut Context) {
+        of_state(state).for_each(|format| self.require_format(format, cx));
+        self.fence_if(state.keep.is_some());
     }
 
     fn guard_kind(&mut self, kind: BatchKind, cx: &mut Context) {
@@ -104,15 +100,15 @@ impl Storage {
         ));
     }
 
-    fn guard_entries(&mut self, group: &mut Group, payload: &Payload, received: &[u8], cx: &mut Context) {
-        let Some(unused) = &mut group.records.unused_formats else { return };
+    fn guard_entries(&mut self, records: &mut GroupRecords, header: BatchHeader, body: &[&[u8]], cx: &mut Context) {
+        let Some(unused) = &mut records.unused_formats else { return };
         let mut needed = Vec::new();
-        payload.with_parts(received, |parts| match (payload.header().part, parts) {
+        match (header.part, body) {
             (Some(part), [bytes]) if part.number == 0 => unused.take_needed(bytes, &mut needed),
             (Some(_), _) => {}
             (None, parts) => take_needed_by_batch(unused, parts, &mut needed),
-        });
-        group.records.unused_formats.take_if(|unused| unused.is_empty());
+        }
+        records.unused_formats.take_if(|unused| unused.is_empty());
         needed.into_iter().for_each(|format| self.require_format(format, cx));
     }
 

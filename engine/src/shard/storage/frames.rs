@@ -16,7 +16,6 @@ use synod_wal::frame::{FRAME_HEADER_BYTES, Frame, RecordSpan, SharedFrame};
 use synod_wal::record::{RecordHeader, record_bytes};
 
 use crate::marks::{Mark, mark};
-use crate::shard::groups::prefetch::fetch;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
@@ -32,12 +31,8 @@ const RELEASE_EVERY_NS: u64 = 5_000_000_000;
 #[derive(Debug)]
 pub(super) struct FramedValue {
     pub(super) group: GroupIdx,
-    pub(super) uid: u128,
-    pub(super) slot: Slot,
-    pub(super) ballot: Ballot,
-    pub(super) span: RecordSpan,
-    /// The Paxos value has user entries, which count towards the group's retention.
-    pub(super) has_user_entries: bool,
+    /// The offset of the value's record.
+    pub(super) start: u32,
 }
 
 /// A record whose WAL location must be remembered.
@@ -76,6 +71,17 @@ impl OpenFrame {
             self.sends.push((peer, chunk));
         }
     }
+
+    /// Like [`Self::send`], for a record of this frame.
+    #[inline]
+    pub(super) fn send_own(&mut self, peer: u16, span: RecordSpan) {
+        match self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer) {
+            Some((_, RecordChunk::Shared(frame, _, end))) if *end == span.start && Rc::ptr_eq(frame, &self.frame) => {
+                *end = span.end
+            }
+            _ => self.sends.push((peer, RecordChunk::Shared(Rc::clone(&self.frame), span.start, span.end))),
+        }
+    }
 }
 
 /// A group's last record in a WAL frame.
@@ -107,6 +113,7 @@ pub(crate) struct FrameWaiters {
 impl FrameWaiters {
     /// Queues a vote. While the disk is stalled, candidates and leaders keep retrying, so superseded votes are dropped
     /// before the list reallocates.
+    #[inline(always)]
     pub(super) fn push_vote(&mut self, peer: u16, group: GroupIdx, vote: Vote<Payload>) {
         if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN + self.last_records.len() {
             self.drop_superseded();
@@ -115,6 +122,7 @@ impl FrameWaiters {
     }
 
     /// Keeps, per group and peer, the last promise with its reports, the last acknowledgement and the last Prepare.
+    #[cold]
     fn drop_superseded(&mut self) {
         let before = self.votes.len();
         let mut seen = FxHashSet::default();
@@ -233,17 +241,16 @@ impl WalFrames {
         open
     }
 
-    /// Prefetches the memory for a small record, a few records ahead.
-    pub(super) fn prefetch_end(&self) {
-        if let Some(open) = self.open.back() {
-            fetch(open.frame.with_bytes(|bytes| bytes.as_ptr_range().end).wrapping_add(512), 256);
-        }
-    }
-
     /// Appends a record to the open WAL frame.
+    #[inline(always)]
     pub(super) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut OpenFrame, RecordSpan) {
-        let pushed = self.open.back().and_then(|open| open.frame.push_within(self.frame_bytes_max, header, body));
-        let span = pushed.unwrap_or_else(|| self.frame_for(header.body_len as usize).frame.push(header, body));
+        let span = if let Some(open) = self.open.back()
+            && let Some(span) = open.frame.push_within(self.frame_bytes_max, header, body)
+        {
+            span
+        } else {
+            self.frame_for(header.body_len as usize).frame.push(header, body)
+        };
         let open = self.open.back_mut().expect("a frame has the record");
         open.is_essential = true;
         (open, span)
@@ -282,12 +289,14 @@ impl WalFrames {
     }
 
     /// The work that waits for WAL frame `id`; `None` once the frame is durable.
+    #[inline(always)]
     pub(super) fn waiters(&mut self, id: u64) -> Option<&mut FrameWaiters> {
         debug_assert!(id < self.next_id, "a future frame would be mistaken for a durable one");
-        if let Some(frame) = self.in_flight.iter_mut().find(|f| f.id == id) {
-            return Some(&mut frame.waiters);
-        }
-        self.open.iter_mut().find(|f| f.id == id).map(|f| &mut f.waiters)
+        let first_open = self.next_id - self.open.len() as u64;
+        Some(match id.checked_sub(first_open) {
+            Some(position) => &mut self.open[position as usize].waiters,
+            None => &mut self.in_flight.iter_mut().find(|frame| frame.id == id)?.waiters,
+        })
     }
 
     /// Whether the WAL frame with this id is open or in flight.

@@ -4,15 +4,15 @@
 
 use std::rc::Rc;
 
-use synod_core::{Ballot, Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
+use synod_core::{Body, MemberId, Message, Record, RecordSeq, Slot, Vote};
+use synod_wal::frame::RecordSpan;
 use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
 use super::batches::Expansion;
 use super::cache::CachedFrame;
-use super::frames::{FrameWaiters, FramedValue, InFlightFrame, LastRecord, TrackedRecord};
-use crate::api::batch::Entries;
+use super::frames::{FrameWaiters, FramedValue, InFlightFrame, LastRecord, OpenFrame, TrackedRecord};
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
@@ -22,7 +22,6 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::fetch;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
 use crate::state::anchors::{WRITTEN_AT_START, padding};
@@ -30,7 +29,7 @@ use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::has_user_entries;
-use crate::state::payload::Payload;
+use crate::state::payload::{Payload, header_at};
 
 /// Splits a record read from the WAL into its header and body.
 pub(crate) fn split_record(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
@@ -60,7 +59,6 @@ pub(crate) struct GroupRecords {
     /// counts them.
     pub(super) written: u64,
     pub(super) counted: Slot,
-    pub(crate) expansion: Expansion,
     pub(super) appended: RecordSeq,
     pub(super) durable: RecordSeq,
     /// The id of the WAL frame with the group's last record.
@@ -72,6 +70,7 @@ pub(crate) struct GroupRecords {
     pub(super) reappended: Option<(Slot, u64)>,
     /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
     pub(super) unused_formats: Option<Box<Formats>>,
+    pub(crate) expansion: Expansion,
 }
 
 impl GroupRecords {
@@ -94,9 +93,14 @@ impl GroupRecords {
         self.durable
     }
 
-    /// A reference to the field, for prefetching it into the CPU cache.
-    pub(crate) fn reappended(&self) -> &Option<(Slot, u64)> {
-        &self.reappended
+    #[inline(always)]
+    fn on_appended(&mut self, record: LastRecord, open: &mut OpenFrame) {
+        debug_assert!(record.seq > self.durable, "a new record cannot be durable already");
+        match open.waiters.last_records.last_mut() {
+            Some(last) if last.group == record.group => *last = record,
+            _ => open.waiters.last_records.push(record),
+        }
+        (self.appended, self.last_frame) = (record.seq, open.id);
     }
 
     pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
@@ -115,9 +119,7 @@ impl GroupRecords {
 }
 
 impl Storage {
-    /// Appends a record to the open WAL frame. The frame then holds the record's batch, whose own buffer is returned
-    /// for reuse.
-    #[inline(always)]
+    /// Appends a record to the open WAL frame, which from then on holds the record's batch.
     pub(crate) fn persist(
         &mut self,
         idx: GroupIdx,
@@ -125,71 +127,62 @@ impl Storage {
         record: &Record<Payload>,
         received: &[u8],
         cx: &mut Context,
-        groups: &mut Groups,
-    ) -> Option<Entries> {
-        if groups.are_many() {
-            self.frames.prefetch_end();
-            Payload::visit_spare(fetch);
-        }
-        let group = &mut groups[idx];
-        self.guard_record(group, record, received, cx);
-        debug_assert!(seq > group.records.durable, "a new record cannot be durable already");
-        let (header, mut encoded) = match record {
-            Record::Installed { .. } => group.summary_record(),
-            _ => (record_header(group.ids.uid, chosen, record), Vec::new()),
-        };
-        let stored = match record {
-            Record::Accept { slot, ballot, value, .. } => Some((*slot, *ballot, value)),
-            Record::Learned { slot, value } => Some((*slot, Ballot::ZERO, value)),
-            Record::Promise { .. } | Record::Chosen | Record::Installed { .. } => None,
-        };
-        let payload = stored.and_then(|(_, _, value)| match &value.body {
-            Body::Batch(_) if value.is_stub() => {
-                encoded = wire::stub_body(value).expect("the value is a stub").into();
-                None
-            }
-            Body::Batch(payload) => Some(payload),
-            Body::Configuration(configuration) => {
-                encoded = configuration::encode(configuration);
-                None
-            }
-            Body::Noop | Body::EpochStart => None,
-        });
-        if let Some(payload) = payload
-            && let Some((frame, _)) = payload.framed()
-            && self.frames.open.iter().any(|open| Rc::ptr_eq(&open.frame, &frame))
-        {
-            // A new leader is re-proposing, at its own ballot, a value that was just re-appended. A value cannot be
-            // copied out of a frame that is still open.
-            payload.detach();
-        }
-        let span = match payload {
-            Some(payload) => payload.with_parts(received, |parts| self.frames.push(&header, parts).1),
-            None => self.frames.push(&header, &[&encoded]).1,
-        };
-        let open = self.frames.open.back_mut().expect("the record was just pushed");
-        let spare = payload.and_then(|payload| payload.set_framed(Rc::clone(&open.frame), span));
-        if matches!(record, Record::Installed { .. }) {
+        group: &mut Group,
+    ) {
+        let last = LastRecord { group: idx, seq, is_awaited: group.replica.awaits_durable() };
+        if let Record::Installed { .. } = record {
+            self.guard_state(&group.apply, cx);
+            let (header, body) = group.summary_record();
+            let (open, span) = self.frames.push(&header, &[&body]);
             open.tracked.push((idx, group.anchor(), span));
+            return group.records.on_appended(last, open);
         }
-        if let Some((slot, ballot, _)) = stored {
-            let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
-            open.values.push(FramedValue { group: idx, uid: header.uid, slot, ballot, span, has_user_entries });
-            if slot <= group.records.last_recorded {
-                let lowest = group.records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot));
-                group.records.reappended = Some((lowest, open.id));
-            } else {
-                group.records.last_recorded = slot;
+        let header = record_header(group.ids.uid, chosen, record);
+        let (Record::Accept { slot, value, .. } | Record::Learned { slot, value }) = record else {
+            return group.records.on_appended(last, self.frames.push(&header, &[]).0);
+        };
+        let mut append = |body: &[&[u8]]| self.append_value(last, &mut group.records, &header, body, cx).0;
+        let copy = match &value.body {
+            Body::Noop | Body::EpochStart => return drop(append(&[])),
+            Body::Configuration(configuration) => return drop(append(&[&configuration::encode(configuration)])),
+            Body::Batch(_) if value.is_stub() => {
+                return drop(append(&[&wire::stub_body(value).expect("it is a stub")]));
             }
+            // A new leader re-proposes a value that was just re-appended. A frame cannot be read while it grows.
+            Body::Batch(batch @ Payload::Framed(frame, _)) if !frame.is_sealed() => {
+                append(&[&batch.with_body(<[u8]>::to_vec)])
+            }
+            Body::Batch(batch) => batch.with_parts(received, append),
+        };
+        group.replica.relocate(*slot, value.origin, copy);
+    }
+
+    /// Appends the record of a Paxos value to the open WAL frame. Returns a handle, in case the value is a batch.
+    #[inline(always)]
+    pub(crate) fn append_value(
+        &mut self,
+        last: LastRecord,
+        records: &mut GroupRecords,
+        header: &RecordHeader,
+        body: &[&[u8]],
+        cx: &mut Context,
+    ) -> (Payload, RecordSpan) {
+        self.guard_value(records, header, body, cx);
+        let ((open, span), slot) = (self.frames.push(header, body), Slot(header.numbers[0]));
+        open.values.push(FramedValue { group: last.group, start: span.start });
+        if slot <= records.last_recorded {
+            records.reappended = Some((records.reappended.map_or(slot, |(lowest, _)| lowest.min(slot)), open.id));
+        } else {
+            records.last_recorded = slot;
         }
-        let record = LastRecord { group: idx, seq, is_awaited: group.replica.awaits_durable() };
-        match open.waiters.last_records.last_mut() {
-            Some(last) if last.group == idx => *last = record,
-            _ => open.waiters.last_records.push(record),
-        }
-        group.records.appended = seq;
-        group.records.last_frame = open.id;
-        spare
+        records.on_appended(last, open);
+        (Payload::Framed(Rc::clone(&open.frame), span.start), span)
+    }
+
+    /// Sends the record that was appended last.
+    #[inline]
+    pub(crate) fn send_appended(&mut self, peer: u16, span: RecordSpan) {
+        self.frames.open.back_mut().expect("a frame has the record").send_own(peer, span);
     }
 
     /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
@@ -200,26 +193,21 @@ impl Storage {
         message: Message<Payload>,
         peers: &mut Peers,
     ) {
-        let uid = group.ids.uid;
-        let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
-        let framed = match &value.body {
-            Body::Batch(payload) => payload.framed(),
-            Body::Noop | Body::EpochStart | Body::Configuration(_) => None,
+        let Message::Accept { slot, ballot, first, value, .. } = &message else {
+            unreachable!("it takes only Accepts")
         };
-        let chunk = match framed {
-            Some((frame, span)) => RecordChunk::Shared(frame, span.start, span.end),
-            None => {
-                let mut record = Vec::new();
-                wire::append_message(&mut record, uid, &message);
-                RecordChunk::Owned(record)
-            }
+        let chunk = if let Some(Body::Batch(Payload::Framed(frame, start))) =
+            group.replica.log().get(*slot).map(|entry| &entry.value.body)
+            && let header = header_at(frame, *start)
+            && header.numbers[..4] == [slot.0, ballot.pack(), value.origin.pack(), first.0]
+            && !value.is_stub()
+        {
+            RecordChunk::Shared(Rc::clone(frame), *start, start + header.record_bytes() as u32)
+        } else {
+            let mut record = Vec::new();
+            wire::append_message(&mut record, group.ids.uid, &message);
+            RecordChunk::Owned(record)
         };
-        self.send_record(group, to, chunk, peers);
-    }
-
-    /// Sends an encoded Accept.
-    #[inline]
-    pub(crate) fn send_record(&mut self, group: &mut Group, to: MemberId, chunk: RecordChunk, peers: &mut Peers) {
         let Some(peer) = peers.peer_of(group, to) else {
             // The voter's node has never connected, or now runs a different replica.
             return group.replica.disconnected(to);
@@ -241,6 +229,7 @@ impl Storage {
     }
 
     /// Sends a vote whose record is durable. `wal_us` is how long the record's frame took to sync.
+    #[inline(always)]
     fn send_vote(&self, group: &Group, peer: u16, vote: &Vote<Payload>, wal_us: u32, peers: &mut Peers) {
         let uid = group.ids.uid;
         let log_end = self.essential_end();
@@ -271,32 +260,35 @@ impl Storage {
         let used = open.frame.with_bytes(<[u8]>::len) as u64;
         self.frames.record_size(used as usize);
         let (sequence, generation, offset) = self.writer.append(Rc::clone(&open.frame), alone, &mut self.disk_ops);
-        self.index.extend(open.values.iter().map(|FramedValue { uid, slot, ballot, span, .. }| {
-            let (offset, bytes) = (offset + u64::from(span.start), span.end - span.start);
-            (*uid, slot.0, SlotLocation { generation, offset, bytes, ballot: ballot.pack() })
-        }));
         let sealed = open.frame.sealed_bytes();
-        let counts = |value: &FramedValue, group: &Group| value.has_user_entries && value.slot > group.records.counted;
-        groups.prefetch_all(open.values.iter().map(|value| value.group), |group| &group.kind);
-        let counted = open.values.iter().filter(|value| counts(value, &groups[value.group])).count();
+        let header_of = |value: &FramedValue| RecordHeader::decode_unchecked(&sealed[value.start as usize..]);
+        self.index.extend(open.values.iter().map(|value| {
+            let header @ RecordHeader { uid, numbers: [slot, ballot, ..], .. } = header_of(value);
+            let (offset, bytes) = (offset + u64::from(value.start), header.record_bytes() as u32);
+            (uid, slot, SlotLocation { generation, offset, bytes, ballot })
+        }));
+        let counts = |RecordHeader { flags, numbers: [slot, .., client, _], .. }, group: &Group| {
+            has_user_entries(flags, client) && Slot(slot) > group.records.counted
+        };
+        let counted = open.values.iter().filter(|value| counts(header_of(value), &groups[value.group])).count();
         let padding = padding(sealed.len() as u64, used, counted);
         let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
         let mut tracked = open.tracked.iter().peekable();
         for value in &open.values {
-            while let Some(record) = tracked.next_if(|(.., span)| span.start < value.span.start) {
+            while let Some(record) = tracked.next_if(|(.., span)| span.start < value.start) {
                 self.record_location(record, (generation, offset), sequence, groups);
             }
-            let (group, bytes) = (&mut groups[value.group], value.span.end - value.span.start);
-            let record = &sealed[value.span.start as usize..value.span.end as usize];
-            self.scattered.offer((generation, offset + u64::from(value.span.start)), record, self.memory.cache_bytes);
-            if counts(value, group) {
-                group.records.counted = value.slot;
-                group.records.written += u64::from(bytes) + padding;
+            let (group, header) = (&mut groups[value.group], header_of(value));
+            let (slot, record) = (Slot(header.numbers[0]), &sealed[value.start as usize..][..header.record_bytes()]);
+            self.scattered.offer((generation, offset + u64::from(value.start)), record, self.memory.cache_bytes);
+            if counts(header, group) {
+                group.records.counted = slot;
+                group.records.written += record.len() as u64 + padding;
             }
             // A removed or still migrating group has no values in memory.
             if !group.is_vacant() {
-                cached.push((value.group, value.slot));
+                cached.push((value.group, slot));
             }
         }
         tracked.for_each(|record| self.record_location(record, (generation, offset), sequence, groups));
@@ -316,15 +308,14 @@ impl Storage {
     }
 
     /// Sends a vote once the group's record `seq` is durable. Every vote takes this path.
+    #[inline(always)]
     pub(crate) fn send_vote_after(
         &mut self,
-        idx: GroupIdx,
+        (idx, group): (GroupIdx, &Group),
         seq: RecordSeq,
         (peer, vote): (u16, Vote<Payload>),
-        groups: &Groups,
         peers: &mut Peers,
     ) {
-        let group = &groups[idx];
         let early = match &vote {
             Vote::Prepare { .. } => synod_core::planted::is(synod_core::planted::Bug::PrepareLeavesEarly),
             Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
@@ -358,9 +349,10 @@ impl Storage {
 
     /// Sends the votes that waited for a durable frame, whose sync took `wal_us`.
     pub(crate) fn release_votes(&mut self, mut waiters: FrameWaiters, wal_us: u32, groups: &Groups, peers: &mut Peers) {
-        for (peer, idx, vote) in waiters.votes.drain(..) {
-            self.send_vote(&groups[idx], peer, &vote, wal_us, peers);
+        for (peer, idx, vote) in &waiters.votes {
+            self.send_vote(&groups[*idx], *peer, vote, wal_us, peers);
         }
+        waiters.votes.clear();
         waiters.last_records.clear();
         self.frames.spare.waiters = waiters;
     }
@@ -373,10 +365,7 @@ impl Storage {
             open.tracked.push((idx, TrackedRecord::State { slot, next_index }, span));
         }
         if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
-            let [slot, ballot, ..] = header.numbers;
-            let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
-            let has_user_entries = has_user_entries(header.flags, header.numbers[5]);
-            open.values.push(FramedValue { group: idx, uid: header.uid, slot, ballot, span, has_user_entries });
+            open.values.push(FramedValue { group: idx, start: span.start });
         }
         open.id
     }

@@ -232,6 +232,11 @@ impl Storage {
         self.spares.is_low_on_space || cx.now_ns < self.spares.reserve_until_ns
     }
 
+    /// Whether [`Self::has_disk_for`] holds for any message.
+    pub(crate) fn has_disk_for_all(&self, cx: &Context) -> bool {
+        !self.keeps_reserve(cx) && !self.is_beyond_limit()
+    }
+
     /// Whether the disk and the WAL have space for a message's value; if not, the sender retransmits it. Values that
     /// free space are exempt: catalog commands, truncations and membership changes.
     pub(crate) fn has_disk_for(&self, group: &Group, message: &Message<Payload>, cx: &Context) -> bool {

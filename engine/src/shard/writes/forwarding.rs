@@ -82,6 +82,10 @@ impl Forwarding {
         self.submitters.bytes() > 0
     }
 
+    pub(crate) fn has_watchers(&self) -> bool {
+        self.is_busy() || !self.watches.is_empty()
+    }
+
     pub(crate) fn relay(&mut self) -> &mut Relay {
         &mut self.relay
     }

@@ -59,9 +59,8 @@ pub(crate) struct Proposals {
     pub(super) deferring: Vec<GroupIdx>,
 }
 
-/// A group's proposals, from the open batch to the outcome. The fields that every event reads come last.
+/// A group's proposals, from the open batch to the outcome.
 #[derive(Default)]
-#[repr(C)]
 pub(crate) struct GroupProposals {
     pub(super) share: Share,
     pub(super) backoff: Backoff,
@@ -77,9 +76,6 @@ pub(crate) struct GroupProposals {
 }
 
 impl GroupProposals {
-    /// The offset of the first field that every event reads.
-    pub(crate) const EVENT_START: usize = std::mem::offset_of!(Self, dirty);
-
     pub(crate) fn new(machine: Option<&dyn StateMachine>) -> Self {
         Self { rewrites_proposals: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
     }
@@ -135,8 +131,8 @@ impl GroupProposals {
 
     /// Records, for the latency metrics, that the batches closed by `submitted_ns` are durable here.
     pub(crate) fn record_durable_time(&mut self, submitted_ns: u64, now_ns: u64) {
-        for batch in &mut self.in_flight {
-            if batch.times.durable == 0 && batch.times.closed <= submitted_ns {
+        for batch in self.in_flight.iter_mut().take_while(|batch| batch.times.closed <= submitted_ns) {
+            if batch.times.durable == 0 {
                 batch.times.durable = now_ns;
             }
         }
@@ -218,6 +214,7 @@ impl Writes {
     }
 
     /// Records a batch that the group's replica is about to propose in its next slot.
+    #[inline]
     pub(super) fn add_in_flight(
         &mut self,
         group: &mut Group,

@@ -97,6 +97,12 @@ impl Shard {
         self.wake_producers();
     }
 
+    #[inline]
+    pub(crate) fn may_defer(&self, group: GroupId) -> bool {
+        self.applier.scheduler().has_threads()
+            && (self.writes.deferred.has_requests() || awaits_rewrite_hook(group, &self.cx, &self.groups))
+    }
+
     /// Queues the request if it must wait; otherwise returns it.
     pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
@@ -208,6 +214,7 @@ impl Shard {
     }
 
     /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
+    #[inline]
     pub(crate) fn propose(
         &mut self,
         idx: GroupIdx,

@@ -32,7 +32,7 @@ use crate::shard::catalog::placement::replicas::is_on_roster;
 use crate::shard::catch_up::checkpoints::GroupCheckpoints;
 use crate::shard::context::events::Event;
 use crate::shard::group::{Group, GroupIds, GroupKind};
-use crate::shard::peers::peer::Peer;
+use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
 use crate::state::catalog::{CatalogCommand, ShardAssignment};
 use crate::state::group_idx::GroupIdx;
@@ -50,8 +50,14 @@ impl Shard {
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
         self.catalog.placing.publisher.refresh(&mut self.cx, &self.groups);
-        for peer in self.peers.iter_mut() {
-            peer.replica_ids.forget_withdrawn(peer.connection.is_some(), |uid| self.groups.find_uid(uid).is_some());
+        for peer in 0..self.peers.len() {
+            if self.peers[peer].identity().replica_ids.override_count() > 0 {
+                let is_connected = self.peers[peer].connection.is_some();
+                self.peers
+                    .identity_mut(peer)
+                    .replica_ids
+                    .forget_withdrawn(is_connected, |uid| self.groups.find_uid(uid).is_some());
+            }
         }
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
@@ -177,7 +183,7 @@ impl Shard {
 
     /// Records a peer's replica id in a group.
     pub(crate) fn on_replica_id(&mut self, peer: usize, uid: u128, replica: u128) -> Result<(), wire::Malformed> {
-        let replica_ids = &mut self.peers[peer].replica_ids;
+        let replica_ids = &self.peers[peer].identity().replica_ids;
         if replica_ids.override_of(uid) == Some(replica) {
             return Ok(());
         }
@@ -189,10 +195,10 @@ impl Shard {
     }
 
     /// Changes a peer's replica id in a group, and reconnects the local replica to it.
-    pub(crate) fn change_peer_replica(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Peer)) {
+    pub(crate) fn change_peer_replica(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Identity)) {
         let idx = self.groups.find_uid(uid);
         let before = idx.map(|idx| self.peers.member_id_of(&self.groups[idx], peer));
-        change(&mut self.peers[peer]);
+        change(self.peers.identity_mut(peer));
         if let (Some(idx), Some(before)) = (idx, before) {
             self.groups[idx].replica.disconnected(before);
             self.notify_connected(idx, peer);

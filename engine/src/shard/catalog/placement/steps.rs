@@ -61,7 +61,7 @@ impl Shard {
     pub(crate) fn on_placement(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
         match PlacementMessage::decode(body)? {
             PlacementMessage::Profile(profile) => self.peers[peer].profile = Some(profile),
-            PlacementMessage::Stays(_) if self.peers[peer].incarnations.len() > INCARNATIONS_MAX => {
+            PlacementMessage::Stays(_) if self.peers[peer].identity().incarnations.len() > INCARNATIONS_MAX => {
                 return Err(Malformed("too many replica incarnations"));
             }
             PlacementMessage::Stays(incarnations) => {
@@ -290,8 +290,9 @@ impl Shard {
     fn register_in_catalog(&mut self, idx: GroupIdx, NodeLayout { node, zone, .. }: NodeLayout) {
         let group = &self.groups[idx];
         let peer = self.peers.peer_on(group, node).map(|peer| &self.peers[peer]);
-        let replica =
-            peer.map_or(&self.catalog.dynamic.factory.replica_ids, |peer| &peer.replica_ids).of(group.ids.home);
+        let replica = peer
+            .map_or(&self.catalog.dynamic.factory.replica_ids, |peer| &peer.identity().replica_ids)
+            .of(group.ids.home);
         let known = group.apply.catalog.placements().and_then(|all| all.nodes.get(&node));
         let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));
         let command = Command::Node { node, replica, zone };
@@ -497,7 +498,7 @@ impl Shard {
             return self.report_move_done(idx);
         }
         // The versions of the node assignment that earlier leaders proposed must be applied first.
-        if group.replica.epoch().is_none() || group.delivery.has_chosen_slots() || group.transfer.is_some() {
+        if group.replica.epoch().is_none() || group.has_chosen_slots || group.transfer.is_some() {
             return;
         }
         if is_dropping {

@@ -146,14 +146,13 @@ impl Writes {
     }
 
     /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
-    /// replica, returns a run that will report them, unless the slot's own proposal does.
+    /// replica, returns where to report them, unless the slot's own proposal does that.
     pub(crate) fn watch_batch(
         &mut self,
         group: &mut Group,
         (header, ballot): (BatchHeader, Ballot),
         committed: Committed,
-        cx: &Context,
-    ) -> Option<ProposalRun> {
+    ) -> Option<Box<ForwardedAttempt>> {
         let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
         let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
         mark(Mark::SubmissionWatched);
@@ -166,9 +165,7 @@ impl Writes {
             return None;
         }
         let (group, uid, attempt) = (group.ids.id, group.ids.uid, Attempt { number: 0, epoch: 0, session, sequence });
-        let watched = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: true };
-        let reply = ProposalReply::Watched(watched.into());
-        Some(ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
+        Some(ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: true }.into())
     }
 }
 

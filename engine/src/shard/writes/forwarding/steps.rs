@@ -7,7 +7,7 @@ use super::submitter::Submitter;
 use super::{RESPONSE_TIMEOUT_NS, SubmitterOrigin, request_watches, route, send_forwarding, send_forwarding_with};
 use crate::api::batch::Entries;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::outcome::{Committed, GroupId, Rejection};
+use crate::api::outcome::{Committed, Epoch, GroupId, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict, unpack_answers};
@@ -15,11 +15,12 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::migration::{MigrationBody, forward_calls};
-use crate::shard::group::{ProposalReply, ProposalRun};
+use crate::shard::group::{Group, ProposalReply, ProposalRun};
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::reads::hints::send_hint_now;
 use crate::shard::request::ShardRequest;
 use crate::shard::writes::sessions::SessionRequest;
+use crate::state::group_idx::GroupIdx;
 use crate::state::requests::RequestStatus;
 
 impl Shard {
@@ -37,14 +38,17 @@ impl Shard {
             all.prefetch(step, all.due(), &self.groups);
             self.groups.prefetch(PrefetchFor::Close, step, |later| self.groups.find(all.due().nth(later - step)?));
             let Some((group, mut submitters)) = all.begin_step() else { return };
-            let home = self.cx.placement.shard(group);
-            if home != self.cx.shard && self.groups.find(group).is_none() {
+            let idx = self.groups.find(group);
+            if idx.is_none()
+                && let home = self.cx.placement.shard(group)
+                && home != self.cx.shard
+            {
                 for submitter in submitters.drain(..).filter(|submitter| !submitter.is_idle()) {
                     forward_calls(group, home, MigrationBody::Submitter(submitter.into()), &mut self.cx);
                 }
             }
             for submitter in &mut submitters {
-                self.step_submitter(group, submitter);
+                self.step_submitter(group, idx, submitter);
                 debug_assert_eq!(submitter.is_idle(), submitter.bytes() == 0);
             }
             submitters.retain(|of| !of.is_idle() || of.session.is_some() && !of.is_retired);
@@ -52,14 +56,14 @@ impl Shard {
         }
     }
 
-    fn step_submitter(&mut self, group: GroupId, submitter: &mut Submitter) {
+    fn step_submitter(&mut self, group: GroupId, idx: Option<GroupIdx>, submitter: &mut Submitter) {
         let (now_ns, timeout_ns) = (self.cx.now_ns, self.cx.timeouts.scaled(RESPONSE_TIMEOUT_NS));
         let Self { cx, groups, peers, catalog, .. } = &*self;
         match groups.current_uid(group, cx) {
             Some(uid) if uid == submitter.uid || is(Bug::SubmissionsFollowTheId) => submitter.uid = uid,
             _ => return submitter.fail_all(Rejection::GroupDropped.into()),
         }
-        let has_route = match groups.find(group) {
+        let has_route = match idx {
             Some(idx) => groups[idx].ids.uid == submitter.uid,
             None if catalog.is_opening(group) && groups.assignment_of(group).is_none() => false,
             None => catalog.absent_rejection(group, cx, groups, peers) != Rejection::UnknownGroup,
@@ -73,7 +77,7 @@ impl Shard {
             return submitter
                 .fail_all(if is_static { Rejection::UnknownGroup } else { Rejection::GroupDropped }.into());
         }
-        let local = self.groups.find(group).filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
+        let local = idx.filter(|_| !self.cx.is_witness()).map(|idx| &self.groups[idx]);
         let (has_replica, votes) = (local.is_some(), local.is_some_and(|local| local.replica.votes()));
         let applied = |committed| {
             let cached = || local.and_then(|local| cached_responses(local, committed, &self.cx)).unwrap_or_default();
@@ -193,17 +197,19 @@ impl Shard {
     fn on_attempt(&mut self, origin: SubmitterOrigin, (group, uid): GroupName, attempt: Attempt, entries: Entries) {
         let Self { cx, groups, peers, storage, applier, writes, .. } = self;
         // The next group with the id may be led at the same epoch.
-        let local =
-            groups.find(group).map(|idx| groups[idx].ids.uid).filter(|local| uid.is_none_or(|uid| uid == *local));
-        let Some(uid) = local.filter(|_| groups.leader_epoch(group) == Some(attempt.epoch)) else {
+        let is_led = |of: &Group| {
+            uid.is_none_or(|uid| uid == of.ids.uid) && of.epoch().map(Epoch::number) == Some(attempt.epoch)
+        };
+        let Some(idx) = groups.find(group).filter(|idx| is_led(&groups[*idx])) else {
             return writes.send_verdict(origin, group, attempt.number, Verdict::NotLeader, peers);
         };
+        let uid = groups[idx].ids.uid;
         let forwarded = ForwardedAttempt { origin, group, uid, attempt, refused: Vec::new(), is_watched: false };
         let (permit, reply) = match writes.large.budget.admit(&entries) {
             Ok(permit) => (permit, ProposalReply::Forwarded(forwarded.into())),
             Err(rejection) => return writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers),
         };
-        if let Some((key, idx)) = attempt.request().zip(groups.find(group)) {
+        if let Some(key) = attempt.request() {
             let status = groups[idx].apply.request_status(key);
             let verdict = match status {
                 RequestStatus::Repeated(slot, first_index) => {
@@ -226,7 +232,15 @@ impl Shard {
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
-            _ => ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply },
+            _ if self.may_defer(group) => {
+                ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
+            }
+            _ => {
+                self.writes.pacing().on_proposals(1);
+                let run = ProposalRun { reply, tag: 0, count: entries.len() as u32, submitted_ns, handle: None };
+                let proposed = self.propose_user_entries(idx, entries, session, run, permit);
+                return self.report_rejection(proposed);
+            }
         };
         self.on_request(group, request);
     }

@@ -19,7 +19,7 @@ use crate::shard::writes::sharing::is_light;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{is_command, releases_entries};
 use crate::state::large::PartOf;
-use crate::state::payload::{BatchHeader, Payload, PayloadLocation};
+use crate::state::payload::{BatchHeader, PayloadLocation};
 
 /// Bulk groups by rank, the lowest first.
 type Ranked = BinaryHeap<Reverse<(u64, GroupIdx)>>;
@@ -119,7 +119,9 @@ impl Shard {
                 continue;
             }
             let queue = if self.close_light(idx, &mut pass) { &mut served } else { &mut waiting };
-            queue.extend(self.groups[idx].proposals.stays_dirty().then_some(idx));
+            if self.groups[idx].proposals.stays_dirty() {
+                queue.push(idx);
+            }
         }
         pass.light_slots = pass.slots;
         // The next pass sees all bulk groups, and then the light groups that got no slot.
@@ -152,8 +154,11 @@ impl Shard {
             if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, may_spill)) {
                 return closed > 0;
             }
-            let pair = || self.groups[idx].proposals.open.iter().take(2);
-            let continues = pair().any(is_in_session) && pair().all(|batch| batch.large.is_none());
+            let open = &self.groups[idx].proposals.open;
+            let pair = open.front().zip(open.get(1)).map(<[_; 2]>::from);
+            let continues = pair.is_some_and(|pair| {
+                pair.into_iter().any(is_in_session) && pair.iter().all(|batch| batch.large.is_none())
+            });
             self.close_next(idx, None, pass);
             if !continues {
                 break;
@@ -189,6 +194,7 @@ impl Shard {
     }
 
     /// The size of the group's next slot, if the group itself can propose one.
+    #[inline(always)]
     fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
         let group = &self.groups[idx];
         let batch = group.proposals.open.front()?;
@@ -263,11 +269,11 @@ impl Shard {
         pass.local_entries += local_runs.map(|run| u64::from(run.count)).sum::<u64>();
         let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, (count, bytes), rank, times);
-        let payload = Payload::new(header, location);
-        self.propose_slot(idx, payload);
+        self.propose_slot(idx, header, location);
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
+    #[cold]
     fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>) {
         let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
@@ -281,7 +287,7 @@ impl Shard {
         let (client, sequence) = batch.session.unwrap_or((0, 0));
         let (bytes, crc) = (range.len(), body_crc(&[&large.bytes[range.clone()]]));
         let header = BatchHeader { entries: 1, bytes: bytes as u32, crc, client, sequence, part: Some(part) };
-        let payload = Payload::new(header, PayloadLocation::Shared(Rc::clone(&large.bytes), range));
+        let location = PayloadLocation::Shared(Rc::clone(&large.bytes), range);
         let (opened, mut runs) = (batch.opened_ns, Default::default());
         if part.is_last() {
             runs = std::mem::take(&mut batch.runs);
@@ -292,6 +298,6 @@ impl Shard {
         }
         let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };
         self.writes.add_in_flight(group, runs, (u32::from(part.is_last()), bytes), rank, times);
-        self.propose_slot(idx, payload);
+        self.propose_slot(idx, header, location);
     }
 }
