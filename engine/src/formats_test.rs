@@ -21,11 +21,11 @@ use crate::protocol::log_requests::{AdminReply, AdminRequest};
 use crate::state::apply::ApplyState;
 use crate::state::backup::BackupCommand;
 use crate::state::catalog::{self, CatalogState, placing};
-use crate::state::compact;
 use crate::state::control::LogCommand;
 use crate::state::kind::BatchKind;
 use crate::state::payload::BatchHeader;
 use crate::state::placements::Command;
+use crate::state::varint;
 
 #[test]
 fn pages_state_the_versions_that_are_written() {
@@ -76,11 +76,11 @@ fn pages_state_the_versions_that_are_written() {
 /// A line of hexadecimal digits for each value. Its decoder must also take any one byte changed, and refuse a part.
 fn lines<T: Serialize + DeserializeOwned + PartialEq>(values: &[T]) -> String {
     let line = |value: &T| {
-        let bytes = compact::encode(value);
+        let bytes = varint::encode(value);
         for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let changed = [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
-            assert_eq!(compact::decode::<T>(&changed).as_ref() == Some(value), changed == bytes);
-            assert!(compact::decode::<T>(&bytes[..at]).is_none());
+            assert_eq!(varint::decode::<T>(&changed).as_ref() == Some(value), changed == bytes);
+            assert!(varint::decode::<T>(&bytes[..at]).is_none());
         }
         bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".into()]).collect::<String>()
     };

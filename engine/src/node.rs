@@ -17,7 +17,7 @@ use synod_transport::tls::Tls;
 
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::NodeId;
-use crate::api::shard_map::{Placement, ReplicaIds};
+use crate::api::shard_map::{ReplicaIds, ShardTable};
 use crate::clock::{PauseDetector, now_ns, time_text};
 use crate::config::hosts;
 use crate::config::{Config, ConfigError, DiskBackend, Member};
@@ -200,7 +200,7 @@ struct Shared {
     stopping: AtomicBool,
     ended: AtomicBool,
     /// Maps each group to its shard.
-    placement: Arc<Placement>,
+    shard_table: Arc<ShardTable>,
     pins: Arc<Pins>,
     /// The disconnected peers: since when, and why.
     away: Mutex<BTreeMap<NodeId, (u64, String)>>,
@@ -349,7 +349,7 @@ impl Node {
         }
         let logs = own_logs.unwrap_or_else(|| Arc::new(config.disk));
         let meta = directory.snapshot();
-        let placement = Placement::new(config.shard_map(), meta.places(&config)).with_roster(meta.roster);
+        let shard_table = ShardTable::new(config.shard_map(), meta.places(&config)).with_roster(meta.roster);
         let shared = Arc::new(Shared {
             cluster,
             directory,
@@ -364,7 +364,7 @@ impl Node {
             leaving: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             ended: AtomicBool::new(false),
-            placement: Arc::new(placement),
+            shard_table: Arc::new(shard_table),
             pins: Arc::new(Pins::open(&config.dir)),
             away: Mutex::default(),
             advertised: Mutex::default(),
@@ -393,7 +393,7 @@ impl Node {
             handle: Handle::new(
                 senders.clone(),
                 config.node,
-                Arc::clone(&shared.placement),
+                Arc::clone(&shared.shard_table),
                 large.clone(),
                 Arc::clone(&shared.pins),
             ),
@@ -907,11 +907,11 @@ fn run_shard(shard: usize, run: impl FnOnce() -> Result<(), String>, on_fatal: O
 
 /// Recovers a shard's WAL and builds its groups.
 fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>) -> Result<Built, String> {
-    let Shared { config, directory, peers, introduced, seen, logs, placement, pins, .. } = shared;
+    let Shared { config, directory, peers, introduced, seen, logs, shard_table, pins, .. } = shared;
     let nodes = shared.members().len();
     let machines = machines.cloned().map(|open| Arc::new(move |id| crate::platform::unpinned(|| open(id))) as _);
     let machines = machines.as_ref();
-    let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
+    let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, shard_table };
     // Recovery opens and restores state machines, which may start threads.
     let (mut assembled, recovery, store) = crate::platform::unpinned(|| opening.recover_or_renew(shard))?;
     assembled.set_registrations(introduced.now().list().to_vec());

@@ -48,7 +48,7 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_ui
 use synod_wal::writer::{WalError, WalEvent, Writer};
 
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::shard_map::Placement;
+use crate::api::shard_map::ShardTable;
 use crate::codec::wire::{self, ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, RECORDS, UDP_OFFER};
 use crate::config::Config;
 use crate::data_dir::meta::MigratedGroup;
@@ -62,7 +62,7 @@ use crate::state::payload::Payload;
 use apply::Applier;
 use catalog::Catalog;
 use catalog::dynamic_groups::{DynamicGroups, GroupFactory};
-use catalog::migration::relay::relay_for_repair;
+use catalog::migration::repair_traffic::pass_on_for_repair;
 use catalog::placement::on_greeting;
 use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
@@ -118,7 +118,7 @@ pub(crate) struct ShardParts<'a> {
     /// The assumed bound on clock drift between nodes.
     pub(crate) clock_drift_percent: u64,
     /// The current shard of every group on the node.
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) shard_table: Arc<ShardTable>,
     /// The node's persisted records of the groups that migrated between its shards.
     pub(crate) migrated: &'a [MigratedGroup],
     pub(crate) config: Config,
@@ -154,7 +154,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(crate) fn new(parts: ShardParts<'_>) -> Self {
-        let cx = Context::new(parts.config, parts.shard, parts.placement, parts.seed);
+        let cx = Context::new(parts.config, parts.shard, parts.shard_table, parts.seed);
         let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
         let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
         Self {
@@ -539,7 +539,7 @@ impl Shard {
             if header.uid == wire::placement::GREETING {
                 on_greeting(peer, &header, &self.cx, &mut self.peers);
             }
-            relay_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
+            pass_on_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
             // The group is unknown here, which does not prove that it was dropped.
             return Ok(());
         };

@@ -39,7 +39,7 @@ use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeErro
 use crate::api::placement::{GroupLayout, Layout, PlacementCommand, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::roster::Roster;
-use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
+use crate::api::shard_map::{ReplicaIds, ShardOf, ShardTable};
 pub use crate::checkpoint::files::Files;
 use crate::codec::wire::kind;
 pub use crate::config::introductions::Introductions;
@@ -208,14 +208,14 @@ pub struct SimMoves {
     roster: Arc<Mutex<Roster>>,
     /// The number of attempts to persist an update.
     updates: Arc<AtomicU64>,
-    placement: Arc<Placement>,
+    shard_table: Arc<ShardTable>,
 }
 
 impl SimMoves {
     /// A record without migrations.
     pub fn new(config: &Config) -> Self {
-        let placement = Arc::new(Placement::new(config.shard_map(), []));
-        Self { durable: Arc::default(), roster: Arc::default(), updates: Arc::default(), placement }
+        let shard_table = Arc::new(ShardTable::new(config.shard_map(), []));
+        Self { durable: Arc::default(), roster: Arc::default(), updates: Arc::default(), shard_table }
     }
 
     /// The record after a restart, rebuilt from its durable part.
@@ -223,7 +223,7 @@ impl SimMoves {
     pub fn started(&self, config: &Config) -> Self {
         let places = places(&self.moved(), config);
         let roster = self.roster.lock().expect("no holder panics").clone();
-        Self { placement: Arc::new(Placement::new(config.shard_map(), places).with_roster(roster)), ..self.clone() }
+        Self { shard_table: Arc::new(ShardTable::new(config.shard_map(), places).with_roster(roster)), ..self.clone() }
     }
 
     /// Records that a shard's WAL was replaced: all groups on the shard now have this replica id.
@@ -234,12 +234,12 @@ impl SimMoves {
 
     /// The shard that a group is on.
     pub fn shard(&self, group: GroupId) -> usize {
-        self.placement.shard(group)
+        self.shard_table.shard(group)
     }
 
     /// The shard of the catalog that decides a group's migrations.
     pub fn directory_shard(&self, group: GroupId) -> usize {
-        self.placement.catalog_shard(group)
+        self.shard_table.catalog_shard(group)
     }
 
     /// Whether the group with this uid is on `shard`. `configured` is its id if it is a static group.
@@ -254,7 +254,7 @@ impl SimMoves {
 
     /// The dynamic groups that have migrated to `shard`.
     pub fn guests(&self, shard: usize) -> Vec<GroupId> {
-        let here = self.placement.migrated_dynamic_groups().into_iter().filter(|(_, away)| away.shard == shard);
+        let here = self.shard_table.migrated_dynamic_groups().into_iter().filter(|(_, away)| away.shard == shard);
         here.map(|(group, _)| group).collect()
     }
 

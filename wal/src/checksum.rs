@@ -11,6 +11,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// Extends the checksum `crc` with `bytes`.
+#[inline]
 #[allow(unsafe_code)]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     // From 768 bytes on, the `crc32c` crate is faster: it checksums three blocks in parallel.

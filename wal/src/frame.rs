@@ -108,6 +108,7 @@ impl Frame {
     }
 
     /// Bytes of header and records so far; with the padding once sealed.
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         &self.buf
     }

@@ -58,7 +58,7 @@ impl Index {
     ///
     /// # Panics
     /// If the location is empty or misaligned.
-    #[inline]
+    #[inline(always)]
     pub fn insert(&mut self, uid: u128, slot: u64, place: SlotLocation) {
         let place = PackedLoc::new(place);
         if let Some(slots) = self.groups.get_mut(&uid)

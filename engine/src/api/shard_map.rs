@@ -108,7 +108,7 @@ pub(crate) struct MigratedTo {
 
 /// The current shard of each group on a running node, including migrations.
 #[derive(Debug)]
-pub(crate) struct Placement {
+pub(crate) struct ShardTable {
     shard_map: ShardMap,
     /// The groups that have migrated away from their default shards.
     away: RwLock<BTreeMap<GroupId, MigratedTo>>,
@@ -123,7 +123,7 @@ pub(crate) struct Placement {
     claims: RwLock<BTreeMap<u64, Option<Claim>>>,
 }
 
-impl Placement {
+impl ShardTable {
     /// All groups are on their default shards, except those in `away`.
     pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, MigratedTo)>) -> Self {
         let away: BTreeMap<GroupId, MigratedTo> = away.into_iter().collect();

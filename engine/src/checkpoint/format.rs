@@ -13,8 +13,8 @@ use super::manifest::Manifest;
 use crate::api::backup::CheckpointFile;
 use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
-use crate::state::compact;
 use crate::state::sessions::NUMBER_MAX;
+use crate::state::varint;
 
 const MAGIC: [u8; 8] = *b"SYNODCKP";
 /// The version of a file without an extension.
@@ -120,7 +120,7 @@ impl Head {
     /// `None` if the list is invalid or too long.
     pub(crate) fn with_files(mut self, files: Option<Vec<CheckpointFile>>) -> Option<Self> {
         self.extension.files = files.map(|entries| Manifest { entries });
-        let fits = compact::encode(&self.extension).len() <= EXTENSION_BYTES_MAX;
+        let fits = varint::encode(&self.extension).len() <= EXTENSION_BYTES_MAX;
         (fits && self.extension.files.as_ref().is_none_or(Manifest::is_valid)).then_some(self)
     }
 
@@ -141,7 +141,7 @@ impl Head {
         let mut out = vec![0; HEADER_BYTES];
         self.state.encode(&mut out);
         let state_bytes = (out.len() - HEADER_BYTES) as u32;
-        let extension = if self.is_extended() { compact::encode(&self.extension) } else { Vec::new() };
+        let extension = if self.is_extended() { varint::encode(&self.extension) } else { Vec::new() };
         out.extend_from_slice(&extension);
         out[..8].copy_from_slice(&MAGIC);
         out[8..12].copy_from_slice(&if self.is_extended() { EXTENDED_VERSION } else { VERSION }.to_le_bytes());
@@ -187,7 +187,7 @@ impl Head {
         };
         let extension = match version {
             VERSION => Extension::default(),
-            _ => compact::decode(extension).filter(is_valid).ok_or(FormatError::Header)?,
+            _ => varint::decode(extension).filter(is_valid).ok_or(FormatError::Header)?,
         };
         let mut numbers = state.chunks_exact(8).map(|n| u64_at(n, 0));
         let state = ApplyState::decode(&mut numbers).filter(|_| numbers.next().is_none()).ok_or(FormatError::Header)?;

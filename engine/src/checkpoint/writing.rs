@@ -17,8 +17,8 @@ use super::sets::member_name;
 use super::{CheckpointInfo, SMALL_BYTES};
 use crate::api::machine::Checkpoint;
 use crate::state::apply::ApplyState;
-use crate::state::compact;
 use crate::state::group_idx::GroupIdx;
+use crate::state::varint;
 
 pub(crate) struct WriteRequest {
     pub(crate) group: GroupIdx,
@@ -132,7 +132,7 @@ impl Writer {
     ) -> io::Result<((u64, u64), Vec<u8>)> {
         let manifest = Manifest::of(directory)?;
         head.extension.files = Some(manifest.clone());
-        if compact::encode(&head.extension).len() > EXTENSION_BYTES_MAX {
+        if varint::encode(&head.extension).len() > EXTENSION_BYTES_MAX {
             return Err(at(directory)(io::Error::other("the list of file names exceeds 4 MiB")));
         }
         for (member, (path, _)) in manifest.files().enumerate() {

@@ -16,7 +16,7 @@ use synod_wal::{Extent, PAGE_BYTES};
 use super::sealed;
 use super::seen::Watermark;
 use crate::api::outcome::NodeId;
-use crate::state::compact;
+use crate::state::varint;
 
 const MAGIC: [u8; 8] = *b"SYNODSUP";
 pub(crate) const FORMAT: u32 = 1;
@@ -54,7 +54,7 @@ impl Superblock {
 
     /// One copy, in whole pages.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let sealed = sealed::seal(MAGIC, FORMAT, &compact::encode(self));
+        let sealed = sealed::seal(MAGIC, FORMAT, &varint::encode(self));
         let mut copy = [&(sealed.len() as u32).to_le_bytes()[..], &sealed].concat();
         copy.resize(copy.len().next_multiple_of(PAGE_BYTES), 0);
         assert!(copy.len() <= COPY_BYTES, "the lists are bounded");
@@ -63,7 +63,7 @@ impl Superblock {
 
     pub(crate) fn decode(copy: &[u8]) -> Option<Self> {
         let (length, rest) = copy.split_first_chunk()?;
-        compact::decode(&sealed::unseal(MAGIC, FORMAT, rest.get(..u32::from_le_bytes(*length) as usize)?).ok()?)
+        varint::decode(&sealed::unseal(MAGIC, FORMAT, rest.get(..u32::from_le_bytes(*length) as usize)?).ok()?)
     }
 }
 

@@ -34,7 +34,7 @@ use synod_transport::net::keepalive;
 use crate::api::oneshot::Completer;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::reads::ReadError;
-use crate::api::shard_map::{Placement, Target};
+use crate::api::shard_map::{ShardTable, Target};
 use crate::client::budget::Budget;
 use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
@@ -77,7 +77,7 @@ pub struct Handle {
     node: NodeId,
     large: LargeBudget,
     writers: Budget,
-    placement: Arc<Placement>,
+    shard_table: Arc<ShardTable>,
     pins: Arc<Pins>,
     pub(super) reports: Arc<Reports>,
     pub(super) descriptors: Arc<DescriptorReserve>,
@@ -102,14 +102,14 @@ impl Handle {
     pub(crate) fn new(
         senders: Vec<MailSender>,
         node: NodeId,
-        placement: Arc<Placement>,
+        shard_table: Arc<ShardTable>,
         large: LargeBudget,
         pins: Arc<Pins>,
     ) -> Self {
         Self {
             senders: senders.into(),
             node,
-            placement,
+            shard_table,
             large,
             writers: Budget::new(),
             pins,
@@ -136,7 +136,7 @@ impl Handle {
     }
 
     fn sender(&self, group: GroupId) -> &MailSender {
-        &self.senders[self.placement.shard(group)]
+        &self.senders[self.shard_table.shard(group)]
     }
 
     /// Posts a request to a shard. If the shard drops it, as when it stops, the response is the fallback value `lost`.
@@ -169,7 +169,7 @@ impl Handle {
         request: impl FnOnce(Completer<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
         let (completer, pending) = pending(lost);
-        let sender = &self.senders[self.placement.shard_for(target)];
+        let sender = &self.senders[self.shard_table.shard_for(target)];
         sender.deliver(Mail::Request(target, request(completer)))?;
         Ok(pending.served_by(sender.shard()))
     }

@@ -456,7 +456,7 @@ mod tests {
     use crate::api::membership::MembershipChange;
     use crate::api::outcome::{Committed, Outcome, ProposeError};
     use crate::api::reads::ReadError;
-    use crate::api::shard_map::{Placement, ShardMap};
+    use crate::api::shard_map::{ShardMap, ShardTable};
     use crate::data_dir::pins::Pins;
     use crate::shard::group::ProposalReply;
     use crate::state::large::LargeBudget;
@@ -510,9 +510,9 @@ mod tests {
     }
 
     fn handle(sender: MailSender) -> Handle {
-        let placement = Placement::new(ShardMap { groups: 1, first_shards: 1, shards: 1 }, []);
+        let shard_table = ShardTable::new(ShardMap { groups: 1, first_shards: 1, shards: 1 }, []);
         let pins = Arc::new(Pins::open(std::path::Path::new("")));
-        Handle::new(vec![sender], 1, Arc::new(placement), LargeBudget::default(), pins)
+        Handle::new(vec![sender], 1, Arc::new(shard_table), LargeBudget::default(), pins)
     }
 
     /// A post to a full mailbox is refused at once, and every accepted one gets an answer, even if the shard ends without

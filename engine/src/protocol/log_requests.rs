@@ -21,7 +21,7 @@ use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, PlacementCommand};
 use crate::config::IoDriver;
 use crate::monitoring::ReplicaHealth;
-use crate::state::compact;
+use crate::state::varint;
 pub use admin::{AdminReply, AdminRequest};
 pub use statistics::ShardStatistics;
 
@@ -223,9 +223,9 @@ impl LogRequest {
         out.extend_from_slice(&self.group().to_le_bytes());
         out.extend(number.into_iter().flat_map(u64::to_le_bytes));
         match self {
-            Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
-            Self::Admin { request, .. } => out.extend(compact::encode(request)),
-            Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
+            Self::Place { order, wait_ms } => out.extend(varint::encode(&(order, wait_ms))),
+            Self::Admin { request, .. } => out.extend(varint::encode(request)),
+            Self::Layout { from, count, .. } => out.extend(varint::encode(&(from, count))),
             Self::DropGroup { uid, .. } | Self::PlaceReaderByUid { uid, .. } => put(&mut out, &split_u128(*uid)),
             Self::Hold { id, index, .. } => put(&mut out, &[*id, *index]),
             _ => {}
@@ -256,12 +256,12 @@ impl LogRequest {
             HEALTH => Self::Health,
             STATISTICS => Self::Statistics { group },
             PLACE => {
-                let (order, wait_ms): (PlacementCommand, u32) = compact::decode(std::mem::take(&mut rest))?;
+                let (order, wait_ms): (PlacementCommand, u32) = varint::decode(std::mem::take(&mut rest))?;
                 (order.key() == group).then_some(Self::Place { order, wait_ms })?
             }
-            ADMIN => Self::Admin { group, request: compact::decode(std::mem::take(&mut rest))? },
+            ADMIN => Self::Admin { group, request: varint::decode(std::mem::take(&mut rest))? },
             LAYOUT => {
-                compact::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
+                varint::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
             }
             DROP_GROUP => {
                 let wait_ms = take(&mut rest)?.try_into().ok()?;
@@ -514,9 +514,9 @@ impl LogReply {
         put(&mut out, &[kind]);
         match self {
             Self::Done => {}
-            Self::Admin(reply) => out.extend(compact::encode(reply)),
-            Self::Statistics(statistics) => out.extend(compact::encode(statistics)),
-            Self::Layout { layout } => out.extend(compact::encode(layout)),
+            Self::Admin(reply) => out.extend(varint::encode(reply)),
+            Self::Statistics(statistics) => out.extend(varint::encode(statistics)),
+            Self::Layout { layout } => out.extend(varint::encode(layout)),
             Self::Failed { text } => out.extend_from_slice(text.as_bytes()),
             Self::Logs { logs } => {
                 put(&mut out, &[logs.len() as u64]);
@@ -567,9 +567,9 @@ impl LogReply {
         let mut rest = body.strip_prefix(&MAGIC)?;
         let reply = match take(&mut rest)? {
             DONE => Self::Done,
-            REPLY_ADMIN => Self::Admin(compact::decode(std::mem::take(&mut rest))?),
-            REPLY_STATISTICS => Self::Statistics(compact::decode(std::mem::take(&mut rest))?),
-            REPLY_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
+            REPLY_ADMIN => Self::Admin(varint::decode(std::mem::take(&mut rest))?),
+            REPLY_STATISTICS => Self::Statistics(varint::decode(std::mem::take(&mut rest))?),
+            REPLY_LAYOUT => Self::Layout { layout: varint::decode(std::mem::take(&mut rest))? },
             FAILED => Self::Failed { text: take_text(&mut rest)? },
             REPLY_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
             REPLY_READERS => Self::Readers {

@@ -8,7 +8,7 @@ use crate::api::limits::{APPEND_PART_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_M
 use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::api::submit::RequestId;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
-use crate::state::compact;
+use crate::state::varint;
 
 const TERMS: u64 = 111;
 const SUBMIT: u64 = 112;
@@ -157,7 +157,7 @@ impl SubmitRequest {
             (UID, group) if rest.is_empty() => Some(Self::Uid { group }),
             (LOG_CALL, group) => {
                 let length = usize::try_from(take(rest)?).ok()?;
-                let (call, mut entries): (LogCall, _) = (compact::decode(rest.split_off(..length)?)?, Entries::new());
+                let (call, mut entries): (LogCall, _) = (varint::decode(rest.split_off(..length)?)?, Entries::new());
                 if !rest.is_empty() {
                     entries.append_batch(Batch::decode(rest).ok()?, 0);
                 }
@@ -185,7 +185,7 @@ impl SubmitRequest {
 }
 
 pub(crate) fn encode_log_call(group: GroupId, call: &LogCall, entries: &Entries) -> Vec<u8> {
-    let (head, mut out) = (compact::encode(call), Vec::with_capacity(entries.body_bytes() + 128));
+    let (head, mut out) = (varint::encode(call), Vec::with_capacity(entries.body_bytes() + 128));
     put(&mut out, &[LOG_CALL, group, head.len() as u64]);
     out.extend_from_slice(&head);
     if !entries.is_empty() {
@@ -275,7 +275,7 @@ impl SubmitResponse {
             Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
             Self::Log(outcome) => {
                 put(&mut out, &[LOG_OUTCOME]);
-                out.extend(compact::encode(outcome));
+                out.extend(varint::encode(outcome));
             }
             Self::Part { is_last, bytes } => {
                 put(&mut out, &[PART, u64::from(*is_last)]);
@@ -304,7 +304,7 @@ impl SubmitResponse {
             NEEDS_UPGRADE => Self::NeedsUpgrade(take(rest)?),
             ID_REUSED => Self::IdReused,
             ID_OUTDATED => Self::IdOutdated,
-            LOG_OUTCOME => Self::Log(compact::decode(std::mem::take(rest))?),
+            LOG_OUTCOME => Self::Log(varint::decode(std::mem::take(rest))?),
             PART => {
                 Self::Part { is_last: take(rest).filter(|flag| *flag <= 1)? == 1, bytes: std::mem::take(rest).to_vec() }
             }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::request::Notice;
 use crate::api::outcome::NodeId;
-use crate::api::shard_map::{Placement, ShardMap};
+use crate::api::shard_map::{ShardMap, ShardTable};
 use crate::config::Config;
 use crate::metrics::Phases;
 use counters::ShardCounters;
@@ -36,7 +36,7 @@ pub(crate) struct Context {
     pub(crate) shards: usize,
     pub(crate) shard_map: ShardMap,
     /// The current shard of every group on the node.
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) shard_table: Arc<ShardTable>,
     /// The state of a xorshift generator; never 0.
     random: u64,
     /// The fatal error that stops this shard.
@@ -51,7 +51,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(config: Config, shard: usize, placement: Arc<Placement>, seed: u64) -> Self {
+    pub(crate) fn new(config: Config, shard: usize, shard_table: Arc<ShardTable>, seed: u64) -> Self {
         assert!(shard < config.shards, "the shard number is below the shard count");
         Self {
             now_ns: 1,
@@ -59,7 +59,7 @@ impl Context {
             shard,
             shards: config.shards,
             shard_map: config.shard_map(),
-            placement,
+            shard_table,
             timeouts: Timeouts::new(config.leader_timeout_ms),
             config,
             started: false,

@@ -351,7 +351,7 @@ impl Shard {
 
     /// The shard of this node that serves a target.
     pub(crate) fn shard_for(&self, target: Target) -> usize {
-        self.cx.placement.shard_for(target)
+        self.cx.shard_table.shard_for(target)
     }
 
     /// Another node's listen address.

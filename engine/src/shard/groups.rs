@@ -140,7 +140,7 @@ impl Groups {
         let created_slot = match self.catalog_of(id) {
             _ if (1..=self.shard_map.groups).contains(&id) => Slot::ZERO,
             Some((_, catalog)) => catalog.find(id)?.0,
-            None => cx.placement.route(id)?.created_slot,
+            None => cx.shard_table.route(id)?.created_slot,
         };
         Some(cx.config.uid_of_group(id, created_slot))
     }
@@ -307,7 +307,7 @@ impl Groups {
 
     /// The position in `by_number`, for a static group that belongs to this shard by default.
     fn dense_position(&self, id: GroupId) -> Option<usize> {
-        let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard;
+        let is_dense = id <= self.shard_map.groups && self.shard_map.shard_of(id) == self.shard;
         // A division is slow, and each proposal comes here.
         let shards = self.shard_map.shards;
         is_dense.then(|| if shards.is_power_of_two() { id >> shards.ilog2() } else { id / shards } as usize)

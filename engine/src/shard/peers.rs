@@ -34,8 +34,8 @@ use crate::codec::wire::condition::Release;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
 use crate::data_dir::seen::{PeerWatermarks, Watermark};
 use crate::planted::{Bug, is};
-use crate::state::compact;
 use crate::state::payload::Payload;
+use crate::state::varint;
 use counterparts::NodeTable;
 use grants::IssuedGrant;
 use peer::{Peer, RecordChunk};
@@ -158,7 +158,7 @@ impl Peers {
     }
 
     pub(crate) fn send_placement(&mut self, peer: usize, message: &PlacementMessage) {
-        self.push_wire_frame(peer, PLACEMENT, &compact::encode(message));
+        self.push_wire_frame(peer, PLACEMENT, &varint::encode(message));
     }
 
     pub(crate) fn broadcast_placement(&mut self, message: &PlacementMessage) {

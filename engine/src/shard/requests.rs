@@ -70,7 +70,7 @@ impl Shard {
             return;
         }
         for (group, call) in self.catalog.lookups().take_done(&self.cx, &self.groups) {
-            match self.cx.placement.shard(group) {
+            match self.cx.shard_table.shard(group) {
                 shard if shard == self.cx.shard || self.cx.stopping => self.dispatch(group, call.resume(&self.cx)),
                 shard => forward_calls(group, shard, MigrationBody::Request(Box::new(call)), &mut self.cx),
             }

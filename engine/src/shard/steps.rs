@@ -58,11 +58,16 @@ impl Shard {
         let accept = decode_accept(header, body).filter(|_| !storage.memory_full())?;
         let (group, batch) = (&mut groups[idx], BatchHeader::of(header));
         let leader = peers.voter_on(group, peer)?;
-        let Acceptance { seq, vote, chosen } = group.replica.accept_next(leader, accept, |seq, record| {
-            let (last, header) =
-                (LastRecord { group: idx, seq, is_awaited: false }, accept_header(header.uid, record, batch));
-            storage.append_value(last, &mut group.records, &header, &[body], cx).0
-        })?;
+        let Acceptance { seq, vote, chosen } = group.replica.accept_next(
+            leader,
+            accept,
+            #[inline(always)]
+            |seq, record| {
+                let (last, header) =
+                    (LastRecord { group: idx, seq, is_awaited: false }, accept_header(header.uid, record, batch));
+                storage.append_value(last, &mut group.records, &header, &[body], cx).0
+            },
+        )?;
         catch_up.record_live_traffic(cx);
         writes.on_accepted(group, batch, cx.now_ns);
         storage.send_vote_after((idx, group), seq, (peer as u16, vote), peers);

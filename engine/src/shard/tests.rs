@@ -25,7 +25,7 @@ use super::storage::cache::MemoryLimits;
 use super::storage::spare_segments::SPARE_EVERY_NS;
 use super::storage::wal_end::VOTE_WAIT_NS;
 use crate::api::limits::*;
-use crate::api::shard_map::{Placement, ReplicaIds, ShardOf};
+use crate::api::shard_map::{ReplicaIds, ShardOf, ShardTable};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::persist::incarnation_header;
@@ -37,6 +37,7 @@ use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardSpec, assemble};
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
+use crate::state::payload::BatchHeader;
 
 /// An empty data directory.
 struct EmptyDir;
@@ -99,7 +100,7 @@ fn assembled(groups: u64) -> Shard {
         shard: 0,
         log: 1,
         names: ReplicaIds::all(1),
-        placement: Arc::new(Placement::new(config.shard_map(), [])),
+        shard_table: Arc::new(ShardTable::new(config.shard_map(), [])),
         groups: (1..=config.groups).collect(),
         moved: Vec::new(),
         segment_bytes: 4 * MIB,
@@ -172,7 +173,11 @@ fn beside_a_light_group_a_filled_frame_starts_before_callers_get_responses() {
     assert!(!shard.flushes_first());
     let light = shard.groups.indexes().find(|other| *other != idx).unwrap();
     for (group, bytes) in [(idx, body.len()), (light, 1), (light, 1)] {
-        shard.writes.on_accepted(&mut shard.groups[group], bytes, shard.cx.now_ns);
+        shard.writes.on_accepted(
+            &mut shard.groups[group],
+            BatchHeader { bytes: bytes as u32, ..BatchHeader::default() },
+            shard.cx.now_ns,
+        );
     }
     assert!(shard.flushes_first());
 }

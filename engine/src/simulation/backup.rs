@@ -11,8 +11,8 @@ use crate::api::submit::RequestId;
 use crate::checkpoint::format::{Chunker, Decoder};
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation};
 use crate::state::backup::{BackupCommand, RESTORER};
-use crate::state::compact;
 use crate::state::requests::RequestKey;
+use crate::state::varint;
 
 /// Builds the calls for the group with this uid.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,7 @@ impl SimBackup {
     }
 
     pub fn start_upload(self, upload: u64) -> SimCall {
-        self.call(BackupCall::StartUpload { upload }, &compact::encode(&None::<Vec<CheckpointFile>>))
+        self.call(BackupCall::StartUpload { upload }, &varint::encode(&None::<Vec<CheckpointFile>>))
     }
 
     /// Uploads the first or the last half of a checkpoint.
@@ -77,7 +77,7 @@ impl SimBackup {
             let (client, fingerprint) = RequestKey::new(id, &entries).header();
             LastRequest { index, client, fingerprint }
         });
-        self.call(BackupCall::Remember, &compact::encode(&Vec::from_iter(requests)))
+        self.call(BackupCall::Remember, &varint::encode(&Vec::from_iter(requests)))
     }
 
     pub fn open(self, opening: Opening) -> SimCall {

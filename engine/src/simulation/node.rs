@@ -95,7 +95,7 @@ impl SimShard {
         let place = ShardSpec {
             boot: superblock.boot + 1,
             superblock,
-            placement: Arc::clone(&moves.placement),
+            shard_table: Arc::clone(&moves.shard_table),
             groups: groups_on(&moved, config.groups, (shard, config.shards)),
             moved,
             shard,

@@ -12,7 +12,7 @@ use crate::api::limits::MIB;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::roster::RosterEntry;
-use crate::api::shard_map::{Placement, ReplicaIds};
+use crate::api::shard_map::{ReplicaIds, ShardTable};
 use crate::checkpoint::CheckpointInfo;
 use crate::checkpoint::store::Store;
 use crate::config::Config;
@@ -49,7 +49,7 @@ pub(crate) struct ShardSpec {
     /// The replica ids of the shard's groups.
     pub(crate) names: ReplicaIds,
     /// Maps each group to its shard.
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) shard_table: Arc<ShardTable>,
     /// The static groups on this shard, sorted.
     pub(crate) groups: Vec<GroupId>,
     /// All groups of the node that have migrated between shards.
@@ -143,7 +143,7 @@ fn replay(
         .map_err(|error| AssembleError::Refused(error.to_string()))?;
     let migrated = migrated_dynamic_groups(&place.moved, config.shard_map(), place.shard);
     let groups = place.groups.iter().map(|id| (*id, Slot::ZERO)).chain(migrated.map(|(of, slot, _)| (of.group, slot)));
-    salvager.check_votes(&recoverer, (config, place.shard), groups.collect(), &place.placement).map_err(|loss| {
+    salvager.check_votes(&recoverer, (config, place.shard), groups.collect(), &place.shard_table).map_err(|loss| {
         AssembleError::Damaged(format!("{damage}. {loss}, so this log must never be used for voting again"))
     })?;
     salvager.collect_strays(source, &recovery).map_err(|error| AssembleError::Refused(error.to_string()))?;
@@ -199,7 +199,7 @@ pub(crate) fn assemble(
     let maker = GroupFactory { replica_ids: place.names.clone(), machines: factory, peers: peers.len() };
     let (mut groups, mut damage) = (Vec::new(), Vec::new());
     let oldest_generation = recovery.segments.first().map_or(0, |oldest| oldest.generation);
-    let absent = recoverer.absent(config, &place.placement.roster());
+    let absent = recoverer.absent(config, &place.shard_table.roster());
     let hosted = hosted_ids(&recoverer, config, place.shard);
     let mut add = |recoverer: &mut Recoverer, names: GroupIds, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupIds { id, uid, home } = names;
@@ -208,7 +208,7 @@ pub(crate) fn assemble(
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
         // A later replica incarnation begins empty, on the shard that the earlier one had migrated to.
-        let entry = moved.and_then(|moved| place.placement.roster_entry((id, moved.made())));
+        let entry = moved.and_then(|moved| place.shard_table.roster_entry((id, moved.made())));
         let needs_copy = entry.map_or(stay == 0 && !is_absent, RosterEntry::has_migrated);
         let found = recoverer.group(uid).map_or(0, |group| group.migration);
         // If the WAL was replaced by an empty one, it has no record of the group's migration to this shard.
@@ -225,7 +225,7 @@ pub(crate) fn assemble(
             let has_data = |group: &RecoveredGroup| match kind {
                 GroupKind::Static => group.apply.next_index > 1,
                 // The groups of this shard's catalogs are handled below.
-                _ => place.placement.away(id).is_some(),
+                _ => place.shard_table.away(id).is_some(),
             };
             if recoverer.group(uid).is_some_and(has_data) {
                 maker.delete_data(id).map_err(AssembleError::Refused)?;
@@ -280,7 +280,7 @@ pub(crate) fn assemble(
         let directory = add(&mut recoverer, names, GroupKind::Catalog, None)?;
         for (slot, made) in directory.iter() {
             // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.
-            if place.placement.away(made.id).is_none() {
+            if place.shard_table.away(made.id).is_none() {
                 let names = GroupIds { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
                 add(&mut recoverer, names, GroupKind::Dynamic(slot), made.initial.genesis())?;
             }
@@ -294,7 +294,7 @@ pub(crate) fn assemble(
     }
     // A crash may have come between a replica's removal and the deletion of its state machine's data.
     let present: HashSet<GroupId> = groups.iter().map(|group| group.ids.id).collect();
-    let is_removed = |id: &GroupId| !present.contains(id) && place.placement.away(*id).is_none();
+    let is_removed = |id: &GroupId| !present.contains(id) && place.shard_table.away(*id).is_none();
     for group in hosted.into_iter().filter(|id| is_removed(id) && !is(Bug::DroppedMachinesKeepTheirData)) {
         if let Err(reason) = maker.delete_data(group) {
             tracing::warn!(group, reason, "a removed group's data may be left");
@@ -331,7 +331,7 @@ pub(crate) fn assemble(
         checkpoints: CheckpointPolicy::new(config, place.pull_bytes),
         catch_up_limit: (config.learn_mib_per_second > 0).then(|| RateLimit::new(config.learn_mib_per_second * MIB)),
         shard: place.shard,
-        placement: Arc::clone(&place.placement),
+        shard_table: Arc::clone(&place.shard_table),
         migrated: &place.moved,
     });
     shard.restore_superblock(&place.superblock, place.log, place.boot);

@@ -11,7 +11,7 @@ use crate::api::groups::{catalog_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::GroupId;
-use crate::api::shard_map::Placement;
+use crate::api::shard_map::ShardTable;
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
 use crate::codec::checkpoints::PULL_BYTES_MAX;
@@ -41,7 +41,7 @@ pub(crate) struct Opening<'a> {
     pub(crate) logs: &'a dyn LogStore,
     pub(crate) machines: Option<&'a MachineFactory>,
     /// Maps each group to its shard.
-    pub(crate) placement: &'a Arc<Placement>,
+    pub(crate) shard_table: &'a Arc<ShardTable>,
 }
 
 impl Opening<'_> {
@@ -136,7 +136,7 @@ impl Opening<'_> {
                 return Some(id);
             }
             // For a catalog, also check its dynamic groups, except those that migrated to another shard's WAL.
-            let made = group.apply.catalog.iter().filter(|(_, made)| self.placement.away(made.id).is_none());
+            let made = group.apply.catalog.iter().filter(|(_, made)| self.shard_table.away(made.id).is_none());
             left.extend(made.map(|(slot, made)| (made.id, slot, made.initial.genesis())));
         }
         None
@@ -188,7 +188,7 @@ impl Opening<'_> {
             shard,
             log: self.directory.log_id(shard),
             names: self.directory.names(self.config, shard),
-            placement: Arc::clone(self.placement),
+            shard_table: Arc::clone(self.shard_table),
             groups: meta.groups_of(self.config, shard),
             moved: meta.moved,
             segment_bytes: self.config.segment_mib * MIB,
@@ -269,9 +269,9 @@ mod tests {
         fn open(&self) -> Result<(Shard, Recovery), String> {
             let (seen, machines, logs) = (&Arc::default(), None, &DiskBackend::Uring);
             let Self { config, directory, peers, .. } = self;
-            let placement = &Arc::new(Placement::new(config.shard_map(), []));
+            let shard_table = &Arc::new(ShardTable::new(config.shard_map(), []));
             let nodes = config.members.len();
-            let opening = Opening { config, nodes, directory, peers, seen, logs, machines, placement };
+            let opening = Opening { config, nodes, directory, peers, seen, logs, machines, shard_table };
             let opened = opening.recover_or_renew(0);
             opened.map(|(shard, recovery, _)| (shard, recovery))
         }

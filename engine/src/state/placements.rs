@@ -15,7 +15,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
 use crate::api::roster::RosterEntry;
 use crate::planted::{Bug, is};
-use crate::state::compact;
+use crate::state::varint;
 
 /// Marks a batch header as a fragment of a placement command, in the highest byte of its session field.
 const PIECE_TAG: u8 = 0xd0;
@@ -54,7 +54,7 @@ pub(crate) enum Command {
 impl Command {
     /// Splits the command across batch headers, because witnesses store only the header of a batch.
     pub(crate) fn pieces(&self) -> Vec<Piece> {
-        let mut bytes = compact::encode(self);
+        let mut bytes = varint::encode(self);
         let is_only = bytes.len() <= PIECE_BYTES;
         if !is_only {
             bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
@@ -194,11 +194,11 @@ impl Placements {
             return None;
         }
         if mark & FLAG_WHOLE != 0 {
-            return compact::decode(part.get(..number)?);
+            return varint::decode(part.get(..number)?);
         }
         bytes.extend(part.get(..number)?);
         let (command, crc) = bytes.split_last_chunk()?;
-        (crc32c::crc32c(command) == u32::from_le_bytes(*crc)).then(|| compact::decode(command))?
+        (crc32c::crc32c(command) == u32::from_le_bytes(*crc)).then(|| varint::decode(command))?
     }
 
     /// Validates decoded state: whether commands up to `slot` could have produced it.

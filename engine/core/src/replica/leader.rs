@@ -392,7 +392,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Returns whether any vote has become durable.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn record_own_votes(&mut self, seq: RecordSeq) -> bool {
         let index = self.electorate.own_index();
         let leader = self.leader_mut();
@@ -465,11 +465,12 @@ impl<P: Payload> Replica<P> {
         if self.leader_mut().peers.iter().filter(full).count() < quorum {
             mark(Mark::ChosenWithWitness);
         }
-        let bytes = self.unchosen_bytes_through(up_to);
+        let Leader { proposed, unchosen_bytes, .. } = *self.leader_mut();
+        let bytes = if up_to == proposed { unchosen_bytes } else { self.unchosen_bytes_through(up_to) };
+        debug_assert_eq!(bytes, self.unchosen_bytes_through(up_to), "the window counts exactly the unchosen slots");
         let leader = self.leader_mut();
         debug_assert!(up_to <= leader.proposed, "only this ballot's proposals are chosen at it");
         leader.unchosen_bytes -= bytes;
-        debug_assert!(up_to < leader.proposed || leader.unchosen_bytes == 0, "an empty pipeline holds no bytes");
         Some(up_to)
     }
 

@@ -192,11 +192,10 @@ impl Router {
                 continue;
             }
             queried.push(node);
-            // A saturated link makes all nodes silent.
-            let is_last_hope = found.is_empty()
-                && queue.iter().all(|other| queried.contains(other) || self.pool.failed_at(*other).is_some());
-            let view = pin!(self.view(node, group, is_last_hope));
-            let next = queue.iter().copied().find(|other| !queried.contains(other));
+            // The last hope gets patience: a saturated link makes all nodes silent.
+            let mut others = queue.iter().copied().filter(|other| !queried.contains(other));
+            let next = others.find(|other| self.pool.failed_at(*other).is_none());
+            let view = pin!(self.view(node, group, found.is_empty() && next.is_none()));
             let Either::Left((view, _)) = select(view, pin!(self.hedge(next, group))).await else { continue };
             match view {
                 Ok(View::Replica { leader }) => {
@@ -217,8 +216,8 @@ impl Router {
                 Ok(View::Missing { catalog_leader }) => {
                     errors.push(CallError::no_group(group));
                     catalog_leader
-                        .filter(|of| self.is_usable(*of, group))
                         .into_iter()
+                        .filter(|of| self.is_usable(*of, group))
                         .for_each(|of| queue.push_front(of));
                 }
                 Ok(View::MissingInFirstRelease) => missing += 1,

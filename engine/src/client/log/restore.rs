@@ -13,8 +13,8 @@ use crate::checkpoint::format::Chunker;
 use crate::codec::wire::log_calls::{BackupCall, REMEMBERED_MAX};
 use crate::random::random_u128;
 use crate::state::backup::{BackupCommand, RESTORER};
-use crate::state::compact;
 use crate::state::requests::RequestKey;
+use crate::state::varint;
 
 /// One piece is in flight, so a large one saves round trips.
 const PIECE_BYTES: usize = 4 << 20;
@@ -87,7 +87,7 @@ impl Restore {
     pub async fn upload(&self, files: Option<&[CheckpointFile]>) -> Result<Upload<'_>, LogError> {
         let upload = random_u128() as u64;
         let offset =
-            self.log.backup_call(BackupCall::StartUpload { upload }, &compact::encode(&files), number_in).await?;
+            self.log.backup_call(BackupCall::StartUpload { upload }, &varint::encode(&files), number_in).await?;
         Ok(Upload { restore: self, upload, offset, chunker: Chunker::default(), piece: Vec::new() })
     }
 
@@ -114,7 +114,7 @@ impl Restore {
             return Err(LogError::Conflict("the list of requests is invalid".into()));
         }
         for some in requests.chunks(REMEMBERED_MAX) {
-            self.log.backup_call(BackupCall::Remember, &compact::encode(&some), number_in).await?;
+            self.log.backup_call(BackupCall::Remember, &varint::encode(&some), number_in).await?;
         }
         self.log.backup_command(BackupCommand::Open(opening)).await.map(drop)
     }

@@ -1,7 +1,7 @@
 //! The messages that forward submitted entries to the leader. They are sent only to peers whose
 //! [condition](super::condition) advertises support, because earlier releases would close the connection.
 //!
-//! A frame's body is a length, then the group id, a [`ForwardMessage`] and optionally the group's uid in the [compact]
+//! A frame's body is a length, then the group id, a [`ForwardMessage`] and optionally the group's uid in the [varint]
 //! encoding, then optionally entries or responses, encoded as a batch.
 
 use serde::{Deserialize, Serialize};
@@ -12,9 +12,9 @@ use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
-use crate::state::compact;
 use crate::state::kind::is_session;
 use crate::state::requests::RequestKey;
+use crate::state::varint;
 
 /// Wire frame kind: a [`ForwardMessage`].
 pub(crate) const FORWARDING: u8 = 52;
@@ -136,7 +136,7 @@ impl Obstacle {
 impl ForwardMessage {
     /// Appends a frame's body.
     pub(crate) fn append(&self, (group, uid): GroupName, tail: &Entries, out: &mut Vec<u8>) {
-        let head = uid.map_or_else(|| compact::encode(&(group, self)), |uid| compact::encode(&(group, self, uid)));
+        let head = uid.map_or_else(|| varint::encode(&(group, self)), |uid| varint::encode(&(group, self, uid)));
         out.extend_from_slice(&(head.len() as u32).to_le_bytes());
         out.extend_from_slice(&head);
         if !tail.is_empty() {
@@ -148,9 +148,9 @@ impl ForwardMessage {
         let parts = || {
             let (length, rest) = body.split_first_chunk::<4>()?;
             let (head, tail) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-            let with_uid = compact::decode(head).map(|(group, message, uid)| ((group, Some(uid)), message));
+            let with_uid = varint::decode(head).map(|(group, message, uid)| ((group, Some(uid)), message));
             let (group, message): (GroupName, Self) =
-                with_uid.or_else(|| compact::decode(head).map(|(group, message)| ((group, None), message)))?;
+                with_uid.or_else(|| varint::decode(head).map(|(group, message)| ((group, None), message)))?;
             let mut entries = Entries::new();
             if !tail.is_empty() {
                 entries.append_batch(Batch::decode(tail).ok()?, 0);

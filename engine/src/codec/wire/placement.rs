@@ -7,7 +7,7 @@ use super::{Malformed, append_record, kind, plain_header};
 use crate::api::outcome::GroupId;
 use crate::api::placement::Move;
 use crate::api::placement::choice::check_zone;
-use crate::state::compact;
+use crate::state::varint;
 
 /// Wire frame kind: a [`PlacementMessage`].
 pub(crate) const PLACEMENT: u8 = 51;
@@ -59,6 +59,6 @@ impl PlacementMessage {
             Self::Profile(Profile { zone: Some(zone), .. }) => check_zone(zone).is_ok(),
             _ => true,
         };
-        compact::decode(body).filter(is_valid).ok_or(Malformed("a placement message"))
+        varint::decode(body).filter(is_valid).ok_or(Malformed("a placement message"))
     }
 }

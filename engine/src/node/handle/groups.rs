@@ -47,7 +47,7 @@ impl Handle {
 
     /// The group's current shard on this node, numbered from 0.
     pub fn shard_of(&self, group: GroupId) -> usize {
-        self.placement.shard(group)
+        self.shard_table.shard(group)
     }
 
     fn change_groups(&self, change: GroupChange, timeout: Duration) -> Pending<GroupOutcome> {

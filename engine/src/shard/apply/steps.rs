@@ -38,12 +38,8 @@ impl Shard {
 
     /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
-        for step in 0.. {
-            let Some(&idx) = self.applier.chosen.last() else { return };
-            let later = self.applier.chosen.iter().rev().copied();
-            self.groups.prefetch(PrefetchFor::Apply, step, |at| later.clone().nth(at - step));
-            self.writes.forwarding().prefetch(step, later.map(|idx| self.groups[idx].ids.id), &self.groups);
-            self.applier.chosen.pop();
+        while let Some(idx) = self.applier.chosen.pop() {
+            self.groups.prefetch(PrefetchFor::Apply, 0, |ahead| self.applier.chosen.iter().rev().nth(ahead).copied());
             let group = &mut self.groups[idx];
             group.has_chosen_slots = false;
             let chosen = group.replica.log().chosen();

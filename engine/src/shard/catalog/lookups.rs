@@ -102,7 +102,7 @@ impl Lookup {
         };
         cx.stopping
             || cx.now_ns >= self.call.deadline_ns
-            || cx.placement.shard(id) != cx.shard
+            || cx.shard_table.shard(id) != cx.shard
             || is_known(id, uid, cx, groups)
             || self.is_read.load(Ordering::Relaxed) && !awaits_replica()
     }

@@ -25,7 +25,7 @@
 
 pub(crate) mod arrive;
 pub(crate) mod depart;
-pub(crate) mod relay;
+pub(crate) mod repair_traffic;
 pub(crate) mod steps;
 
 use std::collections::BTreeMap;
@@ -138,7 +138,7 @@ pub(crate) enum MigrationBody {
     Submitter(Box<Submitter>),
     /// To the shard that has the group's id now: a request that has waited for a [lookup](super::lookups).
     Request(Box<WaitingCall>),
-    /// To the hosting shard: another node's record for a [repair](relay).
+    /// To the hosting shard: another node's record for a [repair](repair_traffic).
     Relayed { node: NodeId, uid: u128, record: Vec<u8> },
     /// From the catalog's shard: a placed group's creation slot and assignment, or their withdrawal.
     Listing(Option<Box<(Slot, Assignment)>>),
@@ -281,13 +281,13 @@ impl Catalog {
         }
         deletions.remove(position);
         mark(Mark::MovedGroupForgotten);
-        cx.placement.forget(group, created_slot);
+        cx.shard_table.forget(group, created_slot);
     }
 
     /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating or opening.
     pub(crate) fn absent_rejection(&self, id: GroupId, cx: &Context, groups: &Groups, peers: &Peers) -> Rejection {
-        let is_elsewhere = cx.placement.shard(id) != cx.shard;
-        let exists = (1..=cx.shard_map.groups).contains(&id) || cx.placement.route(id).is_some();
+        let is_elsewhere = cx.shard_table.shard(id) != cx.shard;
+        let exists = (1..=cx.shard_map.groups).contains(&id) || cx.shard_table.route(id).is_some();
         let awaits_listing = groups.catalog_of(id).is_none() && groups.assignment_of(id).is_none();
         if self.migrations.arriving.contains_key(&id) || exists && (is_elsewhere || awaits_listing) {
             Rejection::NotLeader { leader: None }

@@ -85,12 +85,12 @@ impl Shard {
         let keys = (number, Slot::ZERO)..(number + 1, Slot::ZERO);
         let gone = dynamic.by_slot.range(keys.clone()).filter(|((_, slot), _)| catalog.get(*slot).is_none());
         let mut gone: Vec<GroupIdx> = gone.map(|(_, idx)| *idx).collect();
-        let has_migrated = |slot: Slot, id: GroupId| cx.placement.away(id).is_some_and(|to| to.created_slot == slot);
+        let has_migrated = |slot: Slot, id: GroupId| cx.shard_table.away(id).is_some_and(|to| to.created_slot == slot);
         let mut new: Vec<(Slot, GroupId)> = catalog
             .iter()
             .map(|(slot, group)| (slot, group.id))
             .filter(|&(slot, id)| !dynamic.by_slot.contains_key(&(number, slot)) && !has_migrated(slot, id))
-            .filter(|&(slot, id)| catalog.assignment(id).is_none() && cx.placement.roster_entry((id, slot)).is_none())
+            .filter(|&(slot, id)| catalog.assignment(id).is_none() && cx.shard_table.roster_entry((id, slot)).is_none())
             .collect();
         for idx in gone.iter().filter(|idx| groups[**idx].has_machine()) {
             dynamic.lingering.entry(*idx).or_insert_with(|| self.storage.persist_catalog_slot(&groups[catalog_idx]));
@@ -99,7 +99,7 @@ impl Shard {
         // Defer a group that is migrating or waits for its state machine, and a new group whose id is still in use.
         let stays = |idx: GroupIdx| !dynamic.may_delete(idx, groups, &self.storage);
         let is_busy = |id: GroupId| {
-            migrations.is_migrating(id) || cx.placement.away(id).is_some() || groups.find(id).is_some_and(stays)
+            migrations.is_migrating(id) || cx.shard_table.away(id).is_some() || groups.find(id).is_some_and(stays)
         };
         let changes = gone.len() + new.len();
         gone.retain(|idx| !migrations.is_migrating(groups[*idx].ids.id) && !stays(*idx));

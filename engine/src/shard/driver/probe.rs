@@ -38,7 +38,7 @@ impl Shard {
             self.storage.writer().segments().flat_map(|segment| self.storage.index().segment_slots(segment.generation));
         let uses = [
             ("groups", self.groups.user_groups().any(|group| group.ids.id > statics)),
-            ("migrated groups", !self.cx.placement.migrated_dynamic_groups().is_empty()),
+            ("migrated groups", !self.cx.shard_table.migrated_dynamic_groups().is_empty()),
             ("forwarding", self.writes.forwarding().last_group() > Some(statics)),
             ("peers' replica ids", overrides.any(|uid| config.is_dynamic_uid(uid))),
             ("peers' incarnations", incarnations.any(|uid| config.is_dynamic_uid(*uid))),

@@ -19,8 +19,6 @@ pub(super) const GROUPS_MIN: usize = 128;
 /// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
 const STAGE_GROUPS: usize = 3;
 const LINE_BYTES: usize = 64;
-/// The hardware prefetcher loads the rest of a longer batch.
-const BATCH_BYTES_MAX: usize = 256;
 
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
@@ -36,7 +34,7 @@ pub(crate) enum PrefetchFor {
 }
 
 impl Groups {
-    /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
+    /// Call before each step of a loop. `group` maps a step to its group's index.
     #[inline(always)]
     pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
         if self.are_many() {
@@ -114,25 +112,20 @@ impl Group {
 }
 
 /// Prefetches the likely address of the next `push_back`.
-pub(crate) fn fetch_end<T>(queue: &VecDeque<T>) {
+fn fetch_end<T>(queue: &VecDeque<T>) {
     let (front, back) = queue.as_slices();
     fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
 }
 
-/// Prefetches the first bytes of a batch.
-pub(crate) fn fetch_start(bytes: &[u8]) {
-    fetch(bytes.as_ptr(), bytes.len().min(BATCH_BYTES_MAX));
-}
-
 /// Prefetches the cache lines that cover one value.
 #[inline(always)]
-pub(crate) fn fetch_one<T>(item: &T) {
+fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
 }
 
 /// Prefetches the cache lines that cover `bytes` bytes from `start`.
 #[inline(always)]
-pub(crate) fn fetch(start: *const u8, bytes: usize) {
+fn fetch(start: *const u8, bytes: usize) {
     let mut offset = 0;
     while offset < bytes {
         fetch_line(start.wrapping_add(offset));

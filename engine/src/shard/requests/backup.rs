@@ -23,9 +23,9 @@ use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
 use crate::shard::request::retry;
 use crate::shard::writes::forwarding::relay::{Caller, Served};
 use crate::state::backup::BackupCommand;
-use crate::state::compact;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::BatchKind;
+use crate::state::varint;
 
 /// How to serve a call that has no outcome yet.
 enum Work {
@@ -124,7 +124,7 @@ impl Shard {
         let inherited = || {
             let own = self.groups.catalog(self.cx.shard_map.catalog(group.ids.id)).map(claim_of);
             // Another catalog has the same claim, but may lag.
-            own.or_else(|| self.cx.placement.published_claim(group.ids.id))
+            own.or_else(|| self.cx.shard_table.published_claim(group.ids.id))
                 .or_else(|| self.groups.catalogs().next().map(claim_of))?
         };
         if group.kind.is_user_group()
@@ -179,7 +179,7 @@ impl Shard {
                     ]
                 };
                 let requests =
-                    compact::decode::<Vec<LastRequest>>(&data).filter(|all| (1..=REMEMBERED_MAX).contains(&all.len()));
+                    varint::decode::<Vec<LastRequest>>(&data).filter(|all| (1..=REMEMBERED_MAX).contains(&all.len()));
                 let commands = requests.map(|all| Vec::from_iter(all.into_iter().flat_map(halves)));
                 let commands = commands.filter(|all| all.iter().all(|command| command.is_valid()));
                 commands.map(Work::Propose).ok_or_else(|| conflict("the list of requests is invalid"))
@@ -194,7 +194,7 @@ impl Shard {
                     group.apply.at_entry_boundary(),
                 );
                 let head =
-                    compact::decode::<Option<Vec<CheckpointFile>>>(&data).and_then(|files| head.with_files(files));
+                    varint::decode::<Option<Vec<CheckpointFile>>>(&data).and_then(|files| head.with_files(files));
                 let bytes = head.ok_or_else(|| conflict("the checkpoint's list of files is invalid"))?.encode();
                 Ok(Work::Store(StreamOp::Upload { uid, upload, offset: 0, bytes, is_last: false }))
             }

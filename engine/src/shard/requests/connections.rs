@@ -83,7 +83,7 @@ impl Shard {
             ClientRequest::Submit(SubmitRequest::Log { group, call, .. }) => self.led_group(*group, call.uid).is_some(),
             decoded => !needs_callback(decoded),
         };
-        if self.cx.placement.shard_for(target) != self.cx.shard || !stays_here {
+        if self.cx.shard_table.shard_for(target) != self.cx.shard || !stays_here {
             return self.cx.notices.push(Notice::Forward(connection, request, decoded, upload));
         }
         drop(upload);
@@ -135,7 +135,7 @@ impl Shard {
             return;
         };
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
-        if self.cx.placement.shard(group) == self.cx.shard {
+        if self.cx.shard_table.shard(group) == self.cx.shard {
             let (permit, reply, submitted_ns) = (Some(permit), ProposalReply::Client(connection, request), now_ns);
             let propose = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
             self.on_request(group, propose);
@@ -150,7 +150,7 @@ impl Shard {
         if bytes > LARGE_ENTRY_BYTES_MAX {
             return Err(Rejection::TooLarge);
         }
-        if self.cx.placement.shard(group) == self.cx.shard {
+        if self.cx.shard_table.shard(group) == self.cx.shard {
             let idx = self
                 .groups
                 .find(group)

@@ -34,7 +34,7 @@ impl Shard {
             };
         let sent = match groups.current_uid(id, cx).filter(|uid| exists && call.uid.is_none_or(|bound| bound == *uid)) {
             // A lookup that has ended for one of these reasons does not prove that the group is gone.
-            _ if cx.stopping || deadline_ns <= cx.now_ns || cx.placement.shard(id) != cx.shard => {
+            _ if cx.stopping || deadline_ns <= cx.now_ns || cx.shard_table.shard(id) != cx.shard => {
                 Err(LogOutcome::NotLeader(None))
             }
             Some(uid) => self.send_to_leader(id, LogCall { uid: Some(uid), ..call }, &entries),

@@ -85,7 +85,9 @@ impl Storage {
             submit(op);
         };
         std::iter::from_fn(|| self.superblock.next_released()).for_each(&mut pass);
-        self.disk_ops.drain(..).filter_map(|op| self.superblock.admit(op, oldest)).for_each(pass);
+        if !self.disk_ops.is_empty() {
+            self.disk_ops.drain(..).filter_map(|op| self.superblock.admit(op, oldest)).for_each(pass);
+        }
         self.disk_reads.background.release(!self.frames.in_flight.is_empty(), now_ns, &mut submit);
     }
 

@@ -160,7 +160,7 @@ pub(crate) struct WalFrames {
     pool: BufPool,
     release_due_ns: u64,
     frame_bytes_max: usize,
-    /// The sizes of the last two frames. A frame that grows takes the smaller at once, and is not copied again.
+    /// The sizes of the last two frames that grew. The next such frame takes the smaller at once, and is copied only once.
     recent_bytes: [usize; 2],
     pub(super) open: VecDeque<OpenFrame>,
     pub(super) in_flight: VecDeque<InFlightFrame>,
@@ -195,7 +195,9 @@ impl WalFrames {
     }
 
     pub(super) fn record_size(&mut self, bytes: usize) {
-        self.recent_bytes = [bytes, self.recent_bytes[0]];
+        if bytes > FRAME_BYTES_MIN {
+            self.recent_bytes = [bytes, self.recent_bytes[0]];
+        }
     }
 
     /// Bytes in WAL frames that are not yet submitted.

@@ -118,12 +118,6 @@ impl Forwarding {
         self.submitters.busy_groups().chain(self.locator.groups())
     }
 
-    /// See [`Submitters::prefetch`].
-    #[inline]
-    pub(crate) fn prefetch(&self, step: usize, ids: impl Iterator<Item = GroupId>, groups: &Groups) {
-        self.submitters.prefetch(step, ids, groups);
-    }
-
     pub(super) fn take_completed(&mut self) -> (u32, u64) {
         std::mem::take(&mut self.completed)
     }

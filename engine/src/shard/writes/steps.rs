@@ -32,11 +32,7 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            let mut rest = completions.drain(..);
-            for step in 0.. {
-                let ids = rest.as_slice().iter().map(|(_, idx, _)| self.groups[*idx].ids.id);
-                self.writes.forwarding.prefetch(step, ids, &self.groups);
-                let Some((run, idx, outcome)) = rest.next() else { break };
+            for (run, idx, outcome) in completions.drain(..) {
                 let outcome =
                     if let ProposalReply::FailedLocal(_, error) = &run.reply { Err(**error) } else { outcome };
                 self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
@@ -86,7 +82,6 @@ impl Shard {
                     }
                 }
             }
-            drop(rest);
             completions.append(&mut self.writes.proposals.completions);
             self.writes.proposals.completions = completions;
         }
@@ -176,6 +171,7 @@ impl Shard {
     }
 
     /// Queues a large entry, which must be split into parts.
+    #[cold]
     fn propose_large(
         &mut self,
         idx: GroupIdx,
@@ -214,7 +210,7 @@ impl Shard {
     }
 
     /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn propose(
         &mut self,
         idx: GroupIdx,
@@ -240,7 +236,7 @@ impl Shard {
     }
 
     /// Queues entries that are admitted.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn queue_proposal(
         &mut self,
         idx: GroupIdx,

@@ -8,8 +8,8 @@ use synod_wal::frame::FRAME_BYTES_MAX;
 use super::{CatalogState, InitialConfig, ListedGroup};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::planted::{Bug, is};
-use crate::state::compact;
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, is_voter_set};
+use crate::state::varint;
 
 /// The version of the placement encoding.
 pub(crate) const VERSION: u64 = 1;
@@ -116,7 +116,7 @@ impl CatalogState {
         };
         let short = |number| if number <= INLINE_WORD_MAX { 2 * number } else { 2 * place_of(number) + 1 };
         let plain: Vec<u64> = self.encode_plain().map(short).collect();
-        let mut bytes = compact::encode(&(large, plain, placements));
+        let mut bytes = varint::encode(&(large, plain, placements));
         let head = [COMPACT, bytes.len() as u64];
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         Some(head.into_iter().chain(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)).collect())
@@ -126,7 +126,7 @@ impl CatalogState {
         let length = usize::try_from(numbers.next()?).ok().filter(|length| *length <= FRAME_BYTES_MAX)?;
         let words: Vec<u64> = numbers.take(length.div_ceil(8)).collect();
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        let (large, plain, placements): (Vec<u64>, Vec<u64>, Placements) = compact::decode(bytes.get(..length)?)?;
+        let (large, plain, placements): (Vec<u64>, Vec<u64>, Placements) = varint::decode(bytes.get(..length)?)?;
         let whole = |short: u64| if short & 1 == 0 { Some(short / 2) } else { large.get(short as usize / 2).copied() };
         let mut plain = plain.into_iter().map_while(whole);
         let mut catalog = Self::decode_plain(slot, plain.next()?, &mut plain)?;

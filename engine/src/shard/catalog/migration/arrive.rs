@@ -192,8 +192,8 @@ impl Catalog {
             }
             return;
         }
-        cx.placement.advance_roster(arriving.roster_entry.map(|entry| ((id, created_slot), entry)));
-        cx.placement.put(id, MigratedTo { created_slot, shard: cx.shard });
+        cx.shard_table.advance_roster(arriving.roster_entry.map(|entry| ((id, created_slot), entry)));
+        cx.shard_table.put(id, MigratedTo { created_slot, shard: cx.shard });
         post_message(from, migration_message(id, number, MigrationBody::Committed, cx), cx);
     }
 

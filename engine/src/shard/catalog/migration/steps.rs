@@ -62,15 +62,15 @@ impl Shard {
         let mut messages = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Catalog) {
             self.cx
-                .placement
+                .shard_table
                 .publish_claim(catalog_number(group.ids.id).expect("it is a catalog"), group.apply.backup().claim());
             for ShardAssignment { id, made: created_slot, on } in group.apply.catalog.placed() {
                 let (home, assignment) = (self.cx.shard_map.shard(id), group.apply.catalog.assignment(id));
-                let from = self.cx.placement.away(id).map_or(home, |away| away.shard);
+                let from = self.cx.shard_table.away(id).map_or(home, |away| away.shard);
                 let to = match assignment {
                     Some(_) if is_replaying(group) => continue,
                     // The group migrated before it was placed, and takes up its assignment only at home.
-                    Some(_) if from != home && self.cx.placement.roster_entry((id, created_slot)).is_none() => home,
+                    Some(_) if from != home && self.cx.shard_table.roster_entry((id, created_slot)).is_none() => home,
                     Some(assignment) if assignment.incarnation_of(self.cx.node).is_none() => continue,
                     _ => on.among(self.cx.shards, assignment.is_some()).unwrap_or(home),
                 };
@@ -81,7 +81,7 @@ impl Shard {
                 }
             }
         }
-        let migrated = self.cx.placement.migrated_dynamic_groups();
+        let migrated = self.cx.shard_table.migrated_dynamic_groups();
         let keys: HashSet<(u64, Slot)> =
             migrated.iter().map(|(id, to)| (self.cx.shard_map.catalog(*id), to.created_slot)).collect();
         self.catalog.migrations.dropped_frames.retain(|key, _| keys.contains(key));
@@ -130,7 +130,7 @@ impl Shard {
     /// Notifies the catalog's shard that a dynamic group's final slot is chosen.
     pub(crate) fn send_final_slot(&mut self, group: GroupId, created_slot: Slot) {
         let message = migration_message(group, 0, MigrationBody::FinalSlotChosen { created_slot }, &self.cx);
-        self.send_migration(self.cx.placement.catalog_shard(group), message);
+        self.send_migration(self.cx.shard_table.catalog_shard(group), message);
     }
 
     fn send_migration(&mut self, to: usize, message: MigrationMessage) {

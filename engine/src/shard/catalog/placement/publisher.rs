@@ -37,7 +37,7 @@ impl Publisher {
         let next = listing.map(|(slot, assignment)| Publication {
             version: assignment.version,
             stage: assignment.stage,
-            host: cx.placement.away(id).filter(|to| to.created_slot == slot).map_or(home, |to| to.shard),
+            host: cx.shard_table.away(id).filter(|to| to.created_slot == slot).map_or(home, |to| to.shard),
             target: catalog.get(slot).and_then(|group| group.placed?.1.among(cx.shards, true)).unwrap_or(home),
         });
         let next = next.filter(|next| next.host != own || next.target != own);
@@ -56,7 +56,7 @@ impl Publisher {
         }
         let remote = listing.filter(|(slot, of)| *slot > Slot::ZERO && of.incarnation_of(cx.node).is_none());
         let route = remote.zip(next).map(|((created_slot, _), next)| MigratedTo { created_slot, shard: next.target });
-        cx.placement.set_route(id, route);
+        cx.shard_table.set_route(id, route);
         true
     }
 

@@ -20,7 +20,7 @@ use crate::state::placements::Assignment;
 /// Whether a replica is in the roster, and so is placed even if the shard has not learned its assignment yet.
 pub(crate) fn is_on_roster(group: &Group, cx: &Context) -> bool {
     let slot = if let GroupKind::Dynamic(slot) = group.kind { slot } else { Slot::ZERO };
-    cx.placement.roster_entry((group.ids.id, slot)).is_some()
+    cx.shard_table.roster_entry((group.ids.id, slot)).is_some()
 }
 
 /// Whether a shard may act on an assignment.
@@ -34,7 +34,7 @@ pub(super) enum Clearance {
 impl Catalog {
     /// Checks that this shard hosts the group, and brings the roster up to date if the group needs it.
     pub(super) fn clear(&mut self, (id, slot): GroupKey, assignment: &Assignment, cx: &Context) -> Clearance {
-        let (away, entry) = (cx.placement.away(id), cx.placement.roster_entry((id, slot)));
+        let (away, entry) = (cx.shard_table.away(id), cx.shard_table.roster_entry((id, slot)));
         // An earlier group with this id may still be on another shard.
         if self.migrations.is_migrating(id) || away.is_some_and(|to| to.created_slot != slot) {
             return Clearance::Later;

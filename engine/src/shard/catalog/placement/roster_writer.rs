@@ -43,7 +43,7 @@ impl RosterWriter {
     pub(crate) fn finish(&mut self, result: Result<(), String>, cx: &Context) {
         let entries = std::mem::take(&mut self.in_flight);
         match result {
-            Ok(()) => cx.placement.advance_roster(entries.iter()),
+            Ok(()) => cx.shard_table.advance_roster(entries.iter()),
             Err(reason) => {
                 tracing::error!(reason, "cannot record a replica move in the `meta` file: retrying");
                 self.retry_ns = cx.now_ns + RETRY_NS;

@@ -46,7 +46,7 @@ impl Shard {
     /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
     pub(crate) fn send_to_catalog(&mut self, id: GroupId, message: PlacementMessage) {
         let Some((idx, _)) = self.groups.catalog_of(id) else {
-            let shard = self.cx.placement.catalog_shard(id);
+            let shard = self.cx.shard_table.catalog_shard(id);
             return forward_calls(id, shard, MigrationBody::ToCatalog(Box::new(message)), &mut self.cx);
         };
         let knows_voters = !self.groups[idx].replica.members().is_empty();

@@ -15,7 +15,7 @@ use super::history::{Gap, History};
 use super::{RecoveredGroup, Recoverer};
 use crate::api::groups::{catalog_group, name_of};
 use crate::api::outcome::GroupId;
-use crate::api::shard_map::Placement;
+use crate::api::shard_map::ShardTable;
 use crate::codec::persist::{Summary, is_interim};
 use crate::codec::wire::kind;
 use crate::config::Config;
@@ -142,7 +142,7 @@ impl Salvager {
         recoverer: &Recoverer,
         (config, shard): (&Config, usize),
         mut groups: Vec<(GroupId, Slot)>,
-        placement: &Placement,
+        shard_table: &ShardTable,
     ) -> Result<(), String> {
         let mut catalogs = HashMap::new();
         for number in config.shard_map().catalogs(shard) {
@@ -150,7 +150,7 @@ impl Salvager {
             self.check_replica(recoverer, (catalog_group(number), uid), 0, true)?;
             if let Some((now, then)) = recoverer.group(uid).zip(self.groups.get(&uid)) {
                 let dynamic = now.apply.catalog.iter().map(|(slot, made)| (made.id, slot));
-                groups.extend(dynamic.filter(|(id, _)| placement.away(*id).is_none()));
+                groups.extend(dynamic.filter(|(id, _)| shard_table.away(*id).is_none()));
                 catalogs.insert(number, (&now.apply.catalog, &then.catalog));
             }
         }
@@ -158,7 +158,7 @@ impl Salvager {
             let incarnation_in = |catalog: &CatalogState| {
                 catalog.assignment(id).map_or(Some(0), |assignment| assignment.incarnation_of(config.node))
             };
-            let entry = placement.roster_entry((id, created));
+            let entry = shard_table.roster_entry((id, created));
             let catalog_decides = entry.is_none() && config.shard_map().is_with_catalog(id);
             let catalog = catalogs.get(&config.shard_map().catalog(id)).filter(|_| catalog_decides);
             let incarnation = catalog.map_or(entry.unwrap_or_default().incarnation(), |(now, _)| incarnation_in(now));

@@ -1,4 +1,4 @@
-//! The state of [log calls](crate::codec::wire::log_calls): those relayed to a leader, and those served here.
+//! The state of [log calls](crate::codec::wire::log_calls) and reads: those relayed to a leader, and those served here.
 //!
 //! Invariant: a relayed call ends by its deadline. Only reads are repeated here; a writer repeats its own calls.
 

@@ -27,20 +27,21 @@ impl Shard {
     /// Forwards the batches that are due to their leaders. Called once per event loop turn.
     pub(crate) fn step_submitters(&mut self) {
         let (now_ns, forwarding) = (self.cx.now_ns, &mut self.writes.forwarding);
+        if !forwarding.submitters.has_due() && forwarding.verdicts.is_empty() {
+            return;
+        }
         for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
             forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
         if self.writes.awaited_proposals(now_ns) > 0 {
             return;
         }
-        for step in 0.. {
-            let all = &mut self.writes.forwarding.submitters;
-            all.prefetch(step, all.due(), &self.groups);
-            self.groups.prefetch(PrefetchFor::Close, step, |later| self.groups.find(all.due().nth(later - step)?));
-            let Some((group, mut submitters)) = all.begin_step() else { return };
+        while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
+            let due = |ahead| self.groups.find(self.writes.forwarding.submitters.due().nth(ahead)?);
+            self.groups.prefetch(PrefetchFor::Close, 0, due);
             let idx = self.groups.find(group);
             if idx.is_none()
-                && let home = self.cx.placement.shard(group)
+                && let home = self.cx.shard_table.shard(group)
                 && home != self.cx.shard
             {
                 for submitter in submitters.drain(..).filter(|submitter| !submitter.is_idle()) {

@@ -47,7 +47,7 @@ impl SubmitReply {
 /// The entries of one submit call, which commit atomically; or of several calls with one entry each.
 pub(crate) struct Submission {
     pub(super) entries: Entries,
-    pub(super) id: Option<RequestKey>,
+    pub(super) id: Option<Box<RequestKey>>,
     calls: u32,
     binding: Binding,
     pub(super) deadline_ns: u64,
@@ -77,7 +77,7 @@ impl Submission {
     }
 
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
-        Self { id: id.map(|id| RequestKey::new(id, &self.entries)), ..self }
+        Self { id: id.map(|id| RequestKey::new(id, &self.entries).into()), ..self }
     }
 
     pub(crate) fn with_permit(self, permit: Option<LargePermit>) -> Self {

@@ -25,7 +25,6 @@ use crate::client::flow::{Depth, MERGED_BYTES_MAX, RETRY_NS, is_too_late};
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
-use crate::shard::groups::prefetch::{fetch_end, fetch_one, fetch_start};
 use crate::shard::writes::proposals::rewind;
 
 /// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
@@ -171,17 +170,9 @@ impl Submitter {
         GROUP_QUEUE_BYTES_MAX + (self.depth.get() - POSITIONS_MAX) * MERGED_BYTES_MAX
     }
 
-    pub(super) fn prefetch_queues(&self) {
-        self.queue.front().into_iter().for_each(fetch_one);
-        self.in_flight.front().map_or_else(|| fetch_end(&self.in_flight), fetch_one);
-    }
-
-    pub(super) fn prefetch_entries(&self) {
-        self.queue.front().into_iter().for_each(|submission| fetch_start(&submission.entries.bytes));
-    }
-
     /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
     /// of a retried batch unknown.
+    #[inline]
     pub(crate) fn push(&mut self, mut submission: Submission, now_ns: u64, idle_ns: u64) {
         if self.is_idle() {
             (self.deadline_ns, self.timeout_error) = (u64::MAX, None);
@@ -248,8 +239,8 @@ impl Submitter {
         }
         let timeout_ns = timeout_ns + batch.submissions[0].entries.transfer_time().as_nanos() as u64;
         (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
-        let mut entries = Entries::new();
-        entries.bytes.reserve(batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum());
+        let bytes = batch.submissions.iter().map(|submission| submission.entries.bytes.len()).sum();
+        let mut entries = Entries { bytes: Vec::with_capacity(bytes), ..Entries::new() };
         batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
         Some((Attempt { number, epoch: route.epoch, session: batch.header.0, sequence: batch.header.1 }, entries))
     }
@@ -264,6 +255,7 @@ impl Submitter {
                 return None;
             }
         }
+        self.queue.front()?;
         let (ahead, is_full) = (self.in_flight.len(), self.queued_bytes >= MERGED_BYTES_MAX);
         let has_room = ahead < if self.is_keyed { KEYED_BATCHES_MAX } else { PARTIAL_BATCHES_MAX }
             || self
@@ -280,7 +272,8 @@ impl Submitter {
             first.fail(self.timeout_error.unwrap_or(Overload::Wait.rejection().into()));
             first = self.queue.pop_front()?;
         }
-        let header = first.id.map_or_else(|| (self.session.expect("it is open"), self.next_sequence), |id| id.header());
+        let header =
+            first.id.as_ref().map_or_else(|| (self.session.expect("it is open"), self.next_sequence), |id| id.header());
         let (mut count, mut bytes, is_unmergeable) =
             (first.entries.len(), first.entries.body_bytes(), first.is_unmergeable || self.is_keyed);
         let mut submissions = SmallVec::from_buf([first]);
@@ -478,8 +471,10 @@ impl Submitter {
         Some((batch.submissions.iter().map(Submission::calls).sum(), batch.created_ns))
     }
 
+    #[inline]
     fn remove(&mut self, i: usize) -> Batch {
-        let batch = self.in_flight.remove(i).expect("the position is valid");
+        let batch =
+            if i == 0 { self.in_flight.pop_front() } else { self.in_flight.remove(i) }.expect("the position is valid");
         self.in_flight_bytes -= batch.bytes();
         debug_assert!(!self.in_flight.is_empty() || self.in_flight_bytes == 0);
         batch
@@ -500,7 +495,9 @@ impl Submitter {
             BatchState::Committed(_, since_ns) if is_lost(batch.header, since_ns) => Some((i, Vec::new())),
             _ => None,
         };
-        while let Some((i, cached)) = self.in_flight.iter().enumerate().find_map(ended) {
+        while !self.in_flight.is_empty()
+            && let Some((i, cached)) = self.in_flight.iter().enumerate().find_map(ended)
+        {
             let received = std::mem::take(&mut self.in_flight[i].responses);
             self.remove(i).complete(if received.is_empty() { cached } else { received });
             self.watching.clear();
@@ -562,6 +559,16 @@ mod tests {
     use super::super::submission::SubmitReply;
     use super::*;
     use crate::api::submit::RequestId;
+
+    #[test]
+    fn separated_calls_keep_their_queue_time() {
+        let callers = crate::api::responses::Responses::new(|| Err(SubmitError::Unknown), 2);
+        let (_waiting, mut entries) = ([callers.response(0), callers.response(1)], Entries::one(b"x").unwrap());
+        entries.append_one(b"y");
+        let mut merged = Submission::new(entries, 9, SubmitReply::Each(callers.responder(0..2)));
+        merged.queued_ns = 5;
+        assert!(merged.separate().iter().map(|call| (call.queued_ns, call.deadline_ns)).eq([(5, 9); 2]));
+    }
 
     #[test]
     fn at_five_times_the_capacity_requests_commit_or_are_rejected() {

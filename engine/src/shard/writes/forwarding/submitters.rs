@@ -7,22 +7,17 @@
 use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
-use smallvec::SmallVec;
 
 use super::submitter::Submitter;
 use crate::api::outcome::GroupId;
-use crate::shard::groups::Groups;
-use crate::shard::groups::prefetch::fetch_one;
 
 /// A tick polls this many groups, or one in [`POLL_TICKS`] if that is more.
 const POLLS_MIN: usize = 32;
 const POLL_TICKS: usize = 32;
-/// The submitters of this many groups are prefetched together.
-const PREFETCHED: usize = 16;
 
 /// The memory of one group's submitters.
 pub(super) fn bytes_of(submitters: &[Submitter]) -> usize {
-    submitters.iter().map(Submitter::bytes).sum()
+    if let [only] = submitters { only.bytes() } else { submitters.iter().map(Submitter::bytes).sum() }
 }
 
 #[derive(Default)]
@@ -104,20 +99,6 @@ impl Submitters {
     /// The groups that are due next, in order.
     pub(super) fn due(&self) -> impl Iterator<Item = GroupId> {
         self.due.iter().copied()
-    }
-
-    /// Call before each step of a loop, counting from 0, with the groups from that step on. A submitter is behind two
-    /// pointers, so each is followed for several groups in a row: the CPU then overlaps their cache misses.
-    #[inline]
-    pub(super) fn prefetch(&self, step: usize, ids: impl Iterator<Item = GroupId>, groups: &Groups) {
-        if !groups.are_many() || self.by_group.is_empty() || !step.is_multiple_of(PREFETCHED) {
-            return;
-        }
-        let own = |group| self.by_group.get(&group)?.submitters.first();
-        let submitters = SmallVec::<[_; PREFETCHED]>::from_iter(ids.take(PREFETCHED).filter_map(own));
-        submitters.iter().for_each(|submitter| fetch_one(*submitter));
-        submitters.iter().for_each(|submitter| submitter.prefetch_queues());
-        submitters.iter().for_each(|submitter| submitter.prefetch_entries());
     }
 
     /// Takes out the submitters that are due next, until [`Self::end_step`].

@@ -4,7 +4,7 @@
 //! shard that the other replicas have left. So a shard passes the requests and responses of a repair on to the shard of
 //! its node that hosts the group.
 //!
-//! Invariant: no vote is relayed. Chosen values and checkpoints are true whichever replica sends them.
+//! Invariant: no vote is passed on. Chosen values and checkpoints are true whichever replica sends them.
 
 use synod_core::Message;
 
@@ -16,7 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// Passes on a node's record for a group that is not on this shard, if a repair may need the record.
-pub(crate) fn relay_for_repair(node: NodeId, uid: u128, incoming: &Incoming, record: &[u8], cx: &mut Context) {
+pub(crate) fn pass_on_for_repair(node: NodeId, uid: u128, incoming: &Incoming, record: &[u8], cx: &mut Context) {
     let serves_repair = matches!(
         incoming,
         Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
@@ -40,7 +40,7 @@ pub(crate) fn relay_for_repair(node: NodeId, uid: u128, incoming: &Incoming, rec
 /// The only shard of this node that can have the group.
 fn host_of(uid: u128, cx: &Context) -> Option<usize> {
     match cx.config.origin_of(uid) {
-        Origin::Config(id) => (1..=cx.shard_map.groups).contains(&id).then(|| cx.placement.shard(id)),
-        Origin::Catalog(number, slot) => Some(cx.placement.shard_of_created(number, slot)),
+        Origin::Config(id) => (1..=cx.shard_map.groups).contains(&id).then(|| cx.shard_table.shard(id)),
+        Origin::Catalog(number, slot) => Some(cx.shard_table.shard_of_created(number, slot)),
     }
 }
