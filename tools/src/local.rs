@@ -65,7 +65,7 @@ pub(crate) struct Args {
     /// Number of groups, for a new cluster [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     groups: Option<u64>,
-    /// Number of shards (threads, each with its own WAL) per node, for a new cluster; at most --groups [default: 1]
+    /// Number of shards (threads, each with its own WAL) per node, for a new cluster [default: 1]
     #[arg(long)]
     shards: Option<usize>,
     /// Create certificates and use mutual TLS, for a new cluster

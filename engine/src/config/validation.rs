@@ -170,8 +170,7 @@ pub(super) fn check_cluster(groups: u64, shards: usize, members: &[Member]) -> R
     check_differ("node", members.iter().map(|m| m.node).collect())?;
     check_differ("address", members.iter().map(|m| hosts::show(m.address)).collect())?;
     check((1..=1 << 20).contains(&groups), "`groups` must be between 1 and 1048576")?;
-    check((1..=SHARDS_MAX).contains(&shards), "`shards` must be between 1 and 1024")?;
-    check(groups >= shards as u64, "there are fewer `groups` than `shards`")
+    check((1..=SHARDS_MAX).contains(&shards), "`shards` must be between 1 and 1024")
 }
 
 /// Fails if two members have the same value for `key`.

@@ -54,7 +54,6 @@ fn wrong_usage_exits_with_2() {
         (&["local", "--dir", &new, "--nodes", "16"], "1..=15"),
         (&["local", "--dir", &new, "--groups", "0"], "--groups <GROUPS>"),
         (&["local", "--dir", &new, "--shards", "0"], "`shards`"),
-        (&["local", "--dir", &new, "--groups", "1", "--shards", "2"], "fewer `groups` than `shards`"),
     ] {
         let finished = run(args);
         let stderr = &finished.stderr;
@@ -117,7 +116,7 @@ fn values_that_cannot_work_are_named() {
         ("groups", "groups = 0", &["`groups` must be between 1 and 1048576"]),
         ("groups", "groups = 9999999", &["`groups` must be between 1 and 1048576"]),
         ("groups", "groups = 1.5", &["line 4", "expected u64"]),
-        ("shards", "shards = 2", &["fewer `groups` than `shards`"]),
+        ("shards", "shards = 1025", &["`shards` must be between"]),
         ("sync", "sync = \"never\"", &["line 7", "never", "durable"]),
         ("disk", "disk = \"tape\"", &["line 8", "tape", "blocking"]),
         ("segment_mib", "segment_mib = 2", &["`segment_mib` must be between 4 and 1024"]),

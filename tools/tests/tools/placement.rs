@@ -214,8 +214,8 @@ fn a_running_balancer_fills_a_new_node_and_a_dead_one_is_given_up() {
 
 #[test]
 fn placed_groups_use_the_shards_that_a_cluster_gains() {
-    let mut cluster = TestCluster::start(3, 3, 1);
-    (4..=6).for_each(|group| drop(text(&cluster, &format!("group create --group {group} --nodes 1,2"))));
+    let mut cluster = TestCluster::start(3, 1, 1);
+    (2..=6).for_each(|group| drop(text(&cluster, &format!("group create --group {group} --nodes 1,2"))));
     for group in 1..=6 {
         cluster.append_all(group, b"one\n").success();
         text(&cluster, &format!("tail --group {group} --reader billing --until-end"));
