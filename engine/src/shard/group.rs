@@ -209,6 +209,7 @@ pub(crate) struct Group {
     pub(crate) delivery: GroupDelivery,
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
+
     // Used by every event.
     pub(crate) ids: GroupIds,
     pub(crate) kind: GroupKind,

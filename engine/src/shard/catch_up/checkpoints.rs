@@ -193,8 +193,8 @@ impl GroupCheckpoints {
     }
 
     /// The WAL record that must be durable before the pending restore starts.
-    pub(crate) fn restore(&self) -> &Option<RecordSeq> {
-        &self.restore
+    pub(crate) fn restore(&self) -> Option<RecordSeq> {
+        self.restore
     }
 
     pub(crate) fn is_fetching(&self) -> bool {

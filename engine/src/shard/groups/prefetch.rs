@@ -31,6 +31,8 @@ pub(crate) enum PrefetchFor {
     Close,
     /// Applies the next slot.
     Apply,
+    /// Evicts the oldest Paxos value from memory.
+    Evict,
 }
 
 impl Groups {
@@ -74,10 +76,14 @@ impl Group {
                 fields(ids, replica + Replica::<Payload>::LEADER_BYTES);
                 fields(offset_of!(Self, transfer), checkpoints);
             }
-            // The event that chose the slot has loaded the other fields.
+            PrefetchFor::Evict => {
+                fetch_one(self.replica.log());
+                fields(ids + LINE_BYTES, offset_of!(Self, routes));
+            }
             PrefetchFor::Apply => {
                 fields(offset_of!(Self, apply) + ApplyState::HOT_START, ids);
                 fields(checkpoints, checkpoints + 1);
+                fetch_one(self.replica.log());
             }
         }
     }
@@ -86,6 +92,10 @@ impl Group {
     fn prefetch_heap(&self, work: PrefetchFor) {
         match work {
             PrefetchFor::Accept => self.replica.visit_heap(fetch_line),
+            PrefetchFor::Evict => {
+                let log = self.replica.log();
+                log.get(log.floor().next()).into_iter().for_each(fetch_one);
+            }
             PrefetchFor::Vote => {
                 self.replica.visit_heap(fetch_line);
                 self.proposals.in_flight().front().into_iter().for_each(fetch_one);
@@ -101,6 +111,10 @@ impl Group {
                     .into_iter()
                     .for_each(|last| fetch_line(std::ptr::from_ref(last).wrapping_add(1).cast()));
                 self.apply.sessions.visit_heap(fetch);
+                if self.replica.leads() {
+                    self.proposals.in_flight().front().into_iter().for_each(fetch_one);
+                    fetch(std::ptr::from_ref(self.delivery.responses()).cast(), LINE_BYTES);
+                }
                 self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
                 let next = self.replica.log().get(self.apply.slot.next());
                 if let Some(Body::Batch(Payload::Framed(frame, start))) = next.map(|entry| &entry.value.body) {

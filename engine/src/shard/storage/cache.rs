@@ -16,6 +16,7 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::PrefetchFor;
 use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
@@ -136,14 +137,15 @@ impl Storage {
     /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
     /// leader.
     fn may_evict_early(&self, values: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
-        let is_replicated = |(idx, slot): &(GroupIdx, Slot)| {
+        let is_replicated = |(step, (idx, slot)): (usize, &(GroupIdx, Slot))| {
+            groups.prefetch(PrefetchFor::Evict, step, |step| values.get(step).map(|(idx, _)| *idx));
             let replica = &groups[*idx].replica;
             !replica.leads() || *slot <= replica.low()
         };
         (self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
             || self.cached.len() > IDLE_FRAMES_MAX)
             && cx.now_ns >= self.full_cache_until_ns
-            && values.iter().all(is_replicated)
+            && values.iter().enumerate().all(is_replicated)
     }
 
     /// Periodically frees the memory that a turn's eviction leaves behind.
