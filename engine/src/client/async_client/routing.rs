@@ -3,11 +3,10 @@
 //! A route is only a hint: every node forwards submissions, and every replica that stores entries serves reads.
 
 use std::collections::{HashMap, VecDeque};
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{FutureExt, select_all};
 
 use super::connection::{Connection, Purpose};
 use super::pool::Pool;
@@ -29,6 +28,8 @@ const ROUTE_TTL: Duration = Duration::from_secs(5);
 const ROUTES_MAX: usize = 1 << 16;
 /// The estimated size of a response that lists nodes.
 const NODES_BYTES: usize = 16 << 10;
+/// How many other nodes a lookup asks while one does not respond.
+const HEDGES_MAX: usize = 3;
 
 pub(super) type Attempted<T> = Result<T, Failure<CallError>>;
 
@@ -192,11 +193,12 @@ impl Router {
                 continue;
             }
             queried.push(node);
+            let untried = queue.iter().filter(|of| !queried.contains(of) && self.pool.failed_at(**of).is_none());
+            let others = Vec::from_iter(found.iter().chain(untried).copied().take(HEDGES_MAX));
             // The last hope gets patience: a saturated link makes all nodes silent.
-            let mut others = queue.iter().copied().filter(|other| !queried.contains(other));
-            let next = others.find(|other| self.pool.failed_at(*other).is_none());
-            let view = pin!(self.view(node, group, found.is_empty() && next.is_none()));
-            let Either::Left((view, _)) = select(view, pin!(self.hedge(next, group))).await else { continue };
+            let own = self.view(node, group, others.is_empty()).map(|view| (node, view)).boxed();
+            let hedges = others.into_iter().map(|other| self.hedge(other, group).boxed());
+            let ((node, view), ..) = select_all([own].into_iter().chain(hedges)).await;
             match view {
                 Ok(View::Replica { leader }) => {
                     found.insert(0, node);
@@ -228,18 +230,18 @@ impl Router {
             return Err(failure_of_lookup(group, missing, errors));
         }
         let others = if holders.is_empty() { known } else { holders };
-        let others =
-            Vec::from_iter(others.into_iter().filter(|of| !found.contains(of) && self.pool.failed_at(*of).is_none()));
+        let is_untried =
+            |of: &NodeId| !found.contains(of) && !queried.contains(of) && self.pool.failed_at(*of).is_none();
+        let others = Vec::from_iter(others.into_iter().filter(is_untried));
         Ok([found, others].concat())
     }
 
-    /// Waits until `node` knows a leader. A lookup then need not wait for the node before it, which may be frozen.
-    async fn hedge(&self, node: Option<NodeId>, group: GroupId) {
-        let Some(node) = node else { return std::future::pending().await };
+    /// Waits until `node` knows a leader. A lookup then need not wait for another node, which may be frozen.
+    async fn hedge(&self, node: NodeId, group: GroupId) -> (NodeId, Result<View, CallError>) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            if let Ok(View::Replica { leader: Some(_) }) = self.view(node, group, false).await {
-                return;
+            if let view @ Ok(View::Replica { leader: Some(_) }) = self.view(node, group, false).await {
+                return (node, view);
             }
         }
     }
