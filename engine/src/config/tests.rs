@@ -26,7 +26,7 @@ fn what_cannot_work_is_refused_by_name() {
     check(|c| c.spin_us = 100_001, "spin_us");
     check(|c| (c.tls, c.udp_lane) = (Some(TlsConfig::new("a", "b", "c")), true), "udp_lane");
     check(|c| c.groups = 0, "groups");
-    check(|c| c.shards = 2, "shards");
+    check(|c| c.shards = 1025, "shards");
     check(|c| c.first_shards = Some(0), "first_shards");
     check(|c| c.phase_2 = 4, "phase_2");
     check(|c| c.segment_mib = 2, "segment_mib");

@@ -221,9 +221,6 @@ impl Repair {
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
-        for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
-            meta.formats.insert(name, version);
-        }
         let mut sources = Sources::read(&survivors, &config, options.damaged_too)?;
         // The catalogs list the dynamic groups.
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());

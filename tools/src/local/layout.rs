@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn contradicting_flags_make_nothing() {
+    fn invalid_flags_make_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = ClusterFlags { nodes: None, groups: Some(1), shards: Some(2), tls: false };
+        let wanted = ClusterFlags { nodes: None, groups: Some(1), shards: Some(1025), tls: false };
         let error = Layout::open(dir.path(), &wanted).map(|_| ()).unwrap_err();
         assert_eq!(error.exit_status(), 2, "{error}");
         assert!(!dir.path().join("node-1.toml").exists());

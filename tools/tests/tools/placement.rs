@@ -172,6 +172,23 @@ fn a_placed_group_survives_other_shards_and_a_repair() {
 }
 
 #[test]
+fn a_repair_does_not_need_the_wal_of_a_shard_without_groups() {
+    let mut cluster = TestCluster::start(2, 1, 1);
+    cluster.append_all(1, b"one\n").success();
+    cluster.stop(1);
+    set_shards(&cluster, 1, 3);
+    cluster.serve(1);
+    cluster.wait_whole();
+    cluster.nodes().into_iter().for_each(|node| cluster.kill(node));
+    let (old, new) = (cluster.config_file(1), write_new(&cluster, 1, new_cluster_id()));
+    std::fs::remove_dir_all(Config::read(&old).unwrap().dir.join("era-1/shard-2")).unwrap();
+    run(&["repair", "--config", arg(&old), "--into", arg(&new), "--accept-data-loss", "--yes"]).success();
+    let _node = serve(&new);
+    std::fs::write(cluster.cluster_file(), toml::to_string(&Config::read(&new).unwrap().cluster()).unwrap()).unwrap();
+    cluster.check_tails_at(&[1], 1, b"one\n");
+}
+
+#[test]
 fn a_larger_node_takes_and_gives_up_groups() {
     let mut cluster = TestCluster::start(2, 4, 2);
     cluster.join(3, |config| (config.shards, config.first_shards) = (3, Some(2)));

@@ -187,7 +187,7 @@ impl ShardLog {
         let suspect =
             meta::suspect_reason(logs, shard).map_err(at)?.map(|reason| format!("{}: {reason}", dir.display()));
         let mut log = Self::read_at(config, (&dir, meta.logs[shard].log), meta, (shard, peers), suspect)?;
-        if log.is_empty && meta::was_opened(logs, shard).map_err(at)? {
+        if log.is_empty && !log.groups.is_empty() && meta::was_opened(logs, shard).map_err(at)? {
             return Err(RepairError::Refused(format!(
                 "the log in {} is lost: there is nothing to repair from. Restore its files (is its disk mounted?)",
                 dir.display()
