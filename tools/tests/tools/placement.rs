@@ -176,12 +176,13 @@ fn a_repair_does_not_need_the_wal_of_a_shard_without_groups() {
     let mut cluster = TestCluster::start(2, 1, 1);
     cluster.append_all(1, b"one\n").success();
     cluster.stop(1);
-    set_shards(&cluster, 1, 3);
+    let config = Config { shards: 3, first_shards: Some(1), ..Config::read(&cluster.config_file(1)).unwrap() };
+    std::fs::write(cluster.config_file(1), toml::to_string(&config).unwrap()).unwrap();
     cluster.serve(1);
     cluster.wait_whole();
     cluster.nodes().into_iter().for_each(|node| cluster.kill(node));
     let (old, new) = (cluster.config_file(1), write_new(&cluster, 1, new_cluster_id()));
-    std::fs::remove_dir_all(Config::read(&old).unwrap().dir.join("era-1/shard-2")).unwrap();
+    std::fs::remove_dir_all(config.dir.join("era-1/shard-2")).unwrap();
     run(&["repair", "--config", arg(&old), "--into", arg(&new), "--accept-data-loss", "--yes"]).success();
     let _node = serve(&new);
     std::fs::write(cluster.cluster_file(), toml::to_string(&Config::read(&new).unwrap().cluster()).unwrap()).unwrap();
