@@ -186,6 +186,7 @@ fn verify(cluster: &mut Cluster, run: &mut Measurement<'_>) -> Result<Verdict, C
                 observer: &one.observer,
                 trimmed: None,
                 applied: one.applied,
+                slot: one.slot,
                 chain: one.chain,
             };
             if let Some(group) = groups.get_mut(&one.group) {

@@ -196,7 +196,9 @@ pub struct Applied {
     pub observer: Observer,
     /// The engine's own count of applied entries.
     pub applied: u64,
-    /// The engine's running checksum over the applied entries.
+    /// The last applied slot.
+    pub slot: u64,
+    /// The engine's running checksum over the slots up to that one.
     pub chain: u32,
 }
 

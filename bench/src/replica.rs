@@ -196,7 +196,7 @@ impl Replica {
         let observers = self.observers.copy(&self.handle);
         let applied = |(group, observer)| {
             let info = self.handle.info(group)?;
-            Some(Applied { group, observer, applied: info.next_index - 1, chain: info.chain })
+            Some(Applied { group, observer, applied: info.next_index - 1, slot: info.applied_slot, chain: info.chain })
         };
         observers.into_iter().filter_map(applied).collect()
     }

@@ -123,6 +123,7 @@ impl Verifier {
                 observer: &record.observer,
                 trimmed: trimmed.get(&(*group, *node)),
                 applied: info.next_index - 1,
+                slot: info.applied_slot,
                 chain: info.chain,
             });
             groups.push(GroupEvidence { group: *group, acknowledged, replicas: replicas.collect() });

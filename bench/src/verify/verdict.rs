@@ -35,7 +35,9 @@ pub struct ReplicaEvidence<'a> {
     pub trimmed: Option<&'a Acknowledged>,
     /// The engine's own count of applied entries: the index of the last one.
     pub applied: u64,
-    /// The engine's running checksum over the applied entries.
+    /// The last applied slot.
+    pub slot: u64,
+    /// The engine's running checksum over the slots up to that one.
     pub chain: u32,
 }
 
@@ -156,7 +158,11 @@ impl VerdictBuilder {
             ];
             // The records of two replicas are comparable only if both are complete.
             let skipped = if first.trimmed.or(other.trimmed).is_some() { 2 } else { 0 };
-            for (fact, left, right) in facts.into_iter().skip(skipped).filter(|(_, left, right)| left != right) {
+            // An election between the replicas' reports adds a slot without entries, which changes the chain.
+            let count = facts.len() - usize::from(first.slot != other.slot);
+            for (fact, left, right) in
+                facts.into_iter().take(count).skip(skipped).filter(|(_, left, right)| left != right)
+            {
                 self.verdict.replicas_agree = false;
                 let (a, b) = (first.node, other.node);
                 self.detail(if fact.contains("checksum") {
@@ -301,6 +307,7 @@ mod tests {
             observer,
             trimmed: None,
             applied: observer.entries(),
+            slot: 7,
             chain: 5,
         });
         verdict(&[GroupEvidence { group: 0, acknowledged: outcomes, replicas: replicas.collect() }], 3)
@@ -363,7 +370,14 @@ mod tests {
     #[test]
     fn engines_that_disagree_are_found() {
         let (outcomes, observer) = (outcomes(), replica(GOOD));
-        let at = |node, applied, chain| ReplicaEvidence { node, observer: &observer, trimmed: None, applied, chain };
+        let at = |node, applied, chain| ReplicaEvidence {
+            node,
+            observer: &observer,
+            trimmed: None,
+            applied,
+            slot: 7,
+            chain,
+        };
         for (odd, word) in [(at(3, 9, 5), "applied index 4 on node 1, 9 on node 3"), (at(3, 4, 6), "chained checksum")]
         {
             let replicas = vec![at(1, 4, 5), at(2, 4, 5), odd];
@@ -371,6 +385,9 @@ mod tests {
             assert!(!verdict.replicas_agree);
             assert!(verdict.details[0].contains(word), "{:?}", verdict.details);
         }
+        let after_election = ReplicaEvidence { slot: 8, ..at(3, 4, 6) };
+        let replicas = vec![at(1, 4, 5), at(2, 4, 5), after_election];
+        assert!(verdict(&[GroupEvidence { group: 2, acknowledged: &outcomes, replicas }], 3).replicas_agree);
     }
 
     #[test]
@@ -396,8 +413,9 @@ mod tests {
         trimmed.acknowledge(1, 1, 1);
         let judge = |read: &[(u64, u64)], applied| {
             let part = replica(read);
-            let replicas = [(1, &whole, None), (2, &part, Some(&trimmed))]
-                .map(|(node, observer, trimmed)| ReplicaEvidence { node, observer, trimmed, applied, chain: 5 });
+            let replicas = [(1, &whole, None), (2, &part, Some(&trimmed))].map(|(node, observer, trimmed)| {
+                ReplicaEvidence { node, observer, trimmed, applied, slot: 7, chain: 5 }
+            });
             verdict(&[GroupEvidence { group: 1, acknowledged: &outcomes, replicas: replicas.into() }], None)
         };
         assert!(judge(&GOOD[1..], 4).is_clean());
