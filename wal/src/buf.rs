@@ -57,10 +57,16 @@ impl AlignedBuf {
     /// If `len` is over the capacity.
     pub fn resize(&mut self, len: usize) {
         assert!(len <= self.capacity(), "{len} bytes in a buffer of {}", self.capacity());
-        let old = std::mem::replace(&mut self.len, len);
-        if old < len {
+        // Most of a small frame is padding, which its predecessor has left zero.
+        let (old, zeros_from) = (self.len, self.block().zeros_from);
+        self.len = len.min(zeros_from);
+        if old < self.len {
             self[old..].fill(0);
         }
+        if zeros_from <= len {
+            self.block_mut().zeros_from = zeros_from.min(old);
+        }
+        self.len = len;
     }
 
     /// Sets the length to zero.
@@ -85,6 +91,12 @@ impl AlignedBuf {
         &mut self[at..]
     }
 
+    #[inline]
+    fn block_mut(&mut self) -> &mut Block {
+        self.block.as_mut().expect("a buffer has its block until it is dropped")
+    }
+
+    #[inline]
     fn block(&self) -> &Block {
         self.block.as_ref().expect("a buffer has its block until it is dropped")
     }
@@ -93,6 +105,7 @@ impl AlignedBuf {
 impl Deref for AlignedBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: the block owns `capacity` initialised bytes (zeroed at allocation), and `len <= capacity`.
         unsafe { std::slice::from_raw_parts(self.block().start(), self.len) }
@@ -100,7 +113,9 @@ impl Deref for AlignedBuf {
 }
 
 impl DerefMut for AlignedBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
+        self.block_mut().zeros_from = self.block().zeros_from.max(self.len);
         // SAFETY: as in `deref`; `&mut self` makes the access unique.
         unsafe { std::slice::from_raw_parts_mut(self.block().start(), self.len) }
     }
@@ -190,3 +205,24 @@ const _: () = {
         class += 1;
     }
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_acts_like_a_vector_whatever_it_held_before() {
+        // Every sequence of five steps.
+        for steps in 0..8_usize.pow(5) {
+            let (mut buf, mut model) = (AlignedBuf::new(1), Vec::new());
+            for step in (0..5).map(|position| steps >> (3 * position) & 7) {
+                match step {
+                    6 => (buf.fill(1), model.fill(1)),
+                    7 => (buf.extend_from_slice(&[2]), model.push(2)),
+                    len => (buf.resize(len), model.resize(len, 0)),
+                };
+                assert_eq!(*buf, *model, "{steps:o}");
+            }
+        }
+    }
+}

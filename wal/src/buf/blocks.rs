@@ -38,6 +38,8 @@ pub(super) struct Block {
     layout: Layout,
     /// `None` for memory from the allocator.
     slab: Option<Rc<Slab>>,
+    /// All bytes from this offset on are zero.
+    pub(super) zeros_from: usize,
 }
 
 impl Block {
@@ -45,7 +47,12 @@ impl Block {
         let layout = layout_of(bytes);
         // SAFETY: `layout_of` returns no layout of size zero.
         let start = unsafe { alloc_zeroed(layout) };
-        Self { start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)), layout, slab: None }
+        Self {
+            start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)),
+            layout,
+            slab: None,
+            zeros_from: 0,
+        }
     }
 
     /// The blocks of a new slab; none if the system refuses the mapping.
@@ -55,7 +62,10 @@ impl Block {
         };
         let starts = Vec::from_iter(pages.bytes().chunks_exact_mut(bytes).map(|block| NonNull::from(block).cast()));
         let slab = Rc::new(Slab { _pages: pages, is_used: Cell::new(false), free: Cell::new(0) });
-        starts.into_iter().map(|start| Self { start, layout: layout_of(bytes), slab: Some(Rc::clone(&slab)) }).collect()
+        starts
+            .into_iter()
+            .map(|start| Self { start, layout: layout_of(bytes), slab: Some(Rc::clone(&slab)), zeros_from: 0 })
+            .collect()
     }
 
     pub(super) fn start(&self) -> *mut u8 {
