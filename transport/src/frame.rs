@@ -11,6 +11,8 @@ mod decoder;
 
 pub use decoder::{Decoder, Frame};
 
+use crc_fast::crc32_iscsi;
+
 use crate::bytes::{get_u16, get_u32, get_u64, put_u16, put_u32, put_u64};
 
 /// The first four bytes of every frame, "SYNW".
@@ -120,7 +122,7 @@ impl FrameHeader {
     /// When the body is longer than [`FRAME_BODY_BYTES_MAX`].
     #[must_use]
     pub fn of_body(kind: u8, tag: u64, body: &[u8]) -> Self {
-        Self { kind, flags: 0, body_len: checked_body_len(body.len()), body_crc: body_crc(body), tag }
+        Self { kind, flags: 0, body_len: checked_body_len(body.len()), body_crc: crc32_iscsi(body), tag }
     }
 
     /// The header of a body of `body_len` bytes that carries its own checksums, and so needs no second one.
@@ -156,7 +158,7 @@ impl FrameHeader {
         put_u32(&mut bytes, AT_BODY_CRC, self.body_crc);
         put_u64(&mut bytes, AT_TAG, self.tag);
         put_u32(&mut bytes, AT_RESERVED, 0);
-        let crc = crc32c::crc32c(&bytes[..AT_HEADER_CRC]);
+        let crc = crc32_iscsi(&bytes[..AT_HEADER_CRC]);
         put_u32(&mut bytes, AT_HEADER_CRC, crc);
         bytes
     }
@@ -179,7 +181,7 @@ impl FrameHeader {
             return Err(FrameError::Version(version));
         }
         let found = get_u32(bytes, AT_HEADER_CRC);
-        let computed = crc32c::crc32c(&bytes[..AT_HEADER_CRC]);
+        let computed = crc32_iscsi(&bytes[..AT_HEADER_CRC]);
         if found != computed {
             return Err(FrameError::HeaderCrc { found, computed });
         }
@@ -215,7 +217,7 @@ impl FrameHeader {
         assert!(body_and_padding.len() == padded_len(self.body_len as usize));
         let (body, padding) = body_and_padding.split_at(self.body_len as usize);
         if !self.is_self_checked() {
-            let computed = body_crc(body);
+            let computed = crc32_iscsi(body);
             if computed != self.body_crc {
                 return Err(FrameError::BodyCrc { found: self.body_crc, computed });
             }
@@ -262,11 +264,6 @@ pub fn append_frame_with(out: &mut Vec<u8>, kind: u8, tag: u64, fill: impl FnOnc
     let header = FrameHeader::of_body(kind, tag, &out[body_at..]);
     out[header_at..body_at].copy_from_slice(&header.encode());
     out.resize(header_at + header.frame_bytes(), 0);
-}
-
-/// Vector instructions make up for their setup only on a long body.
-fn body_crc(body: &[u8]) -> u32 {
-    if body.len() < 8 << 10 { crc32c::crc32c(body) } else { crc_fast::crc32_iscsi(body) }
 }
 
 fn checked_body_len(len: usize) -> u32 {
