@@ -26,7 +26,7 @@ use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation, Stamp};
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_replica_id, append_state, append_vote,
 };
-use crate::codec::wire::{decode_record, registrations};
+use crate::codec::wire::{decode_accept, decode_record, registrations};
 use crate::config::introductions::NodeRegistration;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
@@ -48,7 +48,15 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
     for record in Records::new(body) {
         let (header, record_body, range) = record.ok()?;
         let start = range.start + RECORD_HEADER_BYTES;
-        match decode_record(&header, body, start..start + record_body.len()).ok()? {
+        let incoming = decode_record(&header, body, start..start + record_body.len());
+        if let Some(short) = decode_accept(&header, record_body) {
+            let Ok(Incoming::Message(Message::Accept { ballot, first, slot, chosen, value })) = &incoming else {
+                panic!("only the shortcut takes {header:?}")
+            };
+            assert_eq!([*first, *slot, *chosen], [short.first, short.slot, short.chosen]);
+            assert_eq!([*ballot, value.origin], [short.ballot; 2]);
+        }
+        match incoming.ok()? {
             Incoming::Message(message) => append_message(&mut out, header.uid, &with_owned_batch(message, body)),
             Incoming::Hint(hint) => crate::codec::wire::append_hint(&mut out, header.uid, hint),
             Incoming::Vote(vote, log_end) => append_vote(&mut out, header.uid, &vote, log_end),

@@ -282,8 +282,6 @@ RoutesOutliveReplicas,
     BulkOvertakesWithoutLimit,
     /// Beside a light group, a fast disk has two frames of bulk in flight.
     BulkFramesQueueAtTheDisk,
-    /// A WAL frame of bulk does not wait for a light slot that is about to arrive.
-    BulkFramesIgnoreLightSlots,
     /// Compaction reads each small record between bulk records from the disk.
     ScatteredRecordsAreRead,
     /// Recovery does not compare a WAL with its superblock.

@@ -2,8 +2,7 @@
 //!
 //! Sans-IO: the driver feeds in events (peer bytes, disk completions, proposals, ticks) with the current time, and
 //! carries out the resulting disk operations and sends. After each set of events it runs one *turn*:
-//! [`Shard::complete`], then [`Shard::flush`], after an extra flush if [`Shard::flushes_first`]. One commit spans
-//! several turns:
+//! [`Shard::complete`], then [`Shard::flush`]. One commit spans several turns:
 //!
 //! 1. A proposal joins its group's open batch ([`writes`]).
 //! 2. The leader's [`Shard::flush`] closes the batch into a slot, and passes its Accept to the disk and the followers.
@@ -11,10 +10,10 @@
 //! 4. The leader counts its own durable write and the followers' votes. With a quorum, the slot is chosen.
 //! 5. [`Shard::complete`] applies the slot and responds to the proposer, whose next proposal can join the same turn.
 //!
-//! The state is divided into parts, each of which imports only earlier ones: [`context`], [`groups`], [`peers`],
-//! [`clients`], [`storage`], [`apply`], [`catch_up`], [`writes`], [`leadership`], [`reads`], [`catalog`], [`requests`].
-//! The parts are private: drivers use [`driver`].
-//! [`group`] and [`request`] are shared data. Steps that span parts are methods of [`Shard`], in `steps.rs` files.
+//! The state is divided into parts, each of which imports only earlier ones: [`context`], [`group`], [`groups`],
+//! [`peers`], [`clients`], [`storage`], [`apply`], [`catch_up`], [`writes`], [`leadership`], [`reads`], [`request`],
+//! [`catalog`], [`requests`]. The parts are private: drivers use [`driver`]. Steps that span parts are methods of
+//! [`Shard`], in `steps.rs` files.
 //!
 //! Invariants:
 //! - A vote is sent only after the WAL frame with its record, and every earlier frame, is durable.
@@ -66,23 +65,18 @@ use catalog::migration::repair_traffic::pass_on_for_repair;
 use catalog::placement::on_greeting;
 use catch_up::CatchUp;
 use catch_up::checkpoints::CheckpointPolicy;
-use catch_up::divergence::on_peer_checksum;
 use catch_up::limit::{CatchUpProgress, RateLimit};
 use clients::Clients;
-use context::Context;
+use context::{Context, Notice};
 use group::Group;
 use groups::Groups;
 use groups::prefetch::PrefetchFor;
+use leadership::Leadership;
 use leadership::heartbeats::MAINTENANCE_TICK_NS;
 use leadership::membership::on_reconfigured;
-use leadership::transfer::pin_if_manual_transfer;
-use leadership::{Leadership, report_leader};
-
-use peers::peer::Peer;
 use peers::udp_heartbeats::HeartbeatPath;
 use peers::{PEER_LOST_NS, Peers};
 use reads::Reads;
-use request::Notice;
 use requests::producers::Producers;
 use requests::sleepers::Sleepers;
 use storage::Storage;
@@ -157,15 +151,18 @@ impl Shard {
         let cx = Context::new(parts.config, parts.shard, parts.shard_table, parts.seed);
         let dynamic = DynamicGroups::new(parts.factory, &parts.groups, parts.migrated, (cx.shard_map, cx.shard));
         let retention = RetentionState::new(parts.retain_bytes, parts.index_bytes_max, &cx.config);
+        let (groups, mut leadership) =
+            (Groups::new(parts.groups, cx.shard_map, cx.shard), Leadership::new(parts.clock_drift_percent));
+        groups.iter().for_each(|group| leadership.add_group(group, &cx.config));
         Self {
-            groups: Groups::new(parts.groups, cx.shard_map, cx.shard),
+            groups,
             clients: Clients::new(cx.config.connection_bytes()),
             peers: Peers::new(&parts.peers, parts.seen, parts.seed, &cx),
             storage: Storage::new(parts.writer, parts.index, parts.memory, retention),
             applier: Applier::default(),
             catch_up: CatchUp::new(parts.checkpoints, parts.catch_up_limit),
             writes: Writes::new(parts.admission, parts.split_limits, parts.expiry),
-            leadership: Leadership::new(parts.clock_drift_percent),
+            leadership,
             reads: Reads::default(),
             catalog: Catalog::new(dynamic),
             cx,
@@ -188,21 +185,8 @@ impl Shard {
         self.catalog.schedule_all_placed(&self.groups, &mut self.peers);
         for idx in self.groups.indexes() {
             self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
-            self.reads.audit_machine(idx, &self.cx, &mut self.groups, &mut self.peers);
+            self.reads.audit_machine(idx, &self.cx, &self.groups, &mut self.peers);
         }
-    }
-
-    /// Whether a turn should begin with an extra [`Shard::flush`]. That is so if a WAL frame or a vote is ready, and no
-    /// caller waits for [`Shard::complete`]: a follower's vote then does not wait while its state machine applies earlier
-    /// slots. It is also so if a frame was filled during the last write, since the disk would idle meanwhile.
-    pub(crate) fn flushes_first(&self) -> bool {
-        let now_ns = self.cx.now_ns;
-        let is_frame_due = self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns;
-        let no_caller_waits =
-            || !self.writes.has_outcomes_ahead() && !self.clients.has_stream_read() && !self.is_busy_beyond_proposals();
-        (is_frame_due && self.writes.is_frame_filled(&self.storage, now_ns)
-            || (is_frame_due || self.peers.iter().any(Peer::has_acks)) && no_caller_waits())
-            && self.cx.check_failure().is_ok()
     }
 
     /// First half of an event loop turn: applies chosen slots, responds to proposers, and lets producers refill.
@@ -215,17 +199,17 @@ impl Shard {
         self.apply_chosen();
         self.writes.record_slot_times(&mut self.cx);
         self.step_reassemblies();
-        self.writes.release_deferred_outcomes(&mut self.groups, &self.applier);
-        self.writes.abort_stale_large(&mut self.groups);
+        self.writes.release_deferred_outcomes(&self.groups, &self.applier);
+        self.writes.abort_stale_large(&self.groups);
 
         // Create, delete and move groups as the applied catalog commands require.
         self.reconcile_catalogs();
         self.reconcile_replicas();
-        self.catalog.openings().discard_unclaimed(&self.cx);
+        self.catalog.openings.discard_unclaimed(&self.cx);
 
         // Respond, unless the shard has failed. Producers and submitters may propose again at once.
         self.cx.check_failure()?;
-        self.leadership.new_leaders().report_ready(&self.cx, &self.groups);
+        self.leadership.new_leaders.report_ready(&self.cx, &self.groups);
         self.deliver_completions();
         self.step_submitters();
         self.catalog.complete_placement_commands(&self.cx, &self.groups);
@@ -290,7 +274,7 @@ impl Shard {
     pub(crate) fn tick(&mut self) {
         self.ticked_ns = self.cx.now_ns;
         self.producers.due = true;
-        self.writes.forwarding().tick(self.cx.now_ns);
+        self.writes.forwarding.tick(self.cx.now_ns);
         self.sleepers.wake(self.cx.now_ns);
         self.retry_preallocation();
         if !self.cx.started {
@@ -298,7 +282,7 @@ impl Shard {
         }
         self.storage.replenish_spares(&self.cx, &self.peers);
         self.peers.adapt_to_links(!self.storage.is_memory_low(), &mut self.cx);
-        self.writes.adapt_sharing(&self.peers, self.cx.now_ns);
+        self.writes.scheduler.on_tick(&self.peers, self.cx.now_ns);
 
         // Detect failures, elect leaders, and maintain leadership.
         self.check_peer_timeouts();
@@ -311,7 +295,7 @@ impl Shard {
         }
 
         // Time out requests, and advance admin commands.
-        self.writes.expire_queues(&self.cx, &mut self.groups);
+        self.writes.expire_queues(&self.cx);
         self.step_repairs();
         self.expire_reads();
         self.expire_relayed();
@@ -341,8 +325,8 @@ impl Shard {
         self.announce_commits();
         self.leadership.send_resignations(&self.cx, &self.groups, &mut self.peers);
         self.storage.reclaim_memory(&self.cx, &mut self.groups);
-        self.leadership.watch_machines(&self.cx, &mut self.groups, &mut self.peers);
-        self.leadership.return_to_preferred_leaders(&self.cx, &mut self.groups, &self.peers);
+        self.leadership.watch_machines(&self.cx, &self.groups, &mut self.peers);
+        self.leadership.return_to_preferred_leaders(&self.cx, &self.groups, &self.peers);
         self.scan_retention();
         self.catch_up.take_checkpoints_ahead(&self.cx, &mut self.groups, &self.storage);
         self.storage.step_trims(&mut self.cx, &self.groups, &mut self.clients);
@@ -362,6 +346,11 @@ impl Shard {
         peers.chain(timers).chain(self.storage.idle_marker_due_ns()).min().unwrap_or(u64::MAX)
     }
 
+    /// Whether a group has a membership change or a leadership transfer, for which a caller may wait.
+    fn has_admin_command(&self, idx: GroupIdx) -> bool {
+        self.leadership.has_change(idx) || self.leadership.transfer(idx).is_some()
+    }
+
     /// Whether rounds are under way. Messages and completions drive them, so maintenance ticks are enough.
     fn is_replicating(&self) -> bool {
         self.leadership.has_active_groups() || self.writes.has_slots_in_flight() || !self.storage.frames().is_idle()
@@ -369,10 +358,6 @@ impl Shard {
 
     /// Whether any component has work in progress that needs every tick.
     fn is_busy(&self) -> bool {
-        self.writes.has_open_batches() || self.is_busy_beyond_proposals()
-    }
-
-    fn is_busy_beyond_proposals(&self) -> bool {
         self.cx.stopping
             || self.peers.iter().any(|peer| peer.has_long_backlog())
             || self.storage.is_busy()
@@ -404,9 +389,9 @@ impl Shard {
             self.perform_action(idx, action, received, &mut rearm);
         }
         self.actions = actions;
-        self.leadership.arm_timer(idx, rearm, &mut self.cx, &mut self.groups, &self.peers);
-        self.leadership.end_election_if_decided(&mut self.groups[idx]);
-        report_leader(&mut self.groups[idx], self.leadership.new_leaders(), &mut self.cx);
+        self.arm_timer(idx, rearm);
+        self.leadership.end_election_if_decided(&self.groups[idx]);
+        self.leadership.report_leader(&self.groups[idx], &mut self.cx);
     }
 
     /// Performs one of a replica's actions. Sets `rearm` if the replica's timer must restart.
@@ -417,7 +402,7 @@ impl Shard {
                 if let Record::Accept { value, .. } = &record {
                     catch_up.record_live_traffic(cx);
                     if let Body::Batch(batch) = &value.body {
-                        writes.on_accepted(&mut groups[idx], batch.header(), cx.now_ns);
+                        writes.on_accepted(&groups[idx], batch.header(), cx.now_ns);
                     }
                 }
                 storage.persist(idx, (seq, chosen), &record, received, cx, &mut groups[idx]);
@@ -443,17 +428,15 @@ impl Shard {
             }
             Action::Elected { ballot } => {
                 let group = &mut groups[idx];
-                group.leaders.on_elected();
                 tracing::debug!(group = group.ids.id, %ballot, "elected leader");
-                writes.expiry().on_leadership(idx, group.apply.slot, cx.now_ns);
-                leadership.track_unpreferred(idx, cx, groups);
-                leadership.mark_active(idx, groups);
+                writes.expiry.on_leadership(idx, group.apply.slot, cx.now_ns);
+                leadership.on_elected(idx, cx);
                 self.inherit_claim(idx);
             }
             Action::SteppedDown { ballot } => {
                 tracing::debug!(group = groups[idx].ids.id, %ballot, "stepped down as leader");
                 writes.fail_in_flight(idx, groups);
-                leadership.on_stepped_down(idx, ballot, cx, groups);
+                leadership.on_stepped_down(idx, ballot, cx);
             }
             Action::Follows { ballot } => {
                 let peer = peers.peer_of(&groups[idx], ballot.member());
@@ -461,7 +444,7 @@ impl Shard {
                     // A message from this leader has just arrived.
                     peers.mark_peer_up(peer, cx);
                 }
-                groups[idx].follow(peer);
+                leadership.follow(idx, peer);
             }
             Action::Reconfigured => on_reconfigured(&groups[idx], cx),
             Action::CaughtUp { learner } => self.promote_learner(idx, learner),
@@ -505,7 +488,7 @@ impl Shard {
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let may_vote = self.storage.may_vote(&self.cx, &self.peers);
         let takes_accepts = may_vote && self.storage.has_disk_for_all(&self.cx);
-        let resolved = self.groups.resolve_uids(unchecked_uids(body));
+        let resolved = self.groups.resolve(unchecked_uids(body).map(|uid| self.groups.find_uid(uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, record) in Records::new(body).enumerate() {
             self.groups.prefetch(PrefetchFor::Accept, step, idx_at);
@@ -539,7 +522,14 @@ impl Shard {
             if header.uid == wire::placement::GREETING {
                 on_greeting(peer, &header, &self.cx, &mut self.peers);
             }
-            pass_on_for_repair(self.peers[peer].node, header.uid, &incoming, &body[range], &mut self.cx);
+            pass_on_for_repair(
+                self.peers[peer].node,
+                header.uid,
+                &incoming,
+                &body[range],
+                &self.cx,
+                &mut self.catalog.mail,
+            );
             // The group is unknown here, which does not prove that it was dropped.
             return Ok(());
         };
@@ -559,9 +549,9 @@ impl Shard {
             Incoming::Message(message) => self.on_message(idx, (peer, member), message, (&header, range.len()), body),
             Incoming::Vote(vote, log_end) => {
                 self.peers.record_peer_log_end(peer, log_end);
-                self.leadership.defer_to_transfer_target(&mut self.groups[idx], &vote);
+                self.leadership.defer_to_transfer_target(&self.groups[idx], &vote);
                 if matches!(vote, Vote::Report { .. }) {
-                    self.leadership.on_report(idx, &mut self.cx, &mut self.groups, &self.peers);
+                    self.on_report(idx);
                 }
                 self.step_replica(idx, body, |r, out| r.receive_vote(member, vote, out));
             }
@@ -570,7 +560,7 @@ impl Shard {
             Incoming::State(state) => self.on_peer_state(idx, peer, state),
             Incoming::Checkpoint(message) => self.on_checkpoint_message(idx, peer, message),
             Incoming::Applied { slot, chain } => {
-                on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
+                self.catch_up.on_peer_checksum(&mut self.groups[idx], peer, slot, chain, &mut self.cx, &mut self.peers)
             }
             Incoming::ReplicaId(_) => unreachable!("a replica id is handled above"),
         }
@@ -591,7 +581,7 @@ impl Shard {
         if let Message::PreVote { .. } = message {
             peers.relay_commit_index(&groups[idx], peer, cx);
         }
-        if leadership.withholds_message(&mut groups[idx], peer, &message, cx, peers, storage)
+        if leadership.withholds_message(&groups[idx], peer, &message, cx, peers, storage)
             || !storage.has_disk_for(&groups[idx], &message, cx)
         {
             return;
@@ -601,7 +591,7 @@ impl Shard {
         }
         let progress = CatchUpProgress::from_message(&message, header);
         catch_up.account_learned(&mut groups[idx], progress, bytes, cx);
-        pin_if_manual_transfer(&mut groups[idx], &message, peers);
+        leadership.pin_if_manual_transfer(&groups[idx], &message, peers);
         self.step_replica(idx, received, |replica, out| replica.receive(member, message, out));
         self.update_catch_up(idx, member, progress);
         self.reads.subscribe_to_hints(idx, &self.cx, &self.groups, &mut self.peers);
@@ -611,10 +601,10 @@ impl Shard {
     fn on_acks(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let (log_end, acks) = Ack::decode_all(body)?;
         self.peers.record_peer_log_end(peer, log_end);
-        let resolved = self.groups.resolve_uids(acks.clone().map(|ack| ack.uid));
+        let resolved = self.groups.resolve(acks.clone().map(|ack| self.groups.find_uid(ack.uid)));
         let idx_at = |step: usize| *resolved.get(step)?;
         for (step, ack) in acks.enumerate() {
-            self.groups.prefetch(PrefetchFor::Vote, step, idx_at);
+            self.writes.prefetch(&self.groups, PrefetchFor::Vote, step, idx_at);
             if let Some(idx) = self.groups.find_uid_again(ack.uid, idx_at(step)) {
                 self.count_vote(idx, peer, ack);
             }
@@ -651,7 +641,7 @@ impl Shard {
         self.cx.started = true;
         self.install_local_checkpoints();
         for idx in self.groups.indexes() {
-            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+            self.arm_timer(idx, true);
         }
     }
 
@@ -659,17 +649,18 @@ impl Shard {
     fn on_durable(&mut self, through: u64) {
         while let Some(InFlightFrame { id, submitted_ns, waiters, .. }) = self.storage.pop_durable(through) {
             self.catalog.on_durable(id);
-            self.writes.pacing().on_frame_durable(self.cx.now_ns);
+            self.writes.scheduler.on_frame_durable(self.cx.now_ns);
             let sync_ns = self.cx.now_ns.saturating_sub(submitted_ns);
             let wal_us = (sync_ns / 1000) as u32;
             self.leadership.record_sync_time(sync_ns);
             self.cx.counters.log_sync.record_weighted(sync_ns, 1);
             let idx_at = |step: usize| waiters.last_records.get(step).map(|record| record.group);
             for (step, &LastRecord { group: idx, seq, is_awaited }) in waiters.last_records.iter().enumerate() {
+                self.groups.prefetch(PrefetchFor::Record, step, idx_at);
                 self.groups[idx].records.set_durable(seq);
                 if is_awaited {
-                    self.groups.prefetch(PrefetchFor::Vote, step, idx_at);
-                    self.groups[idx].proposals.record_durable_time(submitted_ns, self.cx.now_ns);
+                    self.writes.prefetch(&self.groups, PrefetchFor::Vote, step, idx_at);
+                    self.writes.proposals_of(idx).record_durable_time(submitted_ns, self.cx.now_ns);
                     self.count_own_votes(idx, seq);
                 }
             }
@@ -682,7 +673,7 @@ impl Shard {
     pub(crate) fn stop(&mut self) {
         self.cx.stopping = true;
         // In case the proposals outlast the timeout, and the WAL is not closed.
-        if self.cx.started && !self.writes.is_idle(&self.groups) {
+        if self.cx.started && !self.writes.is_idle() {
             self.storage.queue_interim_summaries(&self.groups);
         }
         self.stopped_ns = self.cx.now_ns;
@@ -691,7 +682,7 @@ impl Shard {
     /// Whether a stopping shard has completed its proposals and closed its WAL. Readers may have seen the last records,
     /// and with a witness they may be the only other copy.
     pub(crate) fn is_drained(&mut self) -> bool {
-        self.writes.is_idle(&self.groups) && (!self.cx.started || is(Bug::StopsWriteNothing) || self.close_wal())
+        self.writes.is_idle() && (!self.cx.started || is(Bug::StopsWriteNothing) || self.close_wal())
     }
 
     /// Steps down in all groups for shutdown, and fails all pending requests.
@@ -700,9 +691,9 @@ impl Shard {
             self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
             self.wake_readers(idx);
         }
-        self.writes.forwarding().fail_all();
+        self.writes.forwarding.fail_all();
         self.fail_index_reads();
-        self.leadership.fail_transfers(&mut self.cx, &mut self.groups, &mut self.clients, &mut self.peers);
+        self.leadership.fail_transfers(&mut self.cx, &self.groups, &mut self.clients, &mut self.peers);
         self.storage.fail_trims(&mut self.cx, &mut self.clients);
     }
 

@@ -51,10 +51,11 @@ use crate::protocol::v1::GroupInfoV1;
 use crate::shard::Shard;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::group::ProposalReply;
+use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::peers::peer::PeerHello;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{ReadRequest, ReplyTo, ShardRequest};
+use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
@@ -275,8 +276,13 @@ impl SimMoves {
 }
 
 /// A migration message between two shards of a node.
-#[derive(Debug)]
 pub struct SimPass(MigrationMessage);
+
+impl std::fmt::Debug for SimPass {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "move {} of group {}: {:?}", self.0.number, self.0.group, std::mem::discriminant(&self.0.body))
+    }
+}
 
 impl SimShard {
     /// Enables the code paths for shards with thousands of groups, however few this shard has.
@@ -352,8 +358,10 @@ impl SimShard {
     ) {
         let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
-        self.shard
-            .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
+        self.shard.on_request(
+            group,
+            ShardRequest::Write(WriteRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply }),
+        );
     }
 
     /// Proposes an entry. `reply` gets the state machine's response.
@@ -366,7 +374,14 @@ impl SimShard {
         let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Executed(Box::new(reply)));
         self.shard.on_request(
             group,
-            ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
+            ShardRequest::Write(WriteRequest::Propose {
+                entries,
+                session: None,
+                handle: None,
+                submitted_ns,
+                permit: None,
+                reply,
+            }),
         );
     }
 
@@ -385,21 +400,29 @@ impl SimShard {
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply });
+        self.shard.on_request(
+            group,
+            ShardRequest::Write(WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply }),
+        );
     }
 
     /// Sets a group's retention policy.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::config::Retention) {
         let (submitted_ns, reply) = (self.shard.probe().cx.now_ns, ProposalReply::Callback(Box::new(|_| ())));
-        self.shard
-            .on_request(group, ShardRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply });
+        self.shard.on_request(
+            group,
+            ShardRequest::Write(WriteRequest::Session { request: SessionRequest::Keep(keep), submitted_ns, reply }),
+        );
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.probe().cx.now_ns;
         let reply = ProposalReply::Callback(Box::new(reply));
-        self.shard.on_request(group, ShardRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply });
+        self.shard.on_request(
+            group,
+            ShardRequest::Write(WriteRequest::Session { request: SessionRequest::Close(id), submitted_ns, reply }),
+        );
     }
 
     /// Requests a checkpoint of a group.
@@ -637,7 +660,7 @@ impl SimShard {
 
     /// Whether any record that a group's replica has written since startup is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
-        self.group_idx(group).is_some_and(|idx| self.shard.probe().groups[idx].records.durable().0 > 0)
+        self.group_idx(group).is_some_and(|idx| self.shard.probe().groups[idx].records.durable.0 > 0)
     }
 
     /// A group's voters as (node, replica id), and this node's replica incarnation.
@@ -662,7 +685,7 @@ impl SimShard {
     /// The progress of a group's state machine, for failure reports.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
         let group = &self.shard.probe().groups[self.shard.probe().groups.find(group)?];
-        let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.is_replaying(), &group.checkpoints);
+        let (next, feeding, of) = (group.delivery.machine_next, group.delivery.replaying, &group.checkpoints);
         let (first, last) = (group.first_index(), group.replica.log().last());
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
     }

@@ -65,8 +65,9 @@ const LAYERS: [(&str, &[&str]); 4] = [
 ];
 
 /// Each part of the shard may import the parts before it.
-const SHARD_PARTS: [&str; 12] = [
+const SHARD_PARTS: [&str; 14] = [
     "context",
+    "group",
     "groups",
     "peers",
     "clients",
@@ -76,12 +77,10 @@ const SHARD_PARTS: [&str; 12] = [
     "writes",
     "leadership",
     "reads",
+    "request",
     "catalog",
     "requests",
 ];
-
-/// Data that all parts share. These modules are composed of the parts' types, so they have no place in the order.
-const SHARD_DATA: [&str; 2] = ["group", "request"];
 
 fn sources(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -191,9 +190,6 @@ fn the_parts_of_the_shard_import_one_way() {
         names.extend(used(&code, &"super::".repeat(depth)));
         if names.contains(&"Shard") {
             wrong.push(format!("{}: borrow the parts that you need, or move the step to `steps.rs`", file.display()));
-        }
-        if SHARD_DATA.contains(&name) {
-            continue;
         }
         let here = part(name).unwrap_or_else(|| panic!("{name} has no place: give it one in {}", file!()));
         for (other, there) in names.iter().filter_map(|other| Some((other, part(other)?))) {

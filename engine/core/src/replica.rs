@@ -72,9 +72,10 @@ impl<P> Default for Recovered<P> {
 
 /// The timer that the caller must arm. The caller chooses the durations, and randomizes [`Timer::Election`] so that
 /// candidates do not keep colliding.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Timer {
     /// No timer.
+    #[default]
     Off,
     /// There is no leader, or an election is in progress.
     Election,

@@ -42,7 +42,8 @@ use crate::node::calls::Calls;
 use crate::node::descriptors::DescriptorReserve;
 use crate::node::mailbox::{CallKind, Mail, MailSender};
 use crate::node::shard_stream::{Serve, ShardStream};
-use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::clients::replies::Callback;
+use crate::shard::request::ShardRequest;
 use crate::shard::requests::producers::LocalShard;
 use crate::state::large::LargeBudget;
 

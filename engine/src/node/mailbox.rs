@@ -33,6 +33,7 @@ use crate::protocol::message::Response;
 use crate::shard::catalog::migration::MigrationMessage;
 use crate::shard::clients::sending::SendCharge;
 use crate::shard::driver::{JobDone, ProposalsWake};
+use crate::shard::writes::batches::WriteRequest;
 pub(crate) use call_batches::CallKind;
 use call_batches::{CallBatch, CallBatches};
 
@@ -120,7 +121,7 @@ impl Mail {
     /// The lowest sleep state from which this message wakes the shard.
     fn wakes_from(&self) -> u8 {
         match self {
-            Self::Request(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
+            Self::Request(_, ShardRequest::Write(WriteRequest::Propose { .. })) | Self::Wake => ASLEEP,
             // A submission may have to be forwarded at once, for another node's replication round.
             Self::Request(_, ShardRequest::Submit(_)) => ASLEEP_BATCHING,
             _ => ASLEEP_COUNTING,
@@ -177,7 +178,10 @@ impl Shared {
     /// notice.
     fn refuse_all(&self) {
         let refuse = |mail| match mail {
-            Mail::Request(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
+            Mail::Request(
+                _,
+                ShardRequest::Write(WriteRequest::Propose { reply, .. } | WriteRequest::Session { reply, .. }),
+            ) => {
                 reply.reject(Rejection::Stopping);
             }
             Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
@@ -458,7 +462,7 @@ mod tests {
     use crate::api::reads::ReadError;
     use crate::api::shard_map::{ShardMap, ShardTable};
     use crate::data_dir::pins::Pins;
-    use crate::shard::group::ProposalReply;
+    use crate::shard::writes::batches::ProposalReply;
     use crate::state::large::LargeBudget;
 
     impl Mailbox {
@@ -485,7 +489,10 @@ mod tests {
         calls.extend([call(2, b"e", 7), call(2, b"late", 1 << 30)]);
         let mut requests = Vec::new();
         mailbox.take_all(99).into_iter().for_each(|mail| {
-            let Mail::Request(_, ShardRequest::Propose { entries, reply: ProposalReply::Each(callers), .. }) = mail
+            let Mail::Request(
+                _,
+                ShardRequest::Write(WriteRequest::Propose { entries, reply: ProposalReply::Each(callers), .. }),
+            ) = mail
             else {
                 return requests.push("other".to_owned());
             };
@@ -534,7 +541,8 @@ mod tests {
         let committed = Committed { slot: 2, first_index: 1, count: 1 };
         let rest = waiting.split_off(MAILBOX_MAX / 2);
         for at in 0..waiting.len() {
-            let Some(Mail::Request(_, ShardRequest::Propose { reply, .. })) = mailbox.take() else {
+            let Some(Mail::Request(_, ShardRequest::Write(WriteRequest::Propose { reply, .. }))) = mailbox.take()
+            else {
                 panic!("it was posted")
             };
             if at % 2 == 0 {

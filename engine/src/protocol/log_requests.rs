@@ -680,6 +680,14 @@ fn take_all<T>(rest: &mut &[u8], mut take_one: impl FnMut(&mut &[u8]) -> Option<
     Some(all)
 }
 
+/// The response to an admin command, or an error message.
+pub(crate) type AdminResult = Result<AdminReply, String>;
+
+/// The response that asks the client to repeat an admin command.
+pub(crate) fn retry(reason: impl ToString) -> AdminReply {
+    AdminReply::Retry { reason: reason.to_string() }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -13,12 +13,13 @@ use rkyv::{Archive, Deserialize, Serialize};
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use crate::api::batch::{Batch, Entries};
+use crate::api::error::Error;
 use crate::api::groups::{DynamicGroup, GroupError, GroupOutcome};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
-use crate::api::outcome::{Committed, GroupId, NodeId, Outcome, ProposeError, Rejection};
+use crate::api::outcome::{Committed, Epoch, GroupId, NodeId, Outcome, ProposeError, Rejection, TransferError};
 use crate::api::placement::{PlacementError, PlacementOutcome};
-use crate::api::reads::Consistency;
+use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 pub use crate::api::shard_map::SHARDS;
 use crate::codec::wire::registrations::{NODE_BYTES, append_node, decode_node};
 use crate::config::Member;
@@ -855,6 +856,57 @@ pub(crate) fn rejected(rejection: Rejection) -> ReplyV1 {
         Rejection::Refused => (RejectionV1::Refused, 0),
     };
     ReplyV1::Rejected { rejection, leader }
+}
+
+impl From<Result<(), TransferError>> for ReplyV1 {
+    fn from(result: Result<(), TransferError>) -> Self {
+        match result {
+            Ok(()) => Self::Done,
+            Err(TransferError::NotLeader { leader }) => {
+                Self::Rejected { rejection: RejectionV1::NotLeader, leader: leader.unwrap_or(0) }
+            }
+            Err(error) => Self::Failed { text: error.to_string() },
+        }
+    }
+}
+
+impl From<Result<u64, Error>> for ReplyV1 {
+    fn from(response: Result<u64, Error>) -> Self {
+        response.map_err(|error| error.to_string()).into()
+    }
+}
+
+impl From<Result<u64, String>> for ReplyV1 {
+    fn from(response: Result<u64, String>) -> Self {
+        match response {
+            Ok(first_index) => Self::Trimmed { first_index },
+            Err(text) => Self::Failed { text },
+        }
+    }
+}
+
+impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {
+    fn from(response: Result<CommittedEntries, ReadError>) -> Self {
+        match response {
+            Ok(CommittedEntries { first_index, next_index, parts, .. }) if parts > 0 => {
+                Self::InParts { index: first_index, parts, next_index }
+            }
+            Ok(CommittedEntries { first_index, entries, next_index, .. }) => {
+                Self::Entries { first_index, next_index, ends: entries.ends.into_vec(), bytes: entries.bytes }
+            }
+            Err(ReadError::Trimmed { first_index }) => Self::Trimmed { first_index },
+            Err(error) => Self::Failed { text: error.to_string() },
+        }
+    }
+}
+
+impl From<Result<ReadPoint, ReadError>> for ReplyV1 {
+    fn from(result: Result<ReadPoint, ReadError>) -> Self {
+        match result {
+            Ok(ReadPoint { index, epoch }) => Self::Point { index, epoch: epoch.map_or(0, Epoch::number) },
+            Err(error) => Self::Failed { text: error.to_string() },
+        }
+    }
 }
 
 impl From<Membership> for ReplyV1 {

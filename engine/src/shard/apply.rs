@@ -6,16 +6,15 @@
 //! - A group has at most one replay in progress: a WAL read or a reassembly.
 
 pub(crate) mod delivery;
-pub(crate) mod job;
-pub(crate) mod queue;
+
 pub(crate) mod reassembly;
 pub(crate) mod replay;
 pub(crate) mod stalls;
 pub(crate) mod steps;
 
+use super::group::apply_job::ApplyJob;
 use crate::state::group_idx::GroupIdx;
 use delivery::ApplyScheduler;
-use job::ApplyJob;
 use reassembly::Reassembly;
 
 /// A shard's state for applying chosen slots.

@@ -20,7 +20,7 @@ use synod_core::Slot;
 use crate::api::outcome::{GroupId, NodeId};
 use dynamic_groups::DynamicGroups;
 use lookups::Lookups;
-use migration::{MetaWriter, Migrations};
+use migration::{MetaWriter, Migrations, ShardMail};
 use openings::Openings;
 use placement::PlacementState;
 use receipts::Receipts;
@@ -30,8 +30,9 @@ pub(crate) struct Catalog {
     dynamic: DynamicGroups,
     migrations: Migrations,
     placing: PlacementState,
-    lookups: Lookups,
-    openings: Openings,
+    pub(crate) lookups: Lookups,
+    pub(crate) openings: Openings,
+    pub(crate) mail: ShardMail,
 }
 
 impl Catalog {
@@ -42,6 +43,7 @@ impl Catalog {
             placing: PlacementState::default(),
             lookups: Lookups::default(),
             openings: Openings::default(),
+            mail: ShardMail::default(),
         }
     }
 
@@ -53,14 +55,6 @@ impl Catalog {
     /// The readers' cursors that the driver must set or drop, after replicas have moved.
     pub(crate) fn cursor_updates(&mut self) -> &mut Vec<(GroupId, u128, String, Option<u64>)> {
         &mut self.placing.cursor_updates
-    }
-
-    pub(crate) fn lookups(&mut self) -> &mut Lookups {
-        &mut self.lookups
-    }
-
-    pub(crate) fn openings(&mut self) -> &mut Openings {
-        &mut self.openings
     }
 
     /// Whether this node's replica of a group waits for its state machine to be opened.

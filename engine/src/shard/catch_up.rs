@@ -20,11 +20,18 @@ pub(crate) mod serve;
 pub(crate) mod steps;
 pub(crate) mod streams;
 
+use std::collections::BTreeMap;
+
+use super::group::Group;
+use super::groups::column::Column;
 use crate::checkpoint::StoreOp;
 use crate::state::group_idx::GroupIdx;
 use checkpoints::{CheckpointPolicy, Checkpoints};
 use damage::CheckpointDamage;
-use limit::{CatchUpLimit, RateLimit};
+use divergence::DivergenceCheck;
+use fetch::CheckpointFetch;
+use install::MissingEntries;
+use limit::{CatchUpLimit, LearnState, RateLimit};
 use scrub::CheckpointScrub;
 
 /// A shard's checkpoint scheduler and catch-up throttle.
@@ -32,6 +39,10 @@ pub(crate) struct CatchUp {
     /// Groups whose state machines are yet to be restored from a checkpoint.
     installed: Vec<GroupIdx>,
     checkpoints: Checkpoints,
+    learning: Column<LearnState>,
+    missing: Column<MissingEntries>,
+    fetches: BTreeMap<GroupIdx, CheckpointFetch>,
+    divergence: Column<DivergenceCheck>,
     limit: CatchUpLimit,
     damage: CheckpointDamage,
     scrub: CheckpointScrub,
@@ -42,6 +53,10 @@ impl CatchUp {
     pub(crate) fn new(policy: CheckpointPolicy, rate: Option<RateLimit>) -> Self {
         Self {
             installed: Vec::new(),
+            learning: Column::default(),
+            missing: Column::default(),
+            fetches: BTreeMap::new(),
+            divergence: Column::default(),
             checkpoints: Checkpoints::new(policy),
             limit: CatchUpLimit::new(rate),
             damage: CheckpointDamage::default(),
@@ -57,6 +72,13 @@ impl CatchUp {
     #[cfg(feature = "simulation")]
     pub(crate) fn limit(&self) -> &CatchUpLimit {
         &self.limit
+    }
+
+    /// Whether a replica neither knows of chosen slots that it lacks, nor waits for trimmed ones.
+    pub(crate) fn is_current(&self, group: &Group) -> bool {
+        self.known_chosen(group.idx) <= group.replica.log().chosen()
+            && !self.is_fetching(group.idx)
+            && self.missing[group.idx].since_ns == 0
     }
 
     /// Whether catch-up or checkpoint work is in progress that needs timer ticks.

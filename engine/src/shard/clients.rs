@@ -6,6 +6,7 @@
 //! - A stalled client is closed only while the budget that it occupies is exhausted.
 
 mod receiving;
+pub(crate) mod replies;
 pub(crate) mod sending;
 pub(crate) mod streams;
 pub(crate) mod submissions;
@@ -20,9 +21,8 @@ use synod_transport::frame::{
 };
 use synod_transport::tls::Access;
 
-use super::context::Context;
+use super::context::{Context, Notice};
 use super::peers::peer::PeerOutbox;
-use super::request::{Notice, ReplyTo};
 use crate::api::limits::{CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX};
 use crate::api::outcome::{GroupId, Outcome, Overload, Rejection};
 use crate::api::reads::ReadError;
@@ -33,6 +33,7 @@ use crate::protocol::streams::StreamRead;
 use crate::protocol::v1::{ArchivedReplyV1, ReplyV1};
 use crate::state::large::LargePermit;
 use receiving::ReceiveBudget;
+use replies::ReplyTo;
 use sending::{Backlog, SendBudget, SendCharge};
 use streams::{StreamPosition, Streams};
 use submissions::BULK_BYTES_MAX;

@@ -10,14 +10,32 @@ pub(crate) mod timeouts;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::request::Notice;
-use crate::api::outcome::NodeId;
+use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{ShardMap, ShardTable};
 use crate::config::Config;
+use crate::config::introductions::NodeRegistration;
 use crate::metrics::Phases;
+use crate::protocol::message::ClientRequest;
+use crate::state::large::LargePermit;
 use counters::ShardCounters;
 use events::OnEvent;
 use timeouts::Timeouts;
+
+/// A request from the shard to its driver, other than a disk operation or a send.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// A peer sent node registrations that this node has not persisted yet.
+    Registrations(Vec<NodeRegistration>),
+    /// Close this connection: the other end sent invalid data or is not reading.
+    Close(u64),
+    /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
+    /// An upload's permit keeps the room for a large entry until the request takes its own permit.
+    Forward(u64, u64, ClientRequest, Option<LargePermit>),
+    /// A client connection now has the receive buffer that it has waited for.
+    Receive(u64),
+    /// Forget the readers' cursors in a dropped group: id and uid.
+    ForgetCursors(GroupId, u128),
+}
 
 pub(crate) struct Context {
     /// Requests to the driver, which drains them.

@@ -3,7 +3,7 @@
 //! A driver repeats these steps:
 //!
 //! 1. [`Shard::set_now`], then any events: the `on_*` methods.
-//! 2. A turn: [`Shard::complete`] and [`Shard::flush`], after another flush if [`Shard::flushes_first`].
+//! 2. A turn: [`Shard::complete`] and [`Shard::flush`].
 //! 3. [`Shard::drain_outputs`] and [`Shard::flush_outboxes`].
 //! 4. It sleeps until the next event, or until [`Shard::next_wake`], which is the event [`Shard::on_wake`].
 //!
@@ -21,14 +21,14 @@ use synod_wal::ops::DiskOp;
 
 use super::Shard;
 use super::apply::delivery::{ApplyScheduler, ahead_of_history};
-use super::apply::job::{ApplyDone, ApplyJob};
-use super::catalog::migration::MetaWriter;
+use super::catalog::migration::{MetaWriter, MigrationMessage};
 use super::catalog::openings::{Machine, OpenJob};
 use super::clients::sending::SendBudget;
+use super::context::Notice;
 use super::context::events::OnEvent;
+use super::group::apply_job::{ApplyDone, ApplyJob};
 use super::peers::peer::PeerOutbox;
 use super::peers::udp_heartbeats::{OutgoingDatagram, TokenGenerator};
-use super::request::Notice;
 use super::storage::formats::RecordFormat;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{ShardOf, Target};
@@ -64,6 +64,8 @@ pub(crate) enum Output {
     },
     /// Whether the shard needs connections to a node.
     Needs(NodeId, bool),
+    /// For another shard of this node.
+    Migration(usize, MigrationMessage),
     Notice(Notice),
 }
 
@@ -131,7 +133,7 @@ impl Shard {
     pub(crate) fn join_node(&mut self, listener: Option<OnEvent>, large: LargeBudget, write_meta: MetaWriter) {
         self.cx.listener = listener;
         self.writes.share_large_budget(large);
-        self.writes.forwarding().fragments().set_limit(self.cx.config.large_bytes());
+        self.writes.forwarding.fragments.set_limit(self.cx.config.large_bytes());
         self.catalog.set_meta_writer(write_meta);
     }
 
@@ -160,7 +162,7 @@ impl Shard {
     }
 
     pub(crate) fn set_apply_scheduler(&mut self, scheduler: ApplyScheduler) {
-        self.catalog.openings().use_threads(scheduler.has_threads());
+        self.catalog.openings.use_threads(scheduler.has_threads());
         self.applier.configure(scheduler);
     }
 
@@ -170,7 +172,7 @@ impl Shard {
     }
 
     pub(crate) fn open_udp(&mut self, port: u16, new_token: TokenGenerator) {
-        self.peers.udp().open(port, new_token);
+        self.peers.udp.open(port, new_token);
     }
 }
 
@@ -193,10 +195,13 @@ impl Shard {
         let (due_ns, proposals) = match self.writes.delays_proposals(now_ns) {
             // A producer's entries would only wait.
             Some(until_ns) => {
-                let awaited = NonZeroU32::new(self.writes.awaited_proposals(now_ns));
+                let awaited = NonZeroU32::new(self.writes.scheduler.awaited_proposals(now_ns));
                 (until_ns, awaited.map_or(ProposalsWake::Never, ProposalsWake::After))
             }
-            None => (self.producers.due_ns().max(now_ns).min(self.writes.next_slot_ns(now_ns)), ProposalsWake::AtOnce),
+            None => (
+                self.producers.due_ns().max(now_ns).min(self.writes.scheduler.next_slot_ns(now_ns)),
+                ProposalsWake::AtOnce,
+            ),
         };
         // A frame that is already due waits for another event, such as a vote.
         let frame_ns = Some(self.writes.next_frame_ns(&self.storage, now_ns)).filter(|frame_ns| *frame_ns > now_ns);
@@ -222,17 +227,18 @@ impl Shard {
     /// Passes all new work to the driver. Outputs of one kind keep their order.
     pub(crate) fn drain_outputs(&mut self, mut take: impl FnMut(Output)) {
         drain(self.applier.jobs(), |job| take(Output::Job(Job::Apply(job))));
-        drain(self.catalog.openings().jobs(), |job| take(Output::Job(Job::Open(job))));
+        drain(self.catalog.openings.jobs(), |job| take(Output::Job(Job::Open(job))));
         self.storage.drain_disk_ops(self.cx.now_ns, |op| take(Output::Disk(op)));
         if let Some(superblock) = self.storage.take_superblock(&self.cx, &self.groups, &self.peers) {
             take(Output::Superblock(superblock));
         }
         drain(self.catch_up.store_ops(), |op| take(Output::Store(op)));
-        drain(&mut self.peers.udp().outgoing, |datagram| take(Output::Datagram(datagram)));
+        drain(&mut self.peers.udp.outgoing, |datagram| take(Output::Datagram(datagram)));
         drain(self.catalog.cursor_updates(), |(group, uid, name, index)| {
             take(Output::Cursor { group, uid, name, index })
         });
         self.peers.take_needed_changes().into_iter().for_each(|(node, needs)| take(Output::Needs(node, needs)));
+        drain(&mut self.catalog.mail.0, |(to, message)| take(Output::Migration(to, message)));
         drain(&mut self.cx.notices, |notice| take(Output::Notice(notice)));
     }
 

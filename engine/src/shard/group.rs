@@ -1,156 +1,35 @@
-//! A shard's state for one group: its replica, and one field per shard component. Also the batches of proposals.
+//! The state of a group that all parts of a shard share: its replica, its state machine, and the extent of its log and
+//! checkpoints. The parts keep the rest in [columns](super::groups::column) and in maps of their own.
 //!
-//! Invariants:
-//! - A batch of a session, or with a large entry, is never shared with other proposals.
-//! - The WAL keeps every slot after [`GroupRetention::reclaimed_to`].
+//! Invariant: the WAL keeps every slot after [`GroupRetention::reclaimed_to`].
 
-use smallvec::SmallVec;
+pub(crate) mod apply_job;
+pub(crate) mod apply_queue;
+pub(crate) mod checkpoints;
+pub(crate) mod delivery;
+pub(crate) mod routes;
+pub(crate) mod stored;
+
+use std::collections::BTreeSet;
+
 use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
 
-use super::apply::delivery::GroupDelivery;
-use super::catalog::placement::ReplicaPlacement;
-use super::catch_up::checkpoints::GroupCheckpoints;
-use super::catch_up::divergence::DivergenceCheck;
-use super::catch_up::install::MissingEntries;
-use super::catch_up::limit::LearnState;
-use super::groups::routes::VoterRoutes;
-use super::leadership::announcements::CommitAnnouncer;
-use super::leadership::elections::{GroupElection, LeaderHistory};
-use super::leadership::leases::GroupLease;
-use super::leadership::membership::PendingChange;
-use super::leadership::transfer::{LeaderTransfer, Preference};
-use super::reads::GroupReads;
-use super::storage::records::GroupRecords;
-use super::storage::retention::GroupRetention;
-use super::writes::forwarding::serving::ForwardedAttempt;
-use super::writes::large::LargeEntry;
-use super::writes::proposals::GroupProposals;
-use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
-use crate::api::oneshot::Completer;
-use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, Overload, ProposeError, Rejection};
-use crate::api::responses::Responder;
+use crate::api::outcome::{Epoch, GroupId, Overload, Rejection};
 use crate::codec::persist::Summary;
-use crate::metrics::SlotTimes;
 use crate::planted::{Bug, is};
 use crate::state::apply::ApplyState;
-use crate::state::backup::RESTORER;
+use crate::state::backup::{Phase, RESTORER};
+use crate::state::group_idx::GroupIdx;
 use crate::state::indexes::Indexes;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::Payload;
-
-/// Where to deliver a proposal's outcome.
-pub(crate) enum ProposalReply {
-    /// A producer on this shard, by number. The producer's tag identifies the proposal.
-    Local(u32),
-    /// A producer's entries that have failed in the queue. They ride along with the batch before them, because a
-    /// producer gets its outcomes in order.
-    FailedLocal(u32, Box<ProposeError>),
-    /// A client's request: connection and request id.
-    Client(u64, u64),
-    /// One caller of [`Handle::propose`](crate::Handle::propose) for each entry.
-    Each(Responder<Outcome>),
-    /// A caller of [`Handle::propose_batch`](crate::Handle::propose_batch).
-    Awaited(Completer<Outcome>),
-    /// Any other caller.
-    Callback(Box<dyn FnOnce(Outcome) + Send>),
-    /// A caller that waits for the state machine's response to a single entry.
-    Executed(Box<dyn FnOnce(Result<Executed, ProposeError>) + Send>),
-    /// A caller that waits for the state machine's responses to several entries.
-    ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
-    /// A submitter, on any node, that forwarded the proposal to this leader.
-    Forwarded(Box<ForwardedAttempt>),
-    /// A forwarding node's submitter that waits for the responses of this replica's state machine.
-    Watched(Box<ForwardedAttempt>),
-}
-
-impl ProposalReply {
-    /// How many calls wait for the outcome.
-    pub(crate) fn calls(&self) -> u32 {
-        if let Self::Each(callers) = self { callers.calls() } else { 1 }
-    }
-
-    /// Reports a rejection to a proposer outside the shard.
-    pub(crate) fn reject(self, rejection: Rejection) {
-        match self {
-            Self::Each(callers) => callers.respond(|_| Err(rejection.into())),
-            Self::Awaited(caller) => caller.complete(Err(rejection.into())),
-            Self::Callback(reply) => reply(Err(rejection.into())),
-            Self::Executed(reply) => reply(Err(rejection.into())),
-            Self::ExecutedBatch(reply) => reply(Err(rejection.into())),
-            Self::Local(_) | Self::FailedLocal(..) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
-                unreachable!("these proposers are notified by the shard")
-            }
-        }
-    }
-}
-
-/// Consecutive entries of one proposer within a batch.
-pub(crate) struct ProposalRun {
-    pub(crate) reply: ProposalReply,
-    pub(crate) tag: u64,
-    pub(crate) count: u32,
-    pub(crate) submitted_ns: u64,
-    /// The id of the `Proposer` (ordered handle) that submitted the entries.
-    pub(crate) handle: Option<u64>,
-}
-
-/// A batch's runs of entries, one per proposer. With many groups, most batches have only one.
-pub(crate) type ProposalRuns = SmallVec<[ProposalRun; 1]>;
-
-/// A batch that still accepts entries.
-#[derive(Default)]
-pub(crate) struct OpenBatch {
-    pub(crate) entries: Entries,
-    pub(crate) runs: ProposalRuns,
-    /// Session id and sequence number. A session's batch holds no other entries.
-    pub(crate) session: Option<(u64, u64)>,
-    pub(crate) opened_ns: u64,
-    /// A large entry, which has the batch to itself.
-    pub(crate) large: Option<Box<LargeEntry>>,
-}
-
-impl OpenBatch {
-    /// The bytes that the batch counts for in the proposal queue.
-    pub(crate) fn weight(&self) -> usize {
-        self.large.as_deref().map_or(self.entries.body_bytes() - 4, LargeEntry::weight)
-    }
-
-    /// An upper bound on the body size of the batch's next slot.
-    pub(crate) fn next_bytes(&self) -> usize {
-        self.large.as_deref().map_or(self.entries.body_bytes(), LargeEntry::weight)
-    }
-
-    /// Whether a part of the batch's large entry has already been proposed.
-    pub(crate) fn has_begun(&self) -> bool {
-        self.large.as_deref().is_some_and(LargeEntry::is_partly_proposed)
-    }
-}
-
-/// A batch that this leader has proposed but not yet applied.
-pub(crate) struct InFlightBatch {
-    pub(crate) slot: Slot,
-    pub(crate) origin: Ballot,
-    pub(crate) runs: ProposalRuns,
-    pub(crate) entries: u32,
-    pub(crate) bytes: usize,
-    pub(crate) acks: usize,
-    pub(crate) times: SlotTimes,
-    pub(crate) ticket: Ticket,
-}
-
-/// A slot's place among the bulk bytes of its shard: see [`sharing`](super::writes::sharing).
-#[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Ticket {
-    /// The bulk bytes that were proposed up to and including this slot.
-    pub(crate) position: u64,
-    /// A bulk slot that was subject to the budget.
-    pub(crate) is_admitted: bool,
-    pub(crate) is_probe: bool,
-    /// At least half of the budget was in use.
-    pub(crate) fills_budget: bool,
-}
+use crate::state::placements::{Assignment, Stage};
+use checkpoints::GroupCheckpoints;
+use delivery::GroupDelivery;
+use routes::VoterRoutes;
+use stored::{GroupRecords, GroupRetention};
 
 /// The position of [`GroupKind::session_id_prefix`] in the ids of sessions and of `Proposer`s.
 pub(crate) const PREFIX_SHIFT: u32 = 40;
@@ -199,25 +78,44 @@ pub(crate) struct GroupIds {
     pub(crate) home: u64,
 }
 
-/// A group's local replica, and each shard component's state for it.
+/// A replica's view of its group's placement.
+pub(crate) struct ReplicaPlacement {
+    pub(crate) assignment: Assignment,
+    /// When to take the next step of a replica move.
+    pub(crate) due_ns: u64,
+    /// The commit index that new voters must reach: this leader's, when it began to wait for them.
+    pub(crate) goal: Option<Slot>,
+    /// The peers that have reached the commit index in `goal`.
+    pub(crate) caught_up: Vec<usize>,
+    /// This leader is being removed, and has already attempted a leadership transfer.
+    pub(crate) transfer_attempted: bool,
+    /// The leader that is waiting for this replica to catch up.
+    pub(crate) awaited_by: Option<usize>,
+}
+
+impl ReplicaPlacement {
+    /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
+    /// of them: it may be about to delete the only copy.
+    pub(crate) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
+        self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
+    }
+}
+
+/// A group's local replica.
 ///
 /// Fields are ordered by use, so that a loop over many groups [prefetches](super::groups::prefetch) only part of each.
 #[repr(C, align(64))]
 pub(crate) struct Group {
-    // Used when applying.
-    pub(crate) apply: ApplyState,
-    pub(crate) delivery: GroupDelivery,
-    /// Maps slots to indexes, for entries that took effect and are still in the WAL.
-    pub(crate) indexes: Indexes,
-
     // Used by every event.
     pub(crate) ids: GroupIds,
+    /// Set when the group enters the table.
+    pub(crate) idx: GroupIdx,
     pub(crate) kind: GroupKind,
     /// The group is being dropped and rejects proposals.
     pub(crate) dropping: bool,
     /// Frozen for migration to another shard: the group neither sends nor receives.
     pub(crate) frozen: bool,
-    /// Checksums of peers await comparison in `divergence`.
+    /// Checksums of peers await comparison.
     pub(crate) has_peer_checksums: bool,
     /// In the shard's list of groups with chosen slots to apply.
     pub(crate) has_chosen_slots: bool,
@@ -226,27 +124,15 @@ pub(crate) struct Group {
     pub(crate) routes: VoterRoutes,
     pub(crate) replica: Replica<Payload>,
 
-    // Used by a leader.
-    /// The leadership transfer in progress.
-    pub(crate) transfer: Option<Box<LeaderTransfer>>,
-    pub(crate) proposals: GroupProposals,
-    pub(crate) election: GroupElection,
-    pub(crate) announcer: CommitAnnouncer,
-
-    // Rarely used, like the last fields of the replica; except the first cache line of `checkpoints`.
+    // Used when applying.
+    pub(crate) apply: ApplyState,
+    pub(crate) delivery: GroupDelivery,
+    /// Maps slots to indexes, for entries that took effect and are still in the WAL.
+    pub(crate) indexes: Indexes,
     pub(crate) checkpoints: GroupCheckpoints,
-    pub(crate) divergence: DivergenceCheck,
-    pub(crate) reads: GroupReads,
-    pub(crate) leaders: LeaderHistory,
-    /// Entries that peers have trimmed and this replica lacks.
-    pub(crate) missing: MissingEntries,
-    /// The state of the replica's catch-up requests.
-    pub(crate) catch_up: LearnState,
-    /// The membership change in progress.
-    pub(crate) change: Option<Box<PendingChange>>,
+
+    // Rarely used.
     pub(crate) retention: GroupRetention,
-    pub(crate) lease: GroupLease,
-    pub(crate) preference: Preference,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
     pub(crate) migration: u64,
     /// The replica's [incarnation](crate::state::placements) on this node.
@@ -255,68 +141,30 @@ pub(crate) struct Group {
     pub(crate) placed: Option<Box<ReplicaPlacement>>,
 }
 
-/// A group's unfinished work: see [`Group::pending_work`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PendingWork {
-    /// Proposals without a reported outcome.
-    pub(crate) proposals: bool,
-    /// Waiting readers.
-    pub(crate) reads: bool,
-    /// A membership change or a leadership transfer.
-    pub(crate) admin_commands: bool,
-    /// Records not yet durable, entries not yet applied, or a checkpoint in progress.
-    pub(crate) state: bool,
-}
-
 impl Group {
-    /// The group's unfinished work. It decides whether the group may migrate or be deleted, and the simulator checks
-    /// that an idle shard has none.
-    ///
-    /// The pattern names every field, so that a new field must be classified here. Work that callers wait for must also
-    /// be failed in `Shard::remove_group` and `Shard::freeze_group`, and be driven by [`tick`](super::Shard::tick).
-    pub(crate) fn pending_work(&self) -> PendingWork {
-        let Self {
-            transfer,
-            proposals,
-            records,
-            delivery,
-            reads,
-            checkpoints,
-            change,
-            has_chosen_slots,
-            // Identity, and replicated state.
-            ids: _,
-            kind: _,
-            dropping: _,
-            frozen: _,
-            migration: _,
-            incarnation: _,
-            placed: _,
-            routes: _,
-            replica: _,
-            apply: _,
-            indexes: _,
-            retention: _,
-            // Work that the replica starts on its own, and for which no caller waits.
-            election: _,
-            leaders: _,
-            announcer: _,
-            lease: _,
-            preference: _,
-            divergence: _,
-            has_peer_checksums: _,
-            missing: _,
-            catch_up: _,
-        } = self;
-        PendingWork {
-            proposals: !proposals.is_empty(),
-            reads: !reads.is_empty(),
-            admin_commands: change.is_some() || transfer.is_some(),
-            state: *has_chosen_slots
-                || !records.are_durable()
-                || delivery.is_in_progress()
-                || checkpoints.is_in_progress(),
-        }
+    /// Whether records are not yet durable, entries not yet applied, or a checkpoint is in progress.
+    pub(crate) fn has_unsaved_state(&self) -> bool {
+        self.has_chosen_slots
+            || !self.records.are_durable()
+            || self.delivery.is_in_progress()
+            || self.checkpoints.is_in_progress()
+    }
+
+    /// Whether the group has begun from a checkpoint that too few replicas may have.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.apply.backup().phase() == Phase::Loading
+    }
+
+    /// The missing state, and the remedy.
+    pub(crate) fn describe_missing_state(&self) -> String {
+        let (id, next, first) = (self.ids.id, self.delivery.machine_next, self.first_index());
+        let gap = if next < first { format!("the log begins at {first}") } else { "that entry is damaged".into() };
+        format!(
+            "the state machine of group {id} needs index {next}, but {gap}, and no intact \
+             checkpoint covers the gap: unless another replica can send one, stop the node, and restore the checkpoint \
+             or the state machine's data from a copy that holds index {} or later",
+            next.max(first - 1)
+        )
     }
 
     /// A static group whose WAL holds the slots after `reclaimed_to`, and whose state machine was restored up to index
@@ -332,31 +180,20 @@ impl Group {
     ) -> Self {
         Self {
             ids,
+            idx: GroupIdx::new(0),
             kind: GroupKind::Static,
             dropping: false,
             frozen: false,
             has_peer_checksums: false,
             has_chosen_slots: false,
             routes: VoterRoutes::default(),
-            transfer: None,
-            proposals: GroupProposals::new(machine.as_deref()),
-            election: GroupElection::default(),
-            leaders: LeaderHistory::default(),
-            announcer: CommitAnnouncer::default(),
             records: GroupRecords::new(replica.log().last(), machine.as_deref()),
             delivery: GroupDelivery::new(machine, apply.next_index, restored),
             replica,
             apply,
             indexes,
-            divergence: DivergenceCheck::default(),
-            reads: GroupReads::default(),
             checkpoints,
-            missing: MissingEntries::default(),
-            catch_up: LearnState::default(),
-            change: None,
             retention: GroupRetention::new(reclaimed_to),
-            lease: GroupLease::default(),
-            preference: Preference::default(),
             migration: 0,
             incarnation: 0,
             placed: None,

@@ -5,9 +5,9 @@
 //! - The table does not grow with the number of removed groups: positions that were filled at run time are reused.
 //! - No lookup returns a tombstone. A lookup by uid skips frozen groups too, so peers' messages do not reach them.
 
+pub(crate) mod column;
 pub(crate) mod listings;
 pub(crate) mod prefetch;
-pub(crate) mod routes;
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -132,11 +132,16 @@ impl Groups {
 
     /// The uid of the group that has this id, as far as the shard knows. The group need not have a replica here, and a
     /// replica that [`Self::find`] returns may be of a dropped predecessor.
+    #[inline(always)]
     pub(crate) fn current_uid(&self, id: GroupId, cx: &Context) -> Option<u128> {
         let local = self.find(id).map(|idx| &self[idx]);
         if let Some(group) = local.filter(|group| !group.dropping || self.catalog_of(id).is_none()) {
             return Some(group.ids.uid);
         }
+        self.listed_uid(id, cx)
+    }
+
+    fn listed_uid(&self, id: GroupId, cx: &Context) -> Option<u128> {
         let created_slot = match self.catalog_of(id) {
             _ if (1..=self.shard_map.groups).contains(&id) => Slot::ZERO,
             Some((_, catalog)) => catalog.find(id)?.0,
@@ -267,7 +272,7 @@ impl Groups {
             }
         }
         self.by_uid.remove(&uid);
-        self[idx] = tombstone;
+        self[idx] = Group { idx, ..tombstone };
         self.tombstones.push(idx);
     }
 
@@ -291,6 +296,7 @@ impl Groups {
 
     /// Adds a group to the lookup tables, unless it is a tombstone.
     fn register(&mut self, idx: GroupIdx) {
+        self.all[idx.position()].idx = idx;
         let Group { kind, ref ids, .. } = self.all[idx.position()];
         match (kind, self.dense_position(ids.id)) {
             (GroupKind::Vacant, _) => return,

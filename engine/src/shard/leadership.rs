@@ -17,62 +17,75 @@ pub(crate) mod resignations;
 pub(crate) mod steps;
 pub(crate) mod transfer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use synod_core::Ballot;
 
 use super::context::Context;
 use super::context::events::Event;
 use super::group::Group;
+use super::groups::column::Column;
 use crate::api::outcome::Epoch;
 use crate::state::group_idx::GroupIdx;
-use announcements::ACTIVE_GROUPS_MAX;
-use elections::Elections;
-use leases::ClockDrift;
+use announcements::{ACTIVE_GROUPS_MAX, CommitAnnouncer};
+use elections::{Elections, GroupElection, LeaderHistory};
+use leases::{ClockDrift, GroupLease};
+use membership::PendingChange;
 use new_leaders::NewLeaders;
 use refusals::Refusals;
 use resignations::Resignations;
-use transfer::LeaderTransfers;
+use transfer::{LeaderTransfer, LeaderTransfers, Preference};
 
 /// A shard's state for elections, leases, transfers and membership changes.
+#[derive(Default)]
 pub(crate) struct Leadership {
     elections: Elections,
+    timers: Column<GroupElection>,
+    announcers: Column<CommitAnnouncer>,
+    histories: Column<LeaderHistory>,
+    leases: Column<GroupLease>,
+    preferences: Column<Preference>,
     /// Groups that are not [quiescent](announcements) (idle and silent): checked on every maintenance tick.
     active_groups: Vec<GroupIdx>,
     /// Non-quiescent groups that send their commit index round-robin, each with its earliest next time.
     lingering: VecDeque<(u64, GroupIdx)>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     active_groups_max: usize,
-    /// Groups with a membership change in progress.
-    reconfiguring: Vec<GroupIdx>,
+    changes: BTreeMap<GroupIdx, PendingChange>,
     transfers: LeaderTransfers,
     drift: ClockDrift,
     /// No promise is sent before this time: a lease granted before the restart may still be valid.
     promises_from_ns: u64,
     refusals: Refusals,
     resignations: Resignations,
-    new_leaders: NewLeaders,
+    pub(crate) new_leaders: NewLeaders,
 }
 
 impl Leadership {
     pub(crate) fn new(clock_drift_percent: u64) -> Self {
         Self {
-            elections: Elections::default(),
-            transfers: LeaderTransfers::default(),
-            active_groups: Vec::new(),
-            lingering: VecDeque::new(),
             active_groups_max: ACTIVE_GROUPS_MAX,
-            reconfiguring: Vec::new(),
-            promises_from_ns: 0,
             drift: ClockDrift::from_percent(clock_drift_percent),
-            refusals: Refusals::default(),
-            resignations: Resignations::default(),
-            new_leaders: NewLeaders::default(),
+            ..Self::default()
         }
     }
 
-    pub(crate) fn new_leaders(&mut self) -> &mut NewLeaders {
-        &mut self.new_leaders
+    /// Drops the state of a removed group, whose election, transfer and membership change are cancelled.
+    pub(crate) fn forget_group(&mut self, idx: GroupIdx) {
+        self.active_groups.retain(|other| *other != idx);
+        self.timers.reset(idx);
+        self.announcers.reset(idx);
+        self.histories.reset(idx);
+        self.leases.reset(idx);
+        self.preferences.reset(idx);
+    }
+
+    pub(crate) fn has_change(&self, idx: GroupIdx) -> bool {
+        self.changes.contains_key(&idx)
+    }
+
+    pub(crate) fn transfer(&self, idx: GroupIdx) -> Option<&LeaderTransfer> {
+        self.transfers.groups.get(&idx)
     }
 
     /// Records how long the latest WAL frame took to become durable.
@@ -92,7 +105,7 @@ impl Leadership {
 
     /// Whether leadership work is in progress that needs timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_leaving() || self.elections.has_due() || !self.reconfiguring.is_empty() || self.transfers.is_busy()
+        self.is_leaving() || self.elections.has_due() || !self.changes.is_empty() || self.transfers.is_busy()
     }
 
     #[cfg(feature = "simulation")]
@@ -110,24 +123,24 @@ impl Leadership {
     pub(crate) fn force_many_groups(&mut self) {
         self.active_groups_max = 0;
     }
-}
 
-/// Reports a leader change to the event listener, if there is one.
-pub(crate) fn report_leader(group: &mut Group, new_leaders: &mut NewLeaders, cx: &mut Context) {
-    let Some(listener) = &cx.listener else { return };
-    // Fast path: no change.
-    if group.election.reported_leader == group.replica.leader() {
-        return;
+    /// Reports a leader change to the event listener, if there is one.
+    pub(crate) fn report_leader(&mut self, group: &Group, cx: &mut Context) {
+        let Some(listener) = &cx.listener else { return };
+        // Fast path: no change.
+        if self.timers[group.idx].reported_leader == group.replica.leader() {
+            return;
+        }
+        let epoch = leading_ballot(group, cx);
+        if self.timers[group.idx].reported_leader == epoch || !group.kind.is_user_group() {
+            return;
+        }
+        let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member())?.node));
+        listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
+        self.timers[group.idx].reported_leader = epoch;
+        self.new_leaders.on_leader_changed(group);
+        cx.counters.leader_changes += u64::from(leader.is_some());
     }
-    let epoch = leading_ballot(group, cx);
-    if group.election.reported_leader == epoch || !group.kind.is_user_group() {
-        return;
-    }
-    let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member())?.node));
-    listener(&Event::LeaderChanged { group: group.ids.id, leader, epoch: epoch.map(Epoch) });
-    group.election.reported_leader = epoch;
-    new_leaders.on_leader_changed(group);
-    cx.counters.leader_changes += u64::from(leader.is_some());
 }
 
 /// The ballot of the group's leader. This node counts as leader only once it accepts proposals.

@@ -57,7 +57,7 @@ pub(crate) struct Peers {
     /// Grows whenever a peer is added or retired, or its identity changes.
     revision: u64,
     longest_round_trip_ns: u64,
-    udp: UdpHeartbeats,
+    pub(crate) udp: UdpHeartbeats,
     registry: NodeRegistry,
     /// The highest WAL frame of each peer that a received vote depends on.
     seen: Arc<PeerWatermarks>,
@@ -192,10 +192,6 @@ impl Peers {
 
     pub(crate) fn nodes(&self) -> &NodeTable {
         &self.nodes
-    }
-
-    pub(crate) fn udp(&mut self) -> &mut UdpHeartbeats {
-        &mut self.udp
     }
 
     /// The nodes that the driver must start or stop dialing.

@@ -10,7 +10,9 @@ pub(crate) mod postponed;
 pub(crate) mod read_index;
 pub(crate) mod steps;
 
-use super::request::ReadRequest;
+use super::clients::replies::ReadRequest;
+use super::groups::column::Column;
+use crate::state::group_idx::GroupIdx;
 use entries::WaitingReads;
 use hints::HintSubscriptions;
 use postponed::PostponedReads;
@@ -19,6 +21,7 @@ use read_index::{IndexRead, IndexReads};
 /// A shard's state for the read path.
 #[derive(Default)]
 pub(crate) struct Reads {
+    groups: Column<GroupReads>,
     hints: HintSubscriptions,
     tailing: WaitingReads,
     postponed: PostponedReads,
@@ -34,13 +37,11 @@ pub(crate) struct GroupReads {
     index_reads: Vec<IndexRead>,
 }
 
-impl GroupReads {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.waiters.is_empty() && self.index_reads.is_empty()
-    }
-}
-
 impl Reads {
+    pub(crate) fn wait_in(&self, idx: GroupIdx) -> bool {
+        !self.groups[idx].waiters.is_empty() || !self.groups[idx].index_reads.is_empty()
+    }
+
     pub(crate) fn expire_hint_subscriptions(&mut self, now_ns: u64) {
         self.hints.expire(now_ns);
     }

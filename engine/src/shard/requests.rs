@@ -17,14 +17,14 @@ pub(crate) mod translation;
 
 use super::Shard;
 use super::catalog::lookups::needs_lookup;
-use super::catalog::migration::{MigrationBody, forward_calls};
-use super::group::{ProposalReply, ProposalRun};
+use super::catalog::migration::MigrationBody;
+use super::clients::replies::ReadRequest;
 use super::leadership::membership::membership;
 use super::reads::read_index::IndexRead;
-use super::request::{ReadRequest, ShardRequest};
+use super::request::ShardRequest;
 use super::storage::pins::pause_trimming;
 use crate::api::groups::page_after;
-use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::outcome::{GroupId, Overload};
 use crate::api::reads::ReadError;
 use crate::protocol::log_requests::LogRequest;
 
@@ -35,24 +35,18 @@ impl Shard {
     /// # Panics
     /// On `Introduce`, which the driver handles.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
-        match &request {
-            ShardRequest::Propose { reply, .. } => self.writes.pacing().on_proposals(reply.calls()),
-            ShardRequest::Submit(submission) => self.writes.pacing().on_proposals(submission.calls()),
-            _ => {}
+        if let ShardRequest::Submit(submission) = &request {
+            self.writes.scheduler.on_proposals(submission.calls());
         }
         if let Some(call) = needs_lookup(group, &request, &self.cx, &self.groups) {
             return self.start_lookup(group, request, call);
         }
-        if !self.may_defer(group) {
-            self.dispatch(group, request);
-        } else if let Some(request) = self.defer(group, request) {
-            self.dispatch(group, request);
-        }
+        self.dispatch(group, request);
     }
 
     fn start_lookup(&mut self, group: GroupId, request: ShardRequest, call: (Option<u128>, u64)) {
         let Self { cx, groups, peers, reads, catalog, clients, .. } = self;
-        match catalog.lookups().start((group, request), call, cx, groups, peers, reads) {
+        match catalog.lookups.start((group, request), call, cx, groups, peers, reads) {
             None => {}
             Some(ShardRequest::Submit(mut submission)) => submission.fail(Overload::Group.rejection().into()),
             Some(ShardRequest::LogCall(request)) => self.respond_to(request.caller, Overload::Group.rejection().into()),
@@ -66,46 +60,23 @@ impl Shard {
 
     /// Handles the requests whose lookups have ended.
     pub(super) fn resume_lookups(&mut self) {
-        if self.catalog.lookups().is_empty() {
+        if self.catalog.lookups.is_empty() {
             return;
         }
-        for (group, call) in self.catalog.lookups().take_done(&self.cx, &self.groups) {
+        for (group, call) in self.catalog.lookups.take_done(&self.cx, &self.groups) {
             match self.cx.shard_table.shard(group) {
                 shard if shard == self.cx.shard || self.cx.stopping => self.dispatch(group, call.resume(&self.cx)),
-                shard => forward_calls(group, shard, MigrationBody::Request(Box::new(call)), &mut self.cx),
+                shard => self.catalog.mail.forward(group, shard, MigrationBody::Request(Box::new(call)), &self.cx),
             }
         }
         self.serve_index_reads();
     }
 
-    /// Like [`Self::on_request`], for a request that is not, or no longer, deferred.
+    /// Like [`Self::on_request`], for a request that needs no lookup, or has had one.
     pub(crate) fn dispatch(&mut self, group: GroupId, request: ShardRequest) {
         let deadline = |wait_ns| self.cx.now_ns.saturating_add(wait_ns);
         match request {
-            ShardRequest::Propose { entries, submitted_ns, reply: ProposalReply::Each(callers), .. }
-                if self.writes.separates(group, entries.len(), &self.groups) =>
-            {
-                for (position, caller) in callers.split().enumerate() {
-                    let entry = entries.slice(position..position + 1);
-                    self.dispatch(group, ShardRequest::propose_each(entry, submitted_ns, caller));
-                }
-            }
-            ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
-                let (count, proposer) = (entries.len() as u32, handle.map(|(id, _)| id));
-                let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
-                let proposed = match self.groups.find(group) {
-                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
-                    Some(idx) => match handle {
-                        Some((id, epoch)) if !self.writes.proposer_is_open(id, idx, epoch, &self.groups) => {
-                            Err((run, Rejection::HandleClosed))
-                        }
-                        _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
-                            proposer.into_iter().for_each(|id| self.writes.close_proposer(id));
-                        }),
-                    },
-                };
-                self.report_rejection(proposed);
-            }
+            ShardRequest::Write(request) => self.on_write(group, request),
             ShardRequest::Submit(submission) => self.writes.submit_entries(group, submission, &self.cx, &self.groups),
             ShardRequest::LogCall(request) => self.on_log_call(group, *request),
             ShardRequest::Uid { reply } => {
@@ -117,14 +88,6 @@ impl Shard {
                 if let Some(idx) = self.groups.find(group).filter(|idx| !self.groups[*idx].dropping) {
                     binding.bind(self.groups[idx].ids.uid);
                 }
-            }
-            ShardRequest::Session { request, submitted_ns, reply } => {
-                let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
-                let proposed = match self.groups.find(group) {
-                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
-                    Some(idx) => self.propose_session_request(idx, request, run),
-                };
-                self.report_rejection(proposed);
             }
             ShardRequest::Read { binding, from_index, bytes_max, wait_ns, whole, client, reply } => {
                 let request =
@@ -186,23 +149,6 @@ impl Shard {
             ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, deadline(wait_ns), reply),
             ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(deadline(wait_ns), reply),
             ShardRequest::PauseTrimming { paused, reply } => reply(pause_trimming(group, paused, &mut self.groups)),
-        }
-    }
-
-    /// Reports a rejection, if any, to the proposer.
-    #[inline]
-    pub(super) fn report_rejection(&mut self, proposed: Result<(), (ProposalRun, Rejection)>) {
-        let Err((run, rejection)) = proposed else { return };
-        let Self { cx, groups, peers, clients, writes, .. } = self;
-        cx.counters.count(run.count, Some(rejection.into()));
-        match run.reply {
-            ProposalReply::Client(connection, request) => {
-                clients.reply_append(connection, request, Err(rejection.into()), cx)
-            }
-            ProposalReply::Forwarded(forwarded) => {
-                writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers)
-            }
-            reply => reply.reject(rejection),
         }
     }
 }

@@ -22,14 +22,15 @@ impl Shard {
             self.step_replica(idx, &[], |replica, out| _ = replica.propose(payload.clone(), out));
             payload.into_location()
         };
-        if let Some(PayloadLocation::Closed(entries)) = spare {
+        // A session's batch has brought its own buffer.
+        if let Some(PayloadLocation::Closed(entries)) = spare.filter(|_| batch.client == 0) {
             self.writes.recycle(entries);
         }
     }
 
     #[inline(never)]
     fn propose_next(&mut self, idx: GroupIdx, batch: BatchHeader, body: &[&[u8]]) -> Option<()> {
-        let Self { cx, groups, peers, storage, catch_up, writes, leadership, .. } = self;
+        let Self { cx, groups, peers, storage, catch_up, writes, .. } = self;
         let (group, mut appended) = (Some(&mut groups[idx]).filter(|group| group.is_live())?, None);
         let recipients = group.replica.propose_next(|seq, record| {
             let (last, header) =
@@ -46,7 +47,7 @@ impl Shard {
                 None => group.replica.disconnected(group.replica.members()[position]),
             }
         }
-        leadership.arm_timer(idx, false, cx, groups, peers);
+        self.arm_timer(idx, false);
         Some(())
     }
 
@@ -83,14 +84,18 @@ impl Shard {
     pub(super) fn count_vote(&mut self, idx: GroupIdx, peer: usize, ack @ Ack { ballot, up_to, stable, .. }: Ack) {
         let group = &mut self.groups[idx];
         let member = self.peers.voter_on(group, peer).unwrap_or_else(|| self.peers.member_id_of(group, peer));
-        group.proposals.record_ack_time(&ack, (group.replica.quorums().phase_2 - 1).max(1), self.cx.now_ns);
+        self.writes.proposals_of(idx).record_ack_time(
+            &ack,
+            (group.replica.quorums().phase_2 - 1).max(1),
+            self.cx.now_ns,
+        );
         match group.replica.count_vote(member, ballot, up_to, stable) {
             Some(tally) => self.on_tally(idx, tally),
             None => self.step_replica(idx, &[], move |r, out| {
                 r.receive_vote(member, Vote::Accepted { ballot, up_to, stable }, out)
             }),
         }
-        self.leadership.end_lingering(idx, &mut self.groups);
+        self.leadership.end_lingering(idx, &self.groups);
     }
 
     #[inline]
@@ -105,7 +110,7 @@ impl Shard {
     fn on_tally(&mut self, idx: GroupIdx, tally: Tally) {
         if let Tally::Chosen(up_to) = tally {
             self.on_chosen(idx, up_to);
-            self.leadership.arm_timer(idx, false, &mut self.cx, &mut self.groups, &self.peers);
+            self.arm_timer(idx, false);
         }
     }
 }

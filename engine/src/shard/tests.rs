@@ -3,15 +3,14 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use synod_core::{Ballot, Slot};
 use synod_transport::Decoder;
 use synod_transport::datagram::Datagram;
 use synod_transport::lane::LaneOffer;
 use synod_wal::ops::{DiskDone, DiskOp};
-use synod_wal::record::{RecordHeader, body_crc};
 use synod_wal::recover::SegmentSource;
 
 use super::Shard;
+use super::context::Notice;
 use super::context::events::Event;
 use super::context::timeouts::QUORUM_LOST_NS;
 use super::leadership::elections::QUORUM_RECHECK_NS;
@@ -20,15 +19,14 @@ use super::leadership::membership::membership;
 use super::peers::peer::PeerHello;
 use super::peers::udp_heartbeats::HeartbeatPath;
 use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
-use super::request::Notice;
 use super::storage::cache::MemoryLimits;
 use super::storage::spare_segments::SPARE_EVERY_NS;
 use super::storage::wal_end::VOTE_WAIT_NS;
 use crate::api::limits::*;
+use crate::api::placement::Policy;
 use crate::api::shard_map::{ReplicaIds, ShardOf, ShardTable};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
-use crate::codec::persist::incarnation_header;
 use crate::codec::wire::registrations::{REGISTRATIONS, encode};
 use crate::codec::wire::{self, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, UDP_OFFER};
 use crate::config::introductions::NodeRegistration;
@@ -37,7 +35,7 @@ use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardSpec, assemble};
 use crate::state::group_idx::GroupIdx;
 use crate::state::large::SplitLimits;
-use crate::state::payload::BatchHeader;
+use crate::state::placements::{Assignment, Holder, Stage};
 
 /// An empty data directory.
 struct EmptyDir;
@@ -136,62 +134,6 @@ fn preallocations(shard: &mut Shard) -> usize {
     shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
 
-/// Like [`opened`], with nothing left to write.
-fn at_rest() -> Shard {
-    let mut shard = opened();
-    shard.cx.now_ns += VOTE_WAIT_NS;
-    assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
-    shard.flush(shard.cx.now_ns);
-    for op in std::mem::take(shard.storage.disk_ops()) {
-        if let DiskOp::Write { ticket, .. } = op {
-            shard.on_disk(DiskDone::Written { ticket, result: Ok(()) }).unwrap();
-        }
-    }
-    shard
-}
-
-#[test]
-fn a_turn_flushes_first_with_a_vote_unless_a_caller_waits() {
-    let mut shard = at_rest();
-    connect(&mut shard, 2, 0);
-    assert!(!shard.flushes_first());
-    let ack = wire::Ack { uid: 1, ballot: Ballot::ZERO, up_to: Slot(1), stable: Slot(0), wal_us: 0 };
-    shard.peers[0].push_ack(&ack, 0);
-    assert!(shard.flushes_first());
-    shard.cx.stopping = true;
-    assert!(!shard.flushes_first());
-}
-
-#[test]
-fn beside_a_light_group_a_filled_frame_starts_before_callers_get_responses() {
-    let mut shard = at_rest();
-    let (idx, body) = (shard.groups.find(1).unwrap(), [7; 128 << 10]);
-    let header = incarnation_header(shard.groups[idx].ids.uid, 0);
-    let header = RecordHeader { body_len: body.len() as u32, body_crc: body_crc(&[&body]), ..header };
-    shard.storage.append_migrated(idx, &header, &body);
-    shard.cx.stopping = true;
-    assert!(!shard.flushes_first());
-    let light = shard.groups.indexes().find(|other| *other != idx).unwrap();
-    for (group, bytes) in [(idx, body.len()), (light, 1), (light, 1)] {
-        shard.writes.on_accepted(
-            &mut shard.groups[group],
-            BatchHeader { bytes: bytes as u32, ..BatchHeader::default() },
-            shard.cx.now_ns,
-        );
-    }
-    assert!(shard.flushes_first());
-}
-
-#[test]
-fn a_turn_flushes_first_with_a_frame_but_never_after_a_failure() {
-    let mut shard = at_rest();
-    assert!(!shard.flushes_first());
-    shard.storage.probe_disk();
-    assert!(shard.flushes_first());
-    shard.on_failure("the WAL has lost votes".into());
-    assert!(!shard.flushes_first());
-}
-
 #[test]
 fn after_a_restart_spare_segments_are_added_one_at_a_time() {
     let mut new = assembled(1);
@@ -277,11 +219,11 @@ fn events_report_a_peer_that_is_lost_and_returns() {
 fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     let mut shard = started();
     shard.peer_connected(2, 2, hello(22));
-    shard.groups[GroupIdx::new(0)].follow(Some(0));
+    shard.leadership.follow(GroupIdx::new(0), Some(0));
     shard.peer_connected(2, 4, hello(22));
-    assert_eq!(shard.groups[GroupIdx::new(0)].leaders.follows(), Some(0), "only its connection is another one");
+    assert_eq!(shard.leadership.followed_peer(GroupIdx::new(0)), Some(0), "only its connection is another one");
     shard.peer_connected(2, 5, hello(23));
-    assert_eq!(shard.groups[GroupIdx::new(0)].leaders.follows(), None);
+    assert_eq!(shard.leadership.followed_peer(GroupIdx::new(0)), None);
 }
 
 #[test]
@@ -341,7 +283,7 @@ fn a_stale_heartbeat_does_not_update_the_disk_state() {
 /// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
 fn with_udp(own_token: u128) -> Shard {
     let mut shard = started();
-    shard.peers.udp().open(7, Box::new(move || own_token));
+    shard.peers.udp.open(7, Box::new(move || own_token));
     connect(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), HeartbeatPath::Connection).unwrap();
     shard.peers.on_udp_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
@@ -376,7 +318,7 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
         shard.cx.now_ns += HEARTBEAT_NS;
         shard.send_heartbeats();
         by_connection.extend(sent(&mut shard));
-        let datagrams = std::mem::take(&mut shard.peers.udp().outgoing);
+        let datagrams = std::mem::take(&mut shard.peers.udp.outgoing);
         let [outgoing] = &datagrams[..] else { panic!("a heartbeat to node 2: {datagrams:?}") };
         let request = Datagram::decode(&outgoing.bytes).unwrap();
         assert_eq!((outgoing.port, request.token, request.sequence, request.kind), (8, 5, sequence, HEARTBEAT));
@@ -397,12 +339,12 @@ fn a_datagram_counts_only_while_its_connection_lasts() {
     let body = heartbeat(2, false);
     let datagram = |sequence| Datagram { kind: HEARTBEAT, sequence, token: 9, body: &body }.encode();
     assert!(shard.on_datagram(&datagram(1)));
-    assert_eq!(shard.peers.udp().outgoing.len(), 1, "it is answered by datagram");
+    assert_eq!(shard.peers.udp.outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
     let heartbeat_ns = shard.peers[0].heartbeat_ns;
     shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp().outgoing.len()), (heartbeat_ns, 1));
+    assert_eq!((shard.peers[0].heartbeat_ns, shard.peers.udp.outgoing.len()), (heartbeat_ns, 1));
 }
 
 #[test]
@@ -414,7 +356,7 @@ fn a_shard_without_a_udp_socket_ignores_offers() {
     shard.cx.now_ns += HEARTBEAT_NS;
     shard.send_heartbeats();
     assert_eq!(sent(&mut shard), [HEARTBEAT_ACK, HEARTBEAT]);
-    assert!(shard.peers.udp().outgoing.is_empty());
+    assert!(shard.peers.udp.outgoing.is_empty());
     assert!(shard.peers.on_udp_offer(0, b"no offer").is_err());
 }
 
@@ -446,10 +388,23 @@ fn nodes(shard: &Shard) -> Vec<u64> {
 }
 
 #[test]
+fn a_placed_group_keeps_its_preferred_leader_when_a_node_registers() {
+    let (mut shard, idx) = (started_with(3), GroupIdx::new(0));
+    let wanted = [3, 1].map(|node| Holder { node, incarnation: 0 }).into();
+    shard.assign(
+        idx,
+        Assignment { version: 1, policy: Policy::Free, stage: Stage::Settled, wanted, leaving: Vec::new() },
+    );
+    shard.set_registrations(vec![introduction(4, 10, false)]);
+    assert_eq!(shard.leadership.preferred(idx), 3);
+}
+
+#[test]
 fn a_registered_node_is_appended_to_the_peers() {
     let mut shard = started_with(3);
-    let preferred =
-        |shard: &Shard| shard.groups.iter().take(3).map(|group| group.preference.preferred()).collect::<Vec<_>>();
+    let preferred = |shard: &Shard| {
+        shard.groups.iter().take(3).map(|group| shard.leadership.preferred(group.idx)).collect::<Vec<_>>()
+    };
     assert_eq!(preferred(&shard), [2, 3, 1]);
     // Nodes 1 and 3 are in the config, which takes precedence.
     let list =

@@ -9,21 +9,21 @@
 //! - Queued bytes are bounded per group and per shard.
 
 pub(crate) mod admission;
+pub(crate) mod batches;
 pub(crate) mod deferred;
 pub(crate) mod forwarding;
 pub(crate) mod large;
 pub(crate) mod outcomes;
-pub(crate) mod pacing;
 pub(crate) mod proposals;
 pub(crate) mod rewrite;
+pub(crate) mod scheduler;
 pub(crate) mod sessions;
-mod sharing;
 mod slots;
 pub(crate) mod steps;
-mod window;
 
 use super::context::Context;
 use super::group::Group;
+use super::groups::column::Column;
 use crate::metrics::RecordWeighted;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::is_command;
@@ -33,19 +33,30 @@ use admission::Admission;
 use deferred::DeferredRequests;
 use forwarding::Forwarding;
 use large::LargeEntries;
-use pacing::Pacing;
-use proposals::Proposals;
+use proposals::{GroupProposals, Proposals};
+use scheduler::Scheduler;
 use sessions::Expiry;
 
 /// A shard's state for the write path.
 pub(crate) struct Writes {
+    queues: Column<GroupProposals>,
     proposals: Proposals,
+    pub(crate) scheduler: Scheduler,
     deferred: DeferredRequests,
-    forwarding: Forwarding,
+    pub(crate) forwarding: Forwarding,
     reasons: rewrite::Reasons,
     large: LargeEntries,
     admission: Admission,
-    expiry: Expiry,
+    pub(crate) expiry: Expiry,
+}
+
+impl std::ops::Index<GroupIdx> for Writes {
+    type Output = GroupProposals;
+
+    #[inline(always)]
+    fn index(&self, idx: GroupIdx) -> &GroupProposals {
+        &self.queues[idx]
+    }
 }
 
 impl Writes {
@@ -54,20 +65,18 @@ impl Writes {
             admission,
             large: LargeEntries::new(split_limits),
             expiry,
+            queues: Column::default(),
             proposals: Proposals::default(),
+            scheduler: Scheduler::default(),
             deferred: DeferredRequests::default(),
             forwarding: Forwarding::default(),
             reasons: rewrite::Reasons::default(),
         }
     }
 
-    pub(crate) fn forwarding(&mut self) -> &mut Forwarding {
-        &mut self.forwarding
-    }
-
-    /// The timers of sessions and request ids.
-    pub(crate) fn expiry(&mut self) -> &mut Expiry {
-        &mut self.expiry
+    #[inline(always)]
+    pub(crate) fn proposals_of(&mut self, idx: GroupIdx) -> &mut GroupProposals {
+        &mut self.queues[idx]
     }
 
     /// The memory for large entries, which all shards of the node share.
@@ -102,41 +111,23 @@ impl Writes {
         }
     }
 
-    pub(crate) fn pacing(&mut self) -> &mut Pacing {
-        &mut self.proposals.pacing
-    }
-
     /// A batch enters the WAL, whichever node leads its group.
     #[inline]
-    pub(crate) fn on_accepted(&mut self, group: &mut Group, batch: BatchHeader, now_ns: u64) {
-        if !is_command(batch.client) && self.proposals.sharing.on_accepted(group, batch.bytes as usize, now_ns) {
-            self.proposals.pacing.on_light_slot(now_ns);
+    pub(crate) fn on_accepted(&mut self, group: &Group, batch: BatchHeader, now_ns: u64) {
+        if !is_command(batch.client) {
+            self.scheduler.sharing.on_accepted(group, batch.bytes as usize, now_ns);
         }
     }
 
     /// Whether submitted entries are ready to be forwarded to their leaders.
     pub(crate) fn wants_turn(&self, now_ns: u64) -> bool {
-        self.forwarding.wants_turn() && self.awaited_proposals(now_ns) == 0
+        self.forwarding.wants_turn() && self.scheduler.awaited_proposals(now_ns) == 0
     }
 
-    /// When a batch that waits only for the spacing of slots is due.
-    pub(crate) fn next_slot_ns(&self, now_ns: u64) -> u64 {
-        let Proposals { window, sharing, .. } = &self.proposals;
-        window.next_slot_ns(now_ns).into_iter().chain(sharing.next_slot_ns(now_ns)).min().unwrap_or(u64::MAX)
-    }
-
-    pub(crate) fn has_open_batches(&self) -> bool {
-        !self.proposals.dirty.is_empty()
-    }
-
-    /// Whether the next turn may respond to a proposal, a submission or a log call.
-    pub(crate) fn has_outcomes_ahead(&self) -> bool {
-        self.has_slots_in_flight() || self.completions() > 0 || self.forwarding.wants_turn()
-    }
-
-    /// Whether writes other than open batches are in progress that need timer ticks.
+    /// Whether writes are in progress that need timer ticks.
     pub(crate) fn is_busy(&self) -> bool {
-        !self.proposals.deferring.is_empty()
+        self.proposals.dirty_bytes > 0
+            || !self.proposals.deferring.is_empty()
             || self.large.waiting() > 0
             || self.deferred.has_requests()
             || self.forwarding.is_busy()

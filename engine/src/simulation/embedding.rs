@@ -10,10 +10,12 @@ use crate::api::responses::{Responder, Responses};
 use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::apply::delivery::ApplyScheduler;
 use crate::shard::clients::ClientLiveness;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::events::OnEvent;
 use crate::shard::driver::Job;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{ReplyTo, ShardRequest};
+use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::WriteRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// A job for an apply thread.
@@ -120,7 +122,7 @@ impl SimShard {
     ) -> Vec<impl Future<Output = Outcome> + Unpin + use<>> {
         let (callers, outcomes) = calls(entries.len(), || Err(ProposeError::Unknown));
         let submitted_ns = self.shard.probe().cx.now_ns;
-        self.shard.on_request(group, ShardRequest::propose_each(entries, submitted_ns, callers));
+        self.shard.on_request(group, ShardRequest::Write(WriteRequest::propose_each(entries, submitted_ns, callers)));
         outcomes
     }
 

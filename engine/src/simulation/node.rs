@@ -19,9 +19,9 @@ use crate::config::introductions::NodeRegistration;
 use crate::data_dir::meta::{groups_on, named_on};
 use crate::data_dir::seen::PeerWatermarks;
 use crate::planted::{Bug, is};
+use crate::shard::context::Notice;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
-use crate::shard::request::Notice;
 use crate::shard::storage::cache::MemoryLimits;
 use crate::start::assemble::{AssembleError, ShardSpec, assemble};
 use crate::state::large::{LargeBudget, SplitLimits};
@@ -215,9 +215,6 @@ impl SimShard {
     /// If the shard must stop.
     pub fn turn(&mut self) -> Result<(), String> {
         let now_ns = self.shard.probe().cx.now_ns;
-        if self.shard.flushes_first() {
-            self.shard.flush(now_ns);
-        }
         self.shard.complete()?;
         self.shard.flush(now_ns);
         Ok(())
@@ -266,7 +263,7 @@ impl SimShard {
                 outputs.datagrams.push(SimDatagram { connection, port, bytes });
             }
             Output::Notice(Notice::Close(connection)) => outputs.closed.push(connection),
-            Output::Notice(Notice::Migration(to, message)) => outputs.passes.push((to, SimPass(message))),
+            Output::Migration(to, message) => outputs.passes.push((to, SimPass(message))),
             Output::Notice(Notice::Registrations(list)) => outputs.registrations.extend(list),
             Output::Notice(Notice::Forward(connection, ..) | Notice::Receive(connection)) => {
                 panic!("connection {connection} is no client's")

@@ -23,10 +23,10 @@ use crate::data_dir::superblock::Superblock;
 use crate::planted::{Bug, is};
 use crate::shard::catalog::dynamic_groups::GroupFactory;
 use crate::shard::catalog::openings::OldData;
-use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
+use crate::shard::catch_up::checkpoints::CheckpointPolicy;
 use crate::shard::catch_up::limit::RateLimit;
+use crate::shard::group::checkpoints::GroupCheckpoints;
 use crate::shard::group::{Group, GroupIds, GroupKind};
-use crate::shard::leadership::elections::early_tries;
 use crate::shard::storage::cache::MemoryLimits;
 use crate::shard::storage::recovery::salvage::Salvager;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
@@ -255,13 +255,9 @@ pub(crate) fn assemble(
         let (written, counted, copied) = (recovered.written(), recovered.counted, recovered.copied);
         let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.reclaimed_to));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
-        let preferred = if kind.is_user_group() { config.preferred(id) } else { 0 };
         let mut group = Group { kind, migration: number, incarnation: stay, ..group };
         group.records.resume(written, counted);
         group.retention.resume(anchors, bases, copied);
-        let early_tries = early_tries(config.prefers(if kind == GroupKind::Catalog { home } else { id }));
-        group.preference.set_preferred(preferred);
-        group.election.set_early_tries(early_tries);
         groups.push(group);
         Ok::<_, AssembleError>(directory)
     };

@@ -228,32 +228,6 @@ fn a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits() {
     assert_eq!(cluster.world.nodes[1].writes - before, 1);
 }
 
-fn frames_of_bulk_wait_for_frequent_small_commits_but_not_for_rare_ones() {
-    let [(frequent, frequent_bytes), (rare, rare_bytes)] = [3, 30].map(|interval_ms| {
-        let mut cluster = Neighbours::new(&[64 << 10], 2 << 20, |_| ());
-        cluster.world.distance = Some(Distance::new(2, 10 * BYTES_PER_MS));
-        cluster.world.nodes.iter_mut().for_each(|node| node.sync_ms = 1);
-        for _ in 0..50 {
-            cluster.world.propose_in(LIGHT, 0, b"small");
-            cluster.world.run(10);
-        }
-        let [_, measured] = [(); 2].map(|()| {
-            let (writes, bytes) = (cluster.world.nodes[0].writes, cluster.bulk_bytes());
-            for _ in 0..300 / interval_ms {
-                cluster.world.propose_in(LIGHT, 0, b"small");
-                (0..interval_ms).for_each(|_| cluster.step());
-            }
-            (cluster.world.nodes[0].writes - writes, cluster.bulk_bytes() - bytes)
-        });
-        measured
-    });
-    let holds = frequent <= 130 && rare > 130 && 5 * frequent_bytes >= 4 * rare_bytes;
-    assert!(
-        holds,
-        "{frequent} writes and {frequent_bytes} bytes beside 100 commits, {rare} and {rare_bytes} beside 10"
-    );
-}
-
 fn compaction_does_not_read_each_small_commit_between_the_bulk() {
     let mut cluster = Neighbours::new(&[64 << 10; 4], 1 << 20, |_| ());
     cluster.run(0, 1000);
@@ -358,7 +332,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
     a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead shows BulkOvertakesWithoutLimit,
     a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits shows BulkFramesQueueAtTheDisk,
-    frames_of_bulk_wait_for_frequent_small_commits_but_not_for_rare_ones shows BulkFramesIgnoreLightSlots,
     compaction_does_not_read_each_small_commit_between_the_bulk shows ScatteredRecordsAreRead,
     full_queues_reject_only_the_groups_that_fill_them shows QueuesAreFirstComeFirstServed,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,

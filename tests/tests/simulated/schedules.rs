@@ -239,7 +239,6 @@ tests! {
     a_commit_that_overtakes_its_frame_survives_its_leaders_power_cut,
     a_leader_whose_disk_stalls_sends_only_one_frame_of_bulk_ahead,
     a_fast_disk_keeps_the_next_frame_of_bulk_open_for_small_commits,
-    frames_of_bulk_wait_for_frequent_small_commits_but_not_for_rare_ones,
     compaction_does_not_read_each_small_commit_between_the_bulk,
     full_queues_reject_only_the_groups_that_fill_them,
     the_smallest_buffers_last_through_overload_and_a_stopped_follower,

@@ -6,7 +6,8 @@ use super::{Handle, POLL_PAUSE, Pending, answered, nanoseconds};
 use crate::api::outcome::{GroupId, NodeId, TransferError};
 use crate::api::shard_map::Target;
 use crate::protocol::v1::{GroupInfoV1, ReplyV1};
-use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::clients::replies::Callback;
+use crate::shard::request::ShardRequest;
 
 /// # Leaders
 impl Handle {

@@ -9,8 +9,9 @@ use crate::api::oneshot::Completer;
 use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
-use crate::shard::group::{PREFIX_SHIFT, ProposalReply};
+use crate::shard::group::PREFIX_SHIFT;
 use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
 
@@ -62,13 +63,15 @@ impl Handle {
             return Err(Rejection::TooLarge);
         }
         let (permit, submitted_ns) = (self.large.admit(&entries)?, now_ns());
-        self.request_direct(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
-            entries,
-            session,
-            handle,
-            submitted_ns,
-            permit,
-            reply: reply_by(reply),
+        self.request_direct(Target::Group(group), Err(ProposeError::Unknown), |reply| {
+            ShardRequest::Write(WriteRequest::Propose {
+                entries,
+                session,
+                handle,
+                submitted_ns,
+                permit,
+                reply: reply_by(reply),
+            })
         })
     }
 

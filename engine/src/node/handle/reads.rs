@@ -11,10 +11,11 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
-use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
+use crate::shard::clients::replies::Callback;
+use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::request::ShardRequest;
 
 /// A read's `wait` is for new entries, and may be zero. Reading existing entries from a busy disk takes longer.
 const READ_TIMEOUT_MIN: Duration = Duration::from_secs(10);

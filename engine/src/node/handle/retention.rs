@@ -10,7 +10,8 @@ use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
 use crate::data_dir::pins::{CursorUpdate, StoredPin};
 use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest};
-use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::clients::replies::Callback;
+use crate::shard::request::ShardRequest;
 use crate::shard::storage::pins::CursorStep;
 use crate::shard::writes::sessions::SessionRequest;
 

@@ -12,8 +12,8 @@ use crate::api::limits::POSITIONS_MAX;
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::shard_map::Target;
 use crate::clock::now_ns;
-use crate::shard::group::ProposalReply;
 use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::kind::is_session;
 use crate::state::sessions::NUMBER_MAX;
@@ -199,7 +199,14 @@ impl Session {
                 lock(&unacked).on_outcome(sequence, &outcome);
                 reply(outcome);
             }));
-            ShardRequest::Propose { entries, session, handle: None, submitted_ns: now_ns(), permit, reply }
+            ShardRequest::Write(WriteRequest::Propose {
+                entries,
+                session,
+                handle: None,
+                submitted_ns: now_ns(),
+                permit,
+                reply,
+            })
         })
     }
 
@@ -243,7 +250,7 @@ impl Handle {
     ) -> Pending<Result<T, ProposeError>> {
         self.request_or_reject(Target::Group(group), ProposeError::Unknown, |reply| {
             let reply = ProposalReply::Callback(Box::new(|outcome| reply(outcome.map(done))));
-            ShardRequest::Session { request, submitted_ns: now_ns(), reply }
+            ShardRequest::Write(WriteRequest::Session { request, submitted_ns: now_ns(), reply })
         })
     }
 }

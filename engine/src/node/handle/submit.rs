@@ -10,7 +10,8 @@ use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::clock::now_ns;
 use crate::protocol::submissions::fits;
-use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::clients::replies::Callback;
+use crate::shard::request::ShardRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// # Writing

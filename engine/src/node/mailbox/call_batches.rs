@@ -17,6 +17,7 @@ use crate::api::submit::SubmitError;
 use crate::node::handle::alarms::Alarm;
 use crate::node::handle::pending::GRACE;
 use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::WriteRequest;
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// A future that is kept holds the memory of its whole batch's responses.
@@ -108,7 +109,7 @@ impl CallBatch {
                 ShardRequest::Submit(Submission::new(entries, deadline_ns, reply))
             } else {
                 let responses = proposed.as_ref().expect("a run has responses");
-                ShardRequest::propose_each(entries, time_ns, responses.responder(numbers.clone()))
+                ShardRequest::Write(WriteRequest::propose_each(entries, time_ns, responses.responder(numbers.clone())))
             };
             take(group, request);
         }

@@ -16,9 +16,9 @@ use crate::node::mailbox::Mail;
 use crate::node::registration::RegistrarMessage;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
+use crate::shard::context::Notice;
 use crate::shard::driver::Output;
 use crate::shard::peers::udp_heartbeats::OutgoingDatagram;
-use crate::shard::request::Notice;
 
 /// A write that completes at once is processed in the same turn. With a single voter and a producer, each such write
 /// leads to another, so without a limit the turn would starve the mailbox, the sockets and the ticks.
@@ -37,7 +37,7 @@ impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
         loop {
             self.turn.wait().await;
-            if self.streams.get() > 0 && !self.shard.borrow().flushes_first() && self.complete_early() {
+            if self.streams.get() > 0 && self.complete_early() {
                 // The tasks that got responses run first, and so do the tasks that they wake.
                 self.tasks_have_run.wait().await;
             }
@@ -67,12 +67,10 @@ impl Driver {
         let mut shard = self.shard.borrow_mut();
         let mut disk = self.disk();
         let outputs = &mut *self.outputs.borrow_mut();
-        let (mut writes, mut may_flush_first) = (0, true);
+        let mut writes = 0;
         while writes < WRITES_PER_TURN_MAX {
             shard.set_now(now_ns());
-            // Twice at most: for a frame, and for its votes if the write completes at once.
-            may_flush_first &= writes < 2 && shard.flushes_first();
-            if !may_flush_first && let Err(reason) = chains::collect(|| shard.complete()) {
+            if let Err(reason) = chains::collect(|| shard.complete()) {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }
@@ -93,17 +91,11 @@ impl Driver {
                 let _ = ready.send(Ok(()));
             }
             self.send_datagrams(&shard, &mut outputs.datagrams);
-            // The network path is longer, so send first, unless the disk would idle while a large frame is sent.
-            if outputs.disk.iter().any(is_long_write) {
-                outputs.disk.drain(..).for_each(|op| disk.submit(op));
-            }
+            // The network path is longer, so send first.
             self.send_all(&mut shard);
             outputs.disk.drain(..).for_each(|op| disk.submit(op));
             disk.poll(&mut outputs.done);
             if outputs.done.is_empty() {
-                if std::mem::take(&mut may_flush_first) {
-                    continue;
-                }
                 break;
             }
             shard.set_now(now_ns());
@@ -131,7 +123,6 @@ impl Driver {
                     self.forward(connection, request, decoded);
                 }
                 Notice::Receive(connection) => self.resume_reading(connection),
-                Notice::Migration(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
                 Notice::ForgetCursors(group, uid) => self.pins.forget_cursors(group, uid),
                 Notice::Registrations(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
             }
@@ -161,6 +152,7 @@ impl Driver {
                 self.pins.queue_update(CursorUpdate { group, binding, name, index, reply: Box::new(drop) });
             }
             Output::Needs(node, needed) => (self.peers)(node, DialerEvent::Needed(number, needed)),
+            Output::Migration(to, message) => self.migration_messages.borrow_mut().push_back((to, message)),
             Output::Disk(op) => later.disk.push(op),
             Output::Datagram(datagram) => later.datagrams.push(datagram),
             Output::Notice(notice) => later.notices.push(notice),
@@ -196,9 +188,4 @@ impl Driver {
         }
         at_ns
     }
-}
-
-/// Whether `op` writes a WAL frame that takes longer to send to the peers than to submit to the disk.
-fn is_long_write(op: &DiskOp) -> bool {
-    matches!(op, DiskOp::Write { data, .. } if data.bytes().len() >= 64 << 10)
 }

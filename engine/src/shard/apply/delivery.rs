@@ -1,5 +1,5 @@
-//! Delivers committed batches to state machines: inline on the shard, or through a [queue](super::queue) and
-//! [jobs](super::job) on apply threads.
+//! Delivers committed batches to state machines: inline on the shard, or through a queue and
+//! jobs on apply threads.
 //!
 //! With apply threads a group has two watermarks: [`GroupDelivery::machine_next`] is the next index to deliver, and
 //! [`Group::applied_next`] the next to be applied. Outcomes, reads and checkpoints wait for the latter. When a queue is
@@ -11,15 +11,11 @@
 //! - The bytes in a shard's queues and jobs are bounded.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use synod_core::{Body, Slot};
+use synod_core::Slot;
 
 use super::Applier;
-use super::job::{ApplyJob, Delivery, Query, apply_error};
-use super::queue::{ApplyQueue, OVERHEAD_BYTES};
 use super::stalls::SlowApplies;
-use crate::api::answers::Answers;
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
@@ -27,7 +23,10 @@ use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, InFlightBatch};
+use crate::shard::group::Group;
+use crate::shard::group::apply_job::{ApplyJob, Delivery, Query, apply_error};
+use crate::shard::group::apply_queue::{ApplyQueue, OVERHEAD_BYTES};
+use crate::shard::group::delivery::GroupDelivery;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -78,161 +77,6 @@ impl ApplyScheduler {
     /// The number of applies that blocked the shard's thread for too long.
     pub(crate) fn slow_applies(&self) -> u64 {
         self.slow_applies.count()
-    }
-}
-
-/// A group's state machine, and how far entries have been delivered to it.
-#[derive(Default)]
-pub(crate) struct GroupDelivery {
-    pub(super) machine: Option<Box<dyn StateMachine>>,
-    /// The next index to deliver to the state machine.
-    pub(super) machine_next: u64,
-    /// The state machine's queue for apply threads, allocated on first use.
-    queue: Option<Box<ApplyQueue>>,
-    /// The state machine's responses for waiting proposers.
-    pub(super) responses: Arc<Answers>,
-    /// The first slot of the large entry being reassembled for the state machine.
-    pub(super) reassembling_from: Option<Slot>,
-    /// A WAL read or a large entry's reassembly for the state machine is in progress.
-    pub(super) replaying: bool,
-    /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
-    responses_from: u64,
-}
-
-impl GroupDelivery {
-    /// `restored` is the index of the checkpoint from which the state machine was restored, or 0.
-    pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
-        let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);
-        Self {
-            machine,
-            machine_next: needed.unwrap_or(next_index),
-            responses_from: needed.unwrap_or(0),
-            ..Self::default()
-        }
-    }
-
-    /// Whether chosen entries are still on their way to the state machine.
-    pub(crate) fn is_in_progress(&self) -> bool {
-        self.replaying || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
-    }
-
-    /// The state machine, unless it is on an apply thread or being restored.
-    pub(crate) fn machine(&self) -> Option<&dyn StateMachine> {
-        self.machine.as_deref()
-    }
-
-    /// The next index to deliver to the state machine.
-    pub(crate) fn machine_next(&self) -> u64 {
-        self.machine_next
-    }
-
-    /// The first index for which the state machine may have a response.
-    pub(crate) fn responses_from(&self) -> u64 {
-        self.responses_from
-    }
-
-    pub(crate) fn responses(&self) -> &Answers {
-        &self.responses
-    }
-
-    pub(crate) fn is_replaying(&self) -> bool {
-        self.replaying
-    }
-
-    pub(crate) fn queue(&self) -> Option<&ApplyQueue> {
-        self.queue.as_deref()
-    }
-
-    pub(crate) fn machine_mut(&mut self) -> Option<&mut (dyn StateMachine + 'static)> {
-        self.machine.as_deref_mut()
-    }
-
-    /// Takes the state machine out, to restore it on another thread or to migrate it.
-    pub(crate) fn take_machine(&mut self) -> Option<Box<dyn StateMachine>> {
-        self.machine.take()
-    }
-
-    /// Puts the state machine back. `restored`: the index of its new checkpoint, unless the restore failed.
-    pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
-        assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
-        if let Some(index) = restored {
-            (self.machine_next, self.responses_from) = (index + 1, index + 1);
-        }
-    }
-
-    /// Skips entries, in a group that has no state machine.
-    pub(crate) fn skip_to(&mut self, next_index: u64) {
-        self.machine_next = next_index;
-    }
-
-    /// Cancels the checkpoint that waits in the apply queue. Returns whether there was one.
-    pub(crate) fn cancel_checkpoint(&mut self) -> bool {
-        self.queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some()
-    }
-}
-
-impl Group {
-    /// Whether the group has a state machine: on the shard, on an apply thread, or being restored.
-    pub(crate) fn has_machine(&self) -> bool {
-        self.delivery.machine.is_some() || self.checkpoints.restoring || self.is_machine_in_job()
-    }
-
-    /// Whether the state machine is in an apply job.
-    pub(crate) fn is_machine_in_job(&self) -> bool {
-        self.delivery.queue.as_deref().is_some_and(ApplyQueue::has_job)
-    }
-
-    /// A number that tells the group's apply job in flight from its other jobs.
-    pub(crate) fn job_in_flight(&self) -> Option<u64> {
-        self.delivery.queue.as_deref().filter(|queue| queue.has_job()).map(ApplyQueue::last_job)
-    }
-
-    /// Whether the state machine is in an apply job or has queued work.
-    pub(crate) fn is_machine_busy(&self) -> bool {
-        self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_busy)
-    }
-
-    /// Whether another thread uses, or is about to use, the state machine or a snapshot of it. Until that ends, the
-    /// group is not removed: the next state machine with the id would share its files.
-    pub(crate) fn is_machine_in_use(&self) -> bool {
-        let is_ignored = self.checkpoints.restoring && is(Bug::MachinesOutliveTheirGroups);
-        self.is_machine_busy() || self.checkpoints.is_in_progress() && !is_ignored
-    }
-
-    /// The state machine's last index, if that is beyond even the unchosen entries in this replica's log.
-    pub(crate) fn machine_beyond_log(&self) -> Option<u64> {
-        let log = self.replica.log();
-        let entries_in = |slot| match log.get(Slot(slot)).map(|entry| &entry.value.body) {
-            Some(Body::Batch(batch)) => u64::from(batch.header().entries),
-            _ => 0,
-        };
-        let unapplied: u64 = (self.apply.slot.0 + 1..=log.last().0).map(entries_in).sum();
-        Some(self.durable_index())
-            .filter(|index| *index >= self.apply.next_index + unapplied && !is(Bug::MachinesMayBeAhead))
-    }
-
-    /// The first index that the state machine has not applied.
-    pub(crate) fn applied_next(&self) -> u64 {
-        self.delivery.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.delivery.machine_next)
-    }
-
-    /// Shrinks the backlog of unapplied proposals after the state machine has applied entries or was restored.
-    pub(crate) fn on_machine_progress(&mut self) {
-        let next_index = self.applied_next();
-        self.delivery.queue.iter_mut().for_each(|queue| queue.release_backlog(next_index));
-    }
-
-    /// The last index that the state machine has persisted.
-    pub(crate) fn durable_index(&self) -> u64 {
-        let at_job_start = || self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index);
-        self.delivery.machine.as_ref().map_or_else(at_job_start, |machine| machine.durable_index())
-    }
-
-    /// Paxos values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry
-    /// that is incomplete or being reassembled.
-    pub(crate) fn evictable_to(&self) -> Slot {
-        let boundary = self.apply.entry_boundary();
-        self.delivery.reassembling_from.map_or(boundary, |first| boundary.min(first.prev()))
     }
 }
 
@@ -345,10 +189,10 @@ impl Applier {
     }
 
     /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
-    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, batch: &InFlightBatch, groups: &mut Groups) {
+    pub(crate) fn charge_backlog(&mut self, idx: GroupIdx, bytes: usize, proposers: usize, groups: &mut Groups) {
         let index = groups[idx].apply.next_index - 1;
         if self.scheduler.has_threads() && self.awaits_machine(&groups[idx], index) {
-            self.schedule_queue(idx, groups).charge_backlog(index, batch.bytes + OVERHEAD_BYTES * batch.runs.len());
+            self.schedule_queue(idx, groups).charge_backlog(index, bytes + OVERHEAD_BYTES * proposers);
         }
     }
 

@@ -9,8 +9,8 @@ use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
 impl Applier {
@@ -26,17 +26,15 @@ impl Applier {
         let group = &groups[idx];
         // With apply threads, a migrating group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.frozen && !self.scheduler.has_threads();
-        let waits = group.delivery.replaying
-            || group.checkpoints.restore().is_some()
-            || group.checkpoints.restoring
-            || is_paused;
+        let waits =
+            group.delivery.replaying || group.checkpoints.restore.is_some() || group.checkpoints.restoring || is_paused;
         let has_all = group.delivery.machine_next >= group.apply.next_index;
         if !group.has_machine() || waits || has_all || cx.has_failed() || !self.has_apply_room(idx, groups) {
             return;
         }
         let group = &mut groups[idx];
         if storage.repair_of_entry(idx, group.delivery.machine_next, group).is_some() {
-            return group.retention.suspend_replay();
+            return group.retention.replay_awaits_repair = true;
         }
         if group.delivery.machine_next < group.first_index() {
             let (id, next, first) = (group.ids.id, group.delivery.machine_next, group.first_index());

@@ -4,19 +4,19 @@
 use synod_core::{Ballot, Body, Slot};
 use synod_wal::ops::DiskError;
 
-use super::job::ApplyDone;
 use super::reassembly::{ReassemblyConsumer, ReassemblyJob, ReassemblyStep, part_payload};
 use crate::api::limits::{GATHER_PARTS_PER_TURN, GATHERS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::Committed;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
-use crate::shard::catch_up::divergence::record_checksum;
-use crate::shard::group::{GroupKind, ProposalReply, ProposalRun};
+use crate::shard::group::GroupKind;
+use crate::shard::group::apply_job::ApplyDone;
 use crate::shard::groups::prefetch::PrefetchFor;
-use crate::shard::storage::batches::batches_within;
+use crate::shard::storage::batches::{batches_within, expansion_of};
 use crate::shard::storage::records::split_value_record;
 use crate::shard::storage::repair::is_damage;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::state::apply::Effect;
 use crate::state::backup::BackupCommand;
 use crate::state::catalog::CatalogCommand;
@@ -29,17 +29,19 @@ impl Shard {
     /// Schedules a group's newly chosen slots for [`Shard::apply_chosen`].
     pub(crate) fn on_chosen(&mut self, idx: GroupIdx, up_to: Slot) {
         let group = &mut self.groups[idx];
-        group.proposals.record_chosen_time(up_to, self.cx.now_ns);
         self.applier.schedule(idx, group);
         if group.replica.leads() {
-            self.leadership.mark_active(idx, &mut self.groups);
+            self.writes.proposals_of(idx).record_chosen_time(up_to, self.cx.now_ns);
+            self.leadership.mark_active(idx);
         }
     }
 
     /// Applies all chosen slots, and notifies the readers and followers that wait for them.
     pub(crate) fn apply_chosen(&mut self) {
         while let Some(idx) = self.applier.chosen.pop() {
-            self.groups.prefetch(PrefetchFor::Apply, 0, |ahead| self.applier.chosen.iter().rev().nth(ahead).copied());
+            self.writes.prefetch(&self.groups, PrefetchFor::Apply, 0, |ahead| {
+                self.applier.chosen.iter().rev().nth(ahead).copied()
+            });
             let group = &mut self.groups[idx];
             group.has_chosen_slots = false;
             let chosen = group.replica.log().chosen();
@@ -51,6 +53,10 @@ impl Shard {
             }
             self.wake_readers(idx);
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
+            // Respond while the groups are in the CPU's cache. The callers' threads then work during the rest.
+            if self.writes.completions() > self.groups.many {
+                self.deliver_outcomes();
+            }
         }
     }
 
@@ -92,9 +98,9 @@ impl Shard {
             (Effect::UnknownSession, _) => mark(Mark::SessionUnknown),
             _ => {}
         }
-        let Self { cx, groups, peers, applier, writes, .. } = self;
-        record_checksum(&mut groups[idx], cx, peers);
-        debug_assert!(leads || groups[idx].proposals.in_flight().is_empty(), "stepping down fails all proposals");
+        let Self { cx, groups, peers, applier, catch_up, writes, .. } = self;
+        catch_up.record_checksum(&mut groups[idx], cx, peers);
+        debug_assert!(leads || writes[idx].in_flight().is_empty(), "stepping down fails all proposals");
         if leads {
             writes.resolve_slot(idx, (slot, origin), effect, cx, groups, applier);
         }
@@ -127,17 +133,17 @@ impl Shard {
                 applier.replay_to_machine(idx, cx, groups, peers, storage);
             }
             Effect::Command if matches!(kind, BatchKind::Backup(BackupCommand::Open(_))) => {
-                writes.expiry().on_request_id(idx, slot, cx.now_ns);
+                writes.expiry.on_request_id(idx, slot, cx.now_ns);
             }
             Effect::Command if matches!(kind, BatchKind::Log(_) | BatchKind::Backup(_)) => {}
             Effect::Command => {
-                writes.expiry().on_session_command(idx, slot, cx.now_ns);
+                writes.expiry.on_session_command(idx, slot, cx.now_ns);
                 if let Some(requests) = &group.apply.requests {
                     group.delivery.responses.release(0..requests.oldest().map_or(u64::MAX, |(_, index)| index));
                 }
             }
             Effect::Entries { .. } if status.is_some() => {
-                writes.expiry().on_request_id(idx, slot, cx.now_ns);
+                writes.expiry.on_request_id(idx, slot, cx.now_ns);
                 if let Some(RequestStatus::Follows(index)) = status {
                     group.delivery.responses.release(index..index + 1);
                 }
@@ -154,9 +160,9 @@ impl Shard {
         let (group, slot, first_index) = (&mut groups[idx], Slot(committed.slot), committed.first_index);
         group.indexes.push(slot, batch.slots(), first_index);
         if group.replica.leads() {
-            group.expect_responses(slot, origin, first_index);
+            writes.expect_responses(group, slot, origin, first_index);
         }
-        let is_watched = batch.client != 0 && writes.forwarding().has_watchers();
+        let is_watched = batch.client != 0 && writes.forwarding.has_watchers();
         let watcher = if is_watched { writes.watch_batch(group, (batch, origin), committed) } else { None };
         if batch.part.is_some() {
             if group.delivery.machine_next == first_index {
@@ -175,7 +181,7 @@ impl Shard {
         if let Some(watcher) = watcher {
             let reply = ProposalReply::Watched(watcher);
             let run = ProposalRun { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None };
-            writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
+            writes.queue_outcome(idx, run, Ok(committed), &groups[idx], applier);
         }
     }
 
@@ -295,7 +301,7 @@ impl Shard {
         debug_assert!(group.delivery.replaying && group.delivery.reassembling_from.is_none(), "one replay at a time");
         group.delivery.replaying = false;
         let id = group.ids.id;
-        group.records.expansion.measure(&result);
+        group.records.expansion = expansion_of(&result);
         let count = batches_within(&result, READ_BYTES_MAX);
         for (record, (slot, first)) in result.into_iter().zip(slots).take(count) {
             let record = match record {

@@ -30,12 +30,12 @@ use crate::api::machine::MachineFactory;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::shard_map::{ReplicaIds, ShardMap};
 use crate::data_dir::meta::{MigratedGroup, migrated_dynamic_groups};
-use crate::shard::catch_up::checkpoints::GroupCheckpoints;
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
+use crate::shard::group::checkpoints::GroupCheckpoints;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::groups::Groups;
-use crate::shard::request::ReplyTo;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::state::apply::ApplyState;
@@ -308,9 +308,8 @@ impl Catalog {
         let (ids, log) = (GroupIds { id, uid, home }, Default::default());
         let mut group = Group::new(ids, replica, ApplyState::default(), log, machine, checkpoints, 0);
         (group.kind, group.incarnation) = (kind, incarnation);
-        group.retention.begin_in(storage.writer().newest_generation());
+        group.retention.first_generation = storage.writer().newest_generation();
         group.migration = self.dynamic.vacated.get(&(home, slot)).map_or(0, |(_, number)| *number);
-        group.prefer(&cx.config);
         let idx = groups.push(group);
         self.dynamic.register(idx, &groups[idx]);
         idx
@@ -335,7 +334,7 @@ impl Catalog {
         let GroupKind::Dynamic(slot) = group.kind else { unreachable!("only dynamic groups are dropped") };
         self.dynamic.dropping.insert((group.ids.home, slot), idx);
         if !std::mem::replace(&mut group.dropping, true) {
-            writes.reject_open(idx, Rejection::GroupDropped, groups);
+            writes.reject_open(idx, Rejection::GroupDropped);
         }
     }
 

@@ -50,11 +50,10 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
+use crate::shard::group::stored::Pins;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::Notice;
 use crate::shard::storage::Storage;
-use crate::shard::storage::pins::Pins;
 use crate::shard::writes::forwarding::submitter::Submitter;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::InitialConfig;
@@ -87,29 +86,6 @@ pub(crate) struct MigrationMessage {
     /// The sending shard.
     pub(crate) from: usize,
     pub(crate) body: MigrationBody,
-}
-
-impl std::fmt::Debug for MigrationMessage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = match &self.body {
-            MigrationBody::Start { .. } => "order",
-            MigrationBody::Begin(_) => "begin",
-            MigrationBody::More => "more",
-            MigrationBody::Records { .. } => "records",
-            MigrationBody::Committed => "switched",
-            MigrationBody::HandoffMemory(_) => "memory",
-            MigrationBody::Abort { .. } => "give up",
-            MigrationBody::Aborted { .. } => "given up",
-            MigrationBody::DropStatus { .. } => "fate",
-            MigrationBody::FinalSlotChosen { .. } => "ended",
-            MigrationBody::Submitter(_) => "submitter",
-            MigrationBody::Request(_) => "request",
-            MigrationBody::Relayed { .. } => "relayed",
-            MigrationBody::Listing(_) => "listing",
-            MigrationBody::ToCatalog(_) => "to catalog",
-        };
-        write!(f, "move {} of group {}: {kind}", self.number, self.group)
-    }
 }
 
 /// The body of a migration message.
@@ -354,13 +330,18 @@ fn migration_message(group: GroupId, number: u64, body: MigrationBody, cx: &Cont
     MigrationMessage { group, number, from: cx.shard, body }
 }
 
-/// Sends another shard a message about a group outside of a migration, such as calls that follow the group.
-pub(crate) fn forward_calls(group: GroupId, to: usize, calls: MigrationBody, cx: &mut Context) {
-    post_message(to, migration_message(group, 0, calls, cx), cx);
-}
+/// Messages to other shards, each with its destination, until the driver takes them.
+#[derive(Default)]
+pub(crate) struct ShardMail(pub(crate) Vec<(usize, MigrationMessage)>);
 
-/// Asks the driver to deliver a message to another shard.
-fn post_message(to: usize, message: MigrationMessage, cx: &mut Context) {
-    assert_ne!(to, cx.shard, "a group migrates between two shards");
-    cx.notices.push(Notice::Migration(to, message));
+impl ShardMail {
+    /// Sends a message about a group outside of a migration, such as calls that follow the group.
+    pub(crate) fn forward(&mut self, group: GroupId, to: usize, body: MigrationBody, cx: &Context) {
+        self.post(to, migration_message(group, 0, body, cx));
+    }
+
+    fn post(&mut self, to: usize, message: MigrationMessage) {
+        assert_ne!(to, message.from, "a group migrates between two shards");
+        self.0.push((to, message));
+    }
 }

@@ -16,7 +16,6 @@ pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod_core::Slot;
 use synod_wal::record::RecordHeader;
 
 use super::Catalog;
@@ -27,7 +26,7 @@ use crate::shard::group::GroupKind;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::state::group_idx::GroupIdx;
-use crate::state::placements::{Assignment, Command, Stage};
+use crate::state::placements::Command;
 use commands::PlacementCommands;
 use publisher::Publisher;
 use roster_writer::RosterWriter;
@@ -35,33 +34,6 @@ use roster_writer::RosterWriter;
 /// The limits on announced replica incarnations per wire frame, and per peer.
 const INCARNATIONS_PER_FRAME: usize = 4096;
 const INCARNATIONS_MAX: usize = 1 << 20;
-
-/// A replica's view of its group's placement.
-pub(crate) struct ReplicaPlacement {
-    assignment: Assignment,
-    /// When to take the next step of a replica move.
-    due_ns: u64,
-    /// The commit index that new voters must reach: this leader's, when it began to wait for them.
-    goal: Option<Slot>,
-    /// The peers that have reached the commit index in `goal`.
-    caught_up: Vec<usize>,
-    /// This leader is being removed, and has already attempted a leadership transfer.
-    transfer_attempted: bool,
-    /// The leader that is waiting for this replica to catch up.
-    awaited_by: Option<usize>,
-}
-
-impl ReplicaPlacement {
-    /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
-    /// of them: it may be about to delete the only copy.
-    pub(crate) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
-        self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
-    }
-
-    pub(crate) fn assignment(&self) -> &Assignment {
-        &self.assignment
-    }
-}
 
 /// A shard's pending placement work.
 #[derive(Default)]

@@ -17,9 +17,11 @@ use crate::api::reads::ReadError;
 use crate::data_dir::peers::Genesis;
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
+use crate::shard::clients::replies::ReplyTo;
+use crate::shard::context::Notice;
 use crate::shard::context::events::Event;
-use crate::shard::group::{Group, GroupIds, GroupKind, PendingWork, ProposalReply, ProposalRun};
-use crate::shard::request::{Notice, ReplyTo};
+use crate::shard::group::{Group, GroupIds, GroupKind};
+use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::state::apply::ApplyState;
 use crate::state::catalog::{CatalogCommand, TargetShard};
 use crate::state::group_idx::GroupIdx;
@@ -112,7 +114,7 @@ impl Shard {
         let orphans: Vec<_> = orphans.filter(|(slot, _)| slot <= applied && catalog.get(*slot).is_none()).collect();
         let is_unlisted =
             |id| id > cx.shard_map.groups && cx.shard_map.catalog(id) == number && catalog.find(id).is_none();
-        self.writes.forwarding().forget_groups(is_unlisted);
+        self.writes.forwarding.forget_groups(is_unlisted);
 
         if (!gone.is_empty() || !new.is_empty() || !orphans.is_empty()) && !is(Bug::GroupsAreNotRecorded) {
             let frame = self.storage.persist_catalog_slot(&groups[catalog_idx]);
@@ -125,6 +127,7 @@ impl Shard {
         for (slot, id) in new {
             if let Some(machine) = self.catalog.claim_machine(id, slot, &mut self.cx) {
                 let idx = self.catalog.add_group((id, slot), 0, machine, &self.cx, &mut self.groups, &self.storage);
+                self.leadership.add_group(&self.groups[idx], &self.cx.config);
                 self.start_group(idx);
             }
         }
@@ -148,9 +151,9 @@ impl Shard {
     /// Starts a replica that [`Catalog::add_group`] has added.
     pub(super) fn start_group(&mut self, idx: GroupIdx) {
         self.connect_group(idx);
-        self.reads.audit_machine(idx, &self.cx, &mut self.groups, &mut self.peers);
+        self.reads.audit_machine(idx, &self.cx, &self.groups, &mut self.peers);
         if self.cx.started {
-            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+            self.arm_timer(idx, true);
         }
         let Group { ids: GroupIds { id, uid, .. }, incarnation, .. } = self.groups[idx];
         if incarnation == 0 {
@@ -182,7 +185,7 @@ impl Shard {
         self.catalog.dynamic.unregister((home, slot));
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
         (0..self.peers.len()).for_each(|peer| self.peers.identity_mut(peer).replica_ids.forget(uid));
-        self.writes.forwarding().forget_groups(|other| other == id);
+        self.writes.forwarding.forget_groups(|other| other == id);
         if has_migrated {
             self.catalog.schedule_meta_deletion(idx, id, slot);
         }
@@ -225,27 +228,29 @@ impl Shard {
         storage.account_departure(&groups[idx]);
         self.catalog.dynamic.lingering.remove(&idx);
         self.catalog.migrations.retry_ns.remove(&id);
-        self.leadership.cancel_election(idx, groups);
+        self.leadership.cancel_election(idx);
         self.catalog.forget_placement(idx, groups, peers);
         self.writes.fail_in_flight(idx, groups);
         self.applier.cancel_reassemblies(idx, read, cx, clients);
-        self.writes.forget_proposals(idx, groups);
+        self.writes.forget_proposals(idx);
         self.catch_up.cancel_queued_checkpoint(idx, groups);
         self.applier.drop_apply_queue(idx, cx, groups, peers, storage);
-        let waiters = self.reads.take_waiters(&mut groups[idx]);
+        let waiters = self.reads.take_waiters(idx);
         let checkpoints = std::mem::take(&mut groups[idx].checkpoints);
-        self.leadership.cancel_change(idx, change, cx, groups, clients);
+        self.leadership.cancel_change(idx, change, cx, clients);
         storage.fail_group_trims(idx, cx, clients);
-        self.leadership.cancel_transfer(idx, transfer, cx, groups, clients, peers);
+        self.leadership.end_transfer(&groups[idx], Err(transfer), cx, clients, peers);
         self.reads.forget_reads(idx, waiters, read, cx, clients, storage);
         self.fail_group_index_reads(idx, read);
         self.catch_up.forget_checkpoints(uid, checkpoints);
         self.catch_up.forget_learning(idx);
-        self.leadership.forget_announcements(idx);
+        self.leadership.forget_group(idx);
         self.storage.forget_records(idx, uid);
 
-        let PendingWork { proposals, reads, admin_commands, state: _ } = self.groups[idx].pending_work();
-        assert!(!proposals && !reads && !admin_commands, "pending requests are failed before a group is removed");
+        assert!(
+            !self.reads.wait_in(idx) && !self.has_admin_command(idx),
+            "pending requests are failed before a group is removed"
+        );
         self.groups.remove(idx, self.catalog.dynamic.factory.tombstone(GroupIds { id, uid, home }));
     }
 

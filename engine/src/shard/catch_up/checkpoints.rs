@@ -7,16 +7,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use synod_core::{RecordSeq, Slot};
+use synod_core::Slot;
 
 use super::CatchUp;
-use super::fetch::{CheckpointFetch, CheckpointTransfers};
+use super::fetch::CheckpointTransfers;
 use super::limit::RateLimit;
 use super::on_demand::{may_checkpoint_ahead, offer_demanded_checkpoint};
-use super::streams::GroupStreams;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::limits::MIB;
-use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::checkpoint::writing::WriteRequest;
 use crate::checkpoint::{CheckpointInfo, SMALL_BYTES, StoreOp, WRITES_MAX};
@@ -24,10 +22,11 @@ use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::apply::Applier;
-use crate::shard::apply::job::{MachineSnapshot, take_snapshot};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
+use crate::shard::group::apply_job::{MachineSnapshot, take_snapshot};
+use crate::shard::group::checkpoints::{CheckpointReply, GroupCheckpoints, PeerRetention};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -49,9 +48,6 @@ const RETRY_NS: u64 = 5_000_000_000;
 const SWEEP_NS: u64 = 1_000_000_000;
 /// The limit on callers waiting for a group's checkpoint.
 const WAITERS_MAX: usize = 64;
-
-/// Receives the last index that a requested checkpoint covers, or an error.
-pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, Error>) + Send>;
 
 /// Checkpoint thresholds and transfer limits.
 #[derive(Clone, Copy, Debug)]
@@ -78,136 +74,7 @@ impl CheckpointPolicy {
     }
 }
 
-/// Retention for a peer that is catching up from a checkpoint.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerRetention {
-    /// The slot of the checkpoint being fetched; afterwards, the slot before the first that the peer requests.
-    slot: Slot,
-    until_ns: u64,
-}
-
-/// A group's checkpoints and the operations in progress on them.
-#[derive(Default)]
-#[repr(C, align(64))]
-pub(crate) struct GroupCheckpoints {
-    // The fields used for every slot come first, in one cache line.
-    /// The state machine supports checkpoints.
-    pub(crate) supported: bool,
-    /// Checkpoints are taken only when a replica needs one.
-    pub(super) on_demand: bool,
-    /// The checkpoint store holds the state machine and is restoring it.
-    pub(crate) restoring: bool,
-    /// Entries and bytes applied since the last checkpoint.
-    entries: u64,
-    bytes: u64,
-    /// Jitter for all thresholds, in thousandths, so that equally loaded groups do not all write at once.
-    scale: u64,
-    /// Once this record is durable, restore the state machine from the newest checkpoint.
-    pub(super) restore: Option<RecordSeq>,
-
-    /// The complete, durable checkpoints, newest last.
-    pub(crate) retained: VecDeque<CheckpointInfo>,
-    pub(super) writing: bool,
-    /// The group is in the shard's `due` queue.
-    queued: bool,
-    waiters: Vec<CheckpointReply>,
-    /// How many of the first callers in `waiters` predate the checkpoint being written.
-    covered_waiters: usize,
-    taken_ns: u64,
-    /// When the newest checkpoint became durable.
-    pub(super) durable_ns: u64,
-    not_before_ns: u64,
-    /// The checkpoint and log retained for each peer that is catching up, by peer index.
-    pub(super) served: BTreeMap<usize, PeerRetention>,
-    /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
-    pub(crate) needs_fetch: bool,
-    pub(super) fetch: Option<Box<CheckpointFetch>>,
-    pub(crate) streams: GroupStreams,
-}
-
-impl std::fmt::Debug for GroupCheckpoints {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kept: Vec<u64> = self.retained.iter().map(|kept| kept.slot().0).collect();
-        let Self { writing, restoring, restore, needs_fetch, fetch, .. } = self;
-        write!(f, "checkpoints {kept:?} writing {writing} away {restoring} restore {restore:?} ")?;
-        write!(f, "lacks {needs_fetch} {fetch:?}")
-    }
-}
-
-impl GroupCheckpoints {
-    /// When the last checkpoint was taken (0 if before startup); `None` if nothing was applied since.
-    pub(crate) fn outdated_since_ns(&self) -> Option<u64> {
-        (self.is_periodic() && self.entries > 0).then_some(self.taken_ns)
-    }
-
-    /// Whether checkpoints are taken regularly, so that the newest covers all trimmed entries.
-    pub(crate) fn is_periodic(&self) -> bool {
-        self.supported && !self.on_demand
-    }
-
-    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<CheckpointInfo>) -> Self {
-        let supported = machine.is_some_and(StateMachine::takes_checkpoints);
-        let on_demand = supported && machine.is_some_and(StateMachine::checkpoints_on_demand);
-        // Any uniform hash will do.
-        let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
-        Self { retained: newest.into_iter().collect(), supported, on_demand, scale, ..Self::default() }
-    }
-
-    /// Whether a checkpoint is being written or restored.
-    pub(crate) fn is_in_progress(&self) -> bool {
-        self.writing || self.restoring || self.restore.is_some()
-    }
-
-    pub(crate) fn newest(&self) -> Option<&CheckpointInfo> {
-        self.retained.back()
-    }
-
-    /// The checkpoint that a peer is fetching or catching up from.
-    pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&CheckpointInfo> {
-        let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
-        self.retained.iter().find(|kept| kept.slot() == served.slot)
-    }
-
-    /// The slot after which the log is retained for peers that are catching up from a checkpoint.
-    pub(crate) fn served_from(&self, now_ns: u64) -> Option<Slot> {
-        self.served.values().filter(|served| served.until_ns > now_ns).map(|served| served.slot).min()
-    }
-
-    /// The last slot that a checkpoint covers.
-    pub(crate) fn slot(&self) -> Slot {
-        self.newest().map_or(Slot::ZERO, CheckpointInfo::slot)
-    }
-
-    /// The last index that a checkpoint covers.
-    pub(crate) fn index(&self) -> u64 {
-        self.newest().map_or(0, CheckpointInfo::index)
-    }
-
-    /// Applies the group's jitter to a threshold.
-    fn scaled(&self, threshold: u64) -> u64 {
-        (threshold / 1000).saturating_mul(self.scale).saturating_add(threshold % 1000 * self.scale / 1000)
-    }
-
-    pub(crate) fn on_demand(&self) -> bool {
-        self.on_demand
-    }
-
-    /// The WAL record that must be durable before the pending restore starts.
-    pub(crate) fn restore(&self) -> Option<RecordSeq> {
-        self.restore
-    }
-
-    pub(crate) fn is_fetching(&self) -> bool {
-        self.fetch.is_some()
-    }
-
-    pub(crate) fn cancel_fetch(&mut self) {
-        self.fetch = None;
-    }
-}
-
 /// A shard's checkpoint scheduler.
-#[derive(Debug)]
 pub(crate) struct Checkpoints {
     pub(super) policy: CheckpointPolicy,
     /// Operations to submit to the checkpoint store.
@@ -224,12 +91,6 @@ pub(crate) struct Checkpoints {
     /// The newest WAL segment that the check for early checkpoints has covered.
     ahead_generation: u64,
     pub(super) transfers: CheckpointTransfers,
-}
-
-impl std::fmt::Debug for StoreOp {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("StoreOp")
-    }
 }
 
 impl Checkpoints {
@@ -406,7 +267,7 @@ impl CatchUp {
             let log_start = || {
                 group
                     .retention
-                    .anchors()
+                    .anchors
                     .first_from(Slot(slot), generation, durable)
                     .map_or(Slot(slot), |anchor| anchor.slot)
             };
@@ -434,9 +295,9 @@ impl CatchUp {
         let checkpoints = &mut group.checkpoints;
         // An apply thread snapshots the state machine when it reaches this apply state, however far it lags now.
         let will_reach = applier.scheduler().has_threads()
-            && group.delivery.machine_next() < group.apply.next_index
+            && group.delivery.machine_next < group.apply.next_index
             && !checkpoints.needs_fetch;
-        let is_ready = group.delivery.machine_next() == group.apply.next_index || will_reach || is_ahead;
+        let is_ready = group.delivery.machine_next == group.apply.next_index || will_reach || is_ahead;
         if !has_machine || !is_ready || group.frozen || checkpoints.restoring || checkpoints.restore.is_some() {
             // For example, the state machine lags or is about to be restored. A later trigger queues the group again.
             mark(Mark::CheckpointPutOff);

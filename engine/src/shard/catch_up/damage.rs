@@ -45,7 +45,7 @@ impl CatchUp {
     /// machine that is ahead of its log has its state on disk, and can take a checkpoint only after catching up.
     pub(crate) fn awaits_checkpoint_repair(&self, group: &Group) -> bool {
         let uid = group.ids.uid;
-        (group.delivery.machine_next() <= group.apply.next_index || is(Bug::MachinesAheadAwaitCheckpoints))
+        (group.delivery.machine_next <= group.apply.next_index || is(Bug::MachinesAheadAwaitCheckpoints))
             && self.damage.checkpoints.range((uid, Slot::ZERO)..=(uid, group.apply.entry_boundary())).next().is_some()
     }
 

@@ -12,6 +12,7 @@
 
 use synod_core::Slot;
 
+use super::CatchUp;
 use crate::codec::wire;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
@@ -51,12 +52,6 @@ pub(crate) struct DivergenceCheck {
 }
 
 impl DivergenceCheck {
-    /// The number of unmatched peer checksums.
-    #[cfg(feature = "simulation")]
-    pub(crate) fn peer_checksums(&self) -> usize {
-        self.peer_checksums.len()
-    }
-
     fn record(&mut self, sum: SlotChecksum) {
         if at_slot(&self.own_checksums, sum.slot).is_none() {
             self.own_checksums.rotate_right(1);
@@ -84,92 +79,100 @@ fn at_slot(sums: &[SlotChecksum], slot: Slot) -> Option<SlotChecksum> {
     sums.iter().copied().find(|sum| sum.slot == slot)
 }
 
-/// Called after each applied slot.
-#[inline]
-pub(crate) fn record_checksum(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
-    let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
-    let is_awaited =
-        group.has_peer_checksums && group.divergence.peer_checksums.iter().any(|of| of.sum.slot == sum.slot);
-    if is_awaited || sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
-        group.divergence.record(sum);
-        if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
-            broadcast_checksum(group, sum, peers);
+impl CatchUp {
+    /// The most unmatched peer checksums of any group.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn most_peer_checksums(&self) -> usize {
+        self.divergence.values().map(|check| check.peer_checksums.len()).max().unwrap_or(0)
+    }
+
+    /// Called after each applied slot.
+    #[inline(always)]
+    pub(crate) fn record_checksum(&mut self, group: &mut Group, cx: &mut Context, peers: &mut Peers) {
+        let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
+        let is_awaited = group.has_peer_checksums
+            && self.divergence[group.idx].peer_checksums.iter().any(|of| of.sum.slot == sum.slot);
+        if is_awaited || sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
+            self.divergence[group.idx].record(sum);
+            if group.replica.leads() && sum.slot.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS) {
+                self.broadcast_checksum(group, sum, peers);
+            }
+            self.compare_checksums(group, cx, peers);
         }
-        compare_checksums(group, cx, peers);
     }
-}
 
-/// Broadcasts the leader's checksum when its group goes idle.
-pub(crate) fn broadcast_final_checksum(group: &mut Group, peers: &mut Peers) {
-    let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
-    if group.replica.leads() && sum.slot == group.replica.log().chosen() {
-        group.divergence.record(sum);
-        broadcast_checksum(group, sum, peers);
+    /// Broadcasts the leader's checksum when its group goes idle.
+    pub(crate) fn broadcast_final_checksum(&mut self, group: &Group, peers: &mut Peers) {
+        let sum = SlotChecksum { slot: group.apply.slot, chain: group.apply.chain };
+        if group.replica.leads() && sum.slot == group.replica.log().chosen() {
+            self.divergence[group.idx].record(sum);
+            self.broadcast_checksum(group, sum, peers);
+        }
     }
-}
 
-/// Sends a checksum to the group's other replicas, at most once per slot.
-fn broadcast_checksum(group: &mut Group, sum: SlotChecksum, peers: &mut Peers) {
-    debug_assert!(sum.slot <= group.apply.slot, "only checksums of applied slots are sent");
-    if group.divergence.broadcast_slot >= sum.slot {
-        return;
+    /// Sends a checksum to the group's other replicas, at most once per slot.
+    fn broadcast_checksum(&mut self, group: &Group, sum: SlotChecksum, peers: &mut Peers) {
+        debug_assert!(sum.slot <= group.apply.slot, "only checksums of applied slots are sent");
+        if self.divergence[group.idx].broadcast_slot >= sum.slot {
+            return;
+        }
+        self.divergence[group.idx].broadcast_slot = sum.slot;
+        let uid = group.ids.uid;
+        for peer in peers.replica_peers(group) {
+            peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain));
+        }
     }
-    group.divergence.broadcast_slot = sum.slot;
-    let uid = group.ids.uid;
-    for peer in peers.replica_peers(group) {
-        peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain));
-    }
-}
 
-/// Handles a peer's checksum after `slot`.
-pub(crate) fn on_peer_checksum(
-    group: &mut Group,
-    peer: usize,
-    slot: Slot,
-    chain: u32,
-    cx: &mut Context,
-    peers: &mut Peers,
-) {
-    let check = &mut group.divergence;
-    let reported = check.peer_checksums.iter().any(|remote| remote.peer == peer && remote.reported);
-    check.peer_checksums.retain(|remote| remote.peer != peer);
-    check.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
-    if group.apply.slot == slot {
-        check.record(SlotChecksum { slot, chain: group.apply.chain });
+    /// Handles a peer's checksum after `slot`.
+    pub(crate) fn on_peer_checksum(
+        &mut self,
+        group: &mut Group,
+        peer: usize,
+        slot: Slot,
+        chain: u32,
+        cx: &mut Context,
+        peers: &mut Peers,
+    ) {
+        let check = &mut self.divergence[group.idx];
+        let reported = check.peer_checksums.iter().any(|remote| remote.peer == peer && remote.reported);
+        check.peer_checksums.retain(|remote| remote.peer != peer);
+        check.peer_checksums.push(PeerChecksum { peer, sum: SlotChecksum { slot, chain }, reported });
+        if group.apply.slot == slot {
+            check.record(SlotChecksum { slot, chain: group.apply.chain });
+        }
+        self.compare_checksums(group, cx, peers);
     }
-    compare_checksums(group, cx, peers);
-}
 
-fn compare_checksums(group: &mut Group, cx: &mut Context, peers: &mut Peers) {
-    if let Some(own) = group.divergence.compare(group.apply.slot) {
-        broadcast_checksum(group, own, peers);
-        on_divergence(group, own, cx, peers);
+    fn compare_checksums(&mut self, group: &mut Group, cx: &mut Context, peers: &mut Peers) {
+        if let Some(own) = self.divergence[group.idx].compare(group.apply.slot) {
+            self.broadcast_checksum(group, own, peers);
+            self.on_divergence(group, own, cx, peers);
+        }
+        group.has_peer_checksums = !self.divergence[group.idx].peer_checksums.is_empty();
     }
-    group.has_peer_checksums = !group.divergence.peer_checksums.is_empty();
-}
 
-/// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
-fn on_divergence(group: &mut Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
-    let mut remotes = std::mem::take(&mut group.divergence.peer_checksums);
-    let (id, configuration) = (group.ids.id, group.replica.configuration());
-    let is_voter = |remote: &&PeerChecksum| configuration.voter(peers.member_id_of(group, remote.peer)).is_some();
-    let from_voters: Vec<&PeerChecksum> =
-        remotes.iter().filter(|remote| remote.sum.slot == own.slot).filter(is_voter).collect();
-    let voters_with = |chain| from_voters.iter().filter(|remote| remote.sum.chain == chain).count();
-    let largest = from_voters.iter().map(|remote| voters_with(remote.sum.chain)).max().unwrap_or(0);
-    if largest * 2 > configuration.voters.len() {
-        cx.fail(format!(
+    /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
+    fn on_divergence(&mut self, group: &Group, own: SlotChecksum, cx: &mut Context, peers: &Peers) {
+        let remotes = &mut self.divergence[group.idx].peer_checksums;
+        let (id, configuration) = (group.ids.id, group.replica.configuration());
+        let is_voter = |remote: &&PeerChecksum| configuration.voter(peers.member_id_of(group, remote.peer)).is_some();
+        let from_voters: Vec<&PeerChecksum> =
+            remotes.iter().filter(|remote| remote.sum.slot == own.slot).filter(is_voter).collect();
+        let voters_with = |chain| from_voters.iter().filter(|remote| remote.sum.chain == chain).count();
+        let largest = from_voters.iter().map(|remote| voters_with(remote.sum.chain)).max().unwrap_or(0);
+        if largest * 2 > configuration.voters.len() {
+            cx.fail(format!(
             "group {id}: the state applied up to slot {} is not what most voters have, so this node's memory or disk \
              has corrupted it: restart the node, and if the error recurs, replace its data directory with `synod init \
              --replace`",
             own.slot.0
         ));
+        }
+        for remote in remotes.iter_mut().filter(|remote| remote.sum.slot == own.slot && !remote.reported) {
+            remote.reported = true;
+            let (node, slot) = (peers[remote.peer].node, own.slot.0);
+            tracing::error!(group = id, node, slot, "replicas have diverged: a peer's checksum differs");
+            cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
+        }
     }
-    for remote in remotes.iter_mut().filter(|remote| remote.sum.slot == own.slot && !remote.reported) {
-        remote.reported = true;
-        let (node, slot) = (peers[remote.peer].node, own.slot.0);
-        tracing::error!(group = id, node, slot, "replicas have diverged: a peer's checksum differs");
-        cx.emit_event(Event::ReplicasDiffer { group: id, slot, node });
-    }
-    group.divergence.peer_checksums = remotes;
 }

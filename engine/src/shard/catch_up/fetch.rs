@@ -64,8 +64,6 @@ pub(crate) struct CheckpointTransfers {
     pub(super) next_read: u64,
     /// Clients' operations in flight at the store.
     pub(super) streams: usize,
-    /// Groups that are fetching a checkpoint.
-    fetching: Vec<GroupIdx>,
     rate: RateLimit,
     /// When to next request checkpoints for state machines that need one, and from which replica (round-robin).
     want_ns: u64,
@@ -74,18 +72,24 @@ pub(crate) struct CheckpointTransfers {
 
 impl CheckpointTransfers {
     pub(crate) fn new(rate: RateLimit) -> Self {
-        Self { reads: HashMap::new(), next_read: 0, streams: 0, fetching: Vec::new(), rate, want_ns: 0, want_turn: 0 }
-    }
-}
-
-impl Group {
-    /// The fetch in progress, if it is of this checkpoint.
-    pub(super) fn matching_fetch(&mut self, part: FetchId) -> Option<&mut CheckpointFetch> {
-        self.checkpoints.fetch.as_deref_mut().filter(|fetch| fetch.part == part)
+        Self { reads: HashMap::new(), next_read: 0, streams: 0, rate, want_ns: 0, want_turn: 0 }
     }
 }
 
 impl CatchUp {
+    /// The fetch in progress, if it is of this checkpoint.
+    pub(super) fn matching_fetch(&mut self, idx: GroupIdx, part: FetchId) -> Option<&mut CheckpointFetch> {
+        self.fetches.get_mut(&idx).filter(|fetch| fetch.part == part)
+    }
+
+    pub(crate) fn is_fetching(&self, idx: GroupIdx) -> bool {
+        self.fetches.contains_key(&idx)
+    }
+
+    pub(crate) fn cancel_fetch(&mut self, idx: GroupIdx) {
+        self.fetches.remove(&idx);
+    }
+
     /// Starts to fetch an offered checkpoint. A fetch in progress switches peer or checkpoint only if stalled.
     pub(super) fn fetch_offer(
         &mut self,
@@ -93,13 +97,13 @@ impl CatchUp {
         peer: usize,
         offer: CheckpointInfo,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) {
-        let (group, now_ns) = (&mut groups[idx], cx.now_ns);
+        let (group, now_ns) = (&groups[idx], cx.now_ns);
         let timeout_ns = cx.timeouts.scaled(FETCH_TIMEOUT_NS);
         let part = FetchId { uid: group.ids.uid, slot: offer.slot().0, id: offer.id };
-        if let Some(fetch) = &mut group.checkpoints.fetch {
+        if let Some(fetch) = self.fetches.get_mut(&group.idx) {
             let is_stalled = now_ns > fetch.progress_ns + timeout_ns && !fetch.finishing;
             let is_same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
             if is_stalled && is_same && fetch.peer != peer {
@@ -109,7 +113,7 @@ impl CatchUp {
             } else if is_stalled && !is_same && fetch.retries >= RETRIES_MAX {
                 mark(Mark::FetchGivenUp);
                 let stalled_peer = fetch.peer;
-                group.checkpoints.fetch = None;
+                self.cancel_fetch(idx);
                 if stalled_peer == peer {
                     // This peer offers checkpoints but sends no data: wait for the next offer.
                     return;
@@ -118,11 +122,11 @@ impl CatchUp {
                 return;
             }
         }
-        if group.checkpoints.fetch.is_none() {
+        if !self.is_fetching(idx) {
             mark(Mark::FetchBegins);
             let (from, slot, bytes) = (peers[peer].node, part.slot, offer.bytes);
             tracing::info!(group = group.ids.id, from, slot, bytes, "missing slots are trimmed: fetching a checkpoint");
-            group.checkpoints.fetch = Some(Box::new(CheckpointFetch {
+            let fetch = CheckpointFetch {
                 peer,
                 offer,
                 part,
@@ -135,10 +139,8 @@ impl CatchUp {
                 progress_ns: now_ns,
                 retries: 0,
                 retry_ns: now_ns + FETCH_TIMEOUT_NS,
-            }));
-            if !self.checkpoints.transfers.fetching.contains(&idx) {
-                self.checkpoints.transfers.fetching.push(idx);
-            }
+            };
+            self.fetches.insert(idx, fetch);
             self.checkpoints.ops.push(StoreOp::Begin { group: idx, part });
         }
         self.request_chunks(group, cx, peers);
@@ -150,10 +152,10 @@ impl CatchUp {
         part: FetchId,
         result: Result<u64, String>,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) {
-        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
+        let Some(fetch) = self.matching_fetch(idx, part) else { return };
         match result {
             Ok(offset) => {
                 if offset > 0 {
@@ -163,16 +165,16 @@ impl CatchUp {
                 (fetch.requested, fetch.appended, fetch.stored) = (offset, offset, offset);
                 self.finish_or_pull(idx, cx, groups, peers);
             }
-            Err(reason) => fetch_failed(&mut groups[idx], &reason, peers),
+            Err(reason) => self.fetch_failed(&groups[idx], &reason, peers),
         }
     }
 
     /// Requests checkpoint chunks, up to the in-flight limit and the rate limit.
-    fn request_chunks(&mut self, group: &mut Group, cx: &Context, peers: &mut Peers) {
+    fn request_chunks(&mut self, group: &Group, cx: &Context, peers: &mut Peers) {
         let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
         loop {
             let transfers = &mut self.checkpoints.transfers;
-            let Some(fetch) = &mut group.checkpoints.fetch else { return };
+            let Some(fetch) = self.fetches.get_mut(&group.idx) else { return };
             let (part, offset, peer) = (fetch.part, fetch.requested, fetch.peer);
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
             let in_flight = offset - fetch.stored;
@@ -202,9 +204,8 @@ impl CatchUp {
         peer: usize,
         (part, offset, bytes): (FetchId, u64, Vec<u8>),
         cx: &Context,
-        groups: &mut Groups,
     ) {
-        let Some(fetch) = groups[idx].matching_fetch(part) else { return };
+        let Some(fetch) = self.matching_fetch(idx, part) else { return };
         let end = offset.saturating_add(bytes.len() as u64);
         if !fetch.begun || fetch.peer != peer || offset != fetch.appended || end > fetch.requested {
             return;
@@ -219,11 +220,11 @@ impl CatchUp {
         part: FetchId,
         result: Result<u64, String>,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) {
         // The store completes operations in order, so a completion before Begin's belongs to a cancelled fetch.
-        let Some(fetch) = groups[idx].matching_fetch(part).filter(|fetch| fetch.begun) else { return };
+        let Some(fetch) = self.matching_fetch(idx, part).filter(|fetch| fetch.begun) else { return };
         match result {
             Ok(stored) => {
                 fetch.throughput.add(stored.saturating_sub(fetch.stored) as usize);
@@ -231,35 +232,34 @@ impl CatchUp {
                 fetch.stored = stored;
                 self.finish_or_pull(idx, cx, groups, peers);
             }
-            Err(reason) => fetch_failed(&mut groups[idx], &reason, peers),
+            Err(reason) => self.fetch_failed(&groups[idx], &reason, peers),
         }
     }
 
-    fn finish_or_pull(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
-        let Some(fetch) = &mut groups[idx].checkpoints.fetch else { return };
+    fn finish_or_pull(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        let Some(fetch) = self.fetches.get_mut(&idx) else { return };
         let part = fetch.part;
         if fetch.stored >= fetch.offer.bytes && !fetch.finishing {
             fetch.finishing = true;
             self.checkpoints.ops.push(StoreOp::Finish { group: idx, part });
         } else {
-            self.request_chunks(&mut groups[idx], cx, peers);
+            self.request_chunks(&groups[idx], cx, peers);
         }
     }
 
     /// Retries stalled checkpoint fetches and requests missing checkpoints. Called on ticks.
-    pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+    pub(crate) fn tick_checkpoint_transfers(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let (now_ns, timeout_ns) = (cx.now_ns, cx.timeouts.scaled(FETCH_TIMEOUT_NS));
-        let mut fetching = std::mem::take(&mut self.checkpoints.transfers.fetching);
-        fetching.retain(|idx| {
-            let group = &mut groups[*idx];
+        for idx in Vec::from_iter(self.fetches.keys().copied()) {
+            let group = &groups[idx];
             let chosen = group.replica.log().chosen();
             let needs_fetch = group.checkpoints.needs_fetch;
-            let Some(fetch) = &mut group.checkpoints.fetch else { return false };
+            let Some(fetch) = self.fetches.get_mut(&group.idx) else { continue };
             if fetch.part.slot <= chosen.0 && !needs_fetch && !fetch.finishing {
                 // The replica has caught up from the log in the meantime.
                 mark(Mark::FetchNotNeeded);
-                group.checkpoints.fetch = None;
-                return false;
+                self.cancel_fetch(idx);
+                continue;
             }
             let (part, end, peer) = (fetch.part, fetch.offer.bytes, fetch.peer);
             let busy = !fetch.begun || fetch.finishing || fetch.stored != fetch.appended;
@@ -277,10 +277,8 @@ impl CatchUp {
                 }
             }
             self.request_chunks(group, cx, peers);
-            true
-        });
+        }
         let transfers = &mut self.checkpoints.transfers;
-        transfers.fetching.append(&mut fetching);
         if now_ns >= transfers.want_ns && !peers.is_empty() {
             transfers.want_ns = groups.next_sweep_ns(WANT_INTERVAL_NS, cx);
             transfers.want_turn += 1;
@@ -288,7 +286,7 @@ impl CatchUp {
                 let sources = sources(group, peers);
                 if let Some(turn) = transfers.want_turn.checked_rem(sources.len()) {
                     // The state machine's next entry is trimmed, or damaged.
-                    let index = (group.first_index() - 1).max(group.delivery.machine_next());
+                    let index = (group.first_index() - 1).max(group.delivery.machine_next);
                     send_checkpoint(group, sources[turn], &CheckpointMessage::Want { index }, peers);
                 }
             }
@@ -300,6 +298,15 @@ impl CatchUp {
     pub(crate) fn checkpoint_reads_in_flight(&self) -> usize {
         self.checkpoints.transfers.reads.len()
     }
+
+    /// Ends a failed checkpoint fetch. A peer's next offer starts a new one.
+    pub(super) fn fetch_failed(&mut self, group: &Group, reason: &str, peers: &Peers) {
+        mark(Mark::FetchFailed);
+        if let Some(fetch) = self.fetches.remove(&group.idx) {
+            let (group, from) = (group.ids.id, peers[fetch.peer].node);
+            tracing::error!(group, from, slot = fetch.part.slot, reason, "checkpoint fetch failed: retrying");
+        }
+    }
 }
 
 /// Sends a peer a checkpoint message. Returns whether it was queued.
@@ -307,15 +314,6 @@ pub(super) fn send_checkpoint(group: &Group, peer: usize, message: &CheckpointMe
     let mut record = Vec::new();
     message.append(group.ids.uid, &mut record);
     peers[peer].push_bulk(RecordChunk::Owned(record))
-}
-
-/// Ends a failed checkpoint fetch. A peer's next offer starts a new one.
-pub(super) fn fetch_failed(group: &mut Group, reason: &str, peers: &Peers) {
-    mark(Mark::FetchFailed);
-    if let Some(fetch) = group.checkpoints.fetch.take() {
-        let (group, from) = (group.ids.id, peers[fetch.peer].node);
-        tracing::error!(group, from, slot = fetch.part.slot, reason, "checkpoint fetch failed: retrying");
-    }
 }
 
 #[cfg(test)]
@@ -334,7 +332,7 @@ mod tests {
         for stored in [50, 100] {
             catch_up.on_fetch_appended(idx, part, Ok(stored), cx, groups, peers);
         }
-        assert_eq!(groups[idx].matching_fetch(part).unwrap().stored, 0);
+        assert_eq!(catch_up.matching_fetch(idx, part).unwrap().stored, 0);
         assert!(catch_up.store_ops().is_empty());
     }
 }

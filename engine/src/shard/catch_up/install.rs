@@ -43,11 +43,6 @@ impl MissingEntries {
         now_ns < self.since_ns + ENTRY_FETCH_TIMEOUT_NS
             && replicas.iter().any(|peer| may_respond(*peer) && !self.trimmed_by.contains(peer))
     }
-
-    /// When a peer first reported the missing entries as trimmed; 0 if none has.
-    pub(crate) fn since_ns(&self) -> u64 {
-        self.since_ns
-    }
 }
 
 impl CatchUp {
@@ -62,7 +57,7 @@ impl CatchUp {
     /// Sends the state machine to the checkpoint store to be restored, once the checkpoint's WAL record is durable.
     pub(crate) fn restore_state_machine(&mut self, idx: GroupIdx, groups: &mut Groups) {
         let group = &mut groups[idx];
-        let is_durable = |seq| group.records.durable() >= seq || is(Bug::CheckpointsAreInstalledEarly);
+        let is_durable = |seq| group.records.durable >= seq || is(Bug::CheckpointsAreInstalledEarly);
         if group.checkpoints.restore.is_some_and(is_durable)
             && !group.is_machine_busy()
             && let Some(machine) = group.delivery.take_machine()

@@ -9,6 +9,7 @@
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{MemberId, Message, Slot};
 
+use super::CatchUp;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
@@ -28,40 +29,11 @@ pub(super) struct Redirects {
     turn: usize,
 }
 
-/// Sends a learner's request to another replica too, if `source` has not helped: its checkpoints may fail or hang.
-pub(super) fn ask_elsewhere_if_stalled(group: &mut Group, source: MemberId, cx: &Context, peers: &mut Peers) {
-    let (from, redirects) = (group.replica.log().chosen().next(), &mut group.catch_up.redirects);
-    if group.replica.votes() || redirects.from == from && cx.now_ns < redirects.due_ns {
-        return;
-    }
-    redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);
-    if std::mem::replace(&mut redirects.from, from) == from && !is(Bug::LearnersAskOnlyTheLeader) {
-        redirects.turn += 1;
-        let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
-        let others = Vec::from_iter(others.filter(|other| *other != source));
-        if let Some(turn) = group.catch_up.redirects.turn.checked_rem(others.len()) {
-            peers.send_message(group, others[turn], &Message::LearnRequest { from, bytes: 0 });
-        }
-    }
-}
-
 /// The connected peers that may have a group's entries and checkpoints.
 pub(super) fn sources(group: &Group, peers: &Peers) -> Vec<usize> {
     let mut sources = peers.replica_peers(group);
     sources.retain(|peer| peers[*peer].connection.is_some() && !peers.replica_of(group, *peer).is_witness());
     sources
-}
-
-/// Whether a learner should poll rarely: no peer had newer slots, and nobody is waiting for it.
-pub(crate) fn polls_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
-    let configuration = group.replica.configuration();
-    // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
-    let is_awaited = configuration.voter_on(cx.node).is_some();
-    let is_configured = !configuration.voters.is_empty() && !configuration.is_end();
-    !group.replica.votes()
-        && is_configured
-        && !is_awaited
-        && usize::from(group.catch_up.timeouts) >= peers.nodes().len().min(VOTERS_MAX)
 }
 
 /// Sends the leader's progress to all learners.
@@ -75,5 +47,42 @@ pub(crate) fn notify_learners(group: &Group, peers: &mut Peers) {
             let message = group.replica.behind_message();
             peers.send_message(group, to, &message);
         }
+    }
+}
+
+impl CatchUp {
+    /// Sends a learner's request to another replica too, if `source` has not helped: its checkpoints may fail or hang.
+    pub(super) fn ask_elsewhere_if_stalled(
+        &mut self,
+        group: &Group,
+        source: MemberId,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let (from, redirects) = (group.replica.log().chosen().next(), &mut self.learning[group.idx].redirects);
+        if group.replica.votes() || redirects.from == from && cx.now_ns < redirects.due_ns {
+            return;
+        }
+        redirects.due_ns = cx.now_ns + cx.timeouts.scaled(STALLED_NS);
+        if std::mem::replace(&mut redirects.from, from) == from && !is(Bug::LearnersAskOnlyTheLeader) {
+            redirects.turn += 1;
+            let others = sources(group, peers).into_iter().map(|peer| peers.member_id_of(group, peer));
+            let others = Vec::from_iter(others.filter(|other| *other != source));
+            if let Some(turn) = self.learning[group.idx].redirects.turn.checked_rem(others.len()) {
+                peers.send_message(group, others[turn], &Message::LearnRequest { from, bytes: 0 });
+            }
+        }
+    }
+
+    /// Whether a learner should poll rarely: no peer had newer slots, and nobody is waiting for it.
+    pub(crate) fn polls_rarely(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+        let configuration = group.replica.configuration();
+        // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
+        let is_awaited = configuration.voter_on(cx.node).is_some();
+        let is_configured = !configuration.voters.is_empty() && !configuration.is_end();
+        !group.replica.votes()
+            && is_configured
+            && !is_awaited
+            && usize::from(self.learning[group.idx].timeouts) >= peers.nodes().len().min(VOTERS_MAX)
     }
 }

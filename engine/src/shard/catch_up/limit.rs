@@ -144,15 +144,6 @@ impl LearnState {
             false => 0,
         };
     }
-
-    pub(crate) fn known_chosen(&self) -> Slot {
-        self.known_chosen
-    }
-
-    /// Counts a request that got no response.
-    pub(crate) fn count_timeout(&mut self) {
-        self.timeouts = self.timeouts.saturating_add(1);
-    }
 }
 
 /// How a replica's catch-up (learn) requests are scheduled.
@@ -312,19 +303,27 @@ impl CatchUpProgress {
     }
 }
 
-impl Group {
-    /// Whether a replica's catch-up requests are throttled, which is the case if nobody is waiting for its vote.
-    fn is_learn_throttled(&self) -> bool {
-        (self.replica.leader().is_some() || !self.replica.votes()) && self.catch_up.pacing != Pacing::Urgent
-    }
-
-    /// Whether the group's catch-up request is still queued, so that its timeout is no peer's fault.
-    pub(crate) fn is_learn_queued(&self) -> bool {
-        self.catch_up.pacing == Pacing::Queued && self.election.timer() == Timer::Learn
-    }
-}
-
 impl CatchUp {
+    /// Whether a replica's catch-up requests are throttled, which is the case if nobody is waiting for its vote.
+    fn is_learn_throttled(&self, group: &Group) -> bool {
+        (group.replica.leader().is_some() || !group.replica.votes())
+            && self.learning[group.idx].pacing != Pacing::Urgent
+    }
+
+    /// Whether the group's request is still queued, so that the expiry of its `armed` timer is no peer's fault.
+    pub(crate) fn is_learn_queued(&self, idx: GroupIdx, armed: Timer) -> bool {
+        armed == Timer::Learn && self.learning[idx].pacing == Pacing::Queued
+    }
+
+    pub(crate) fn known_chosen(&self, idx: GroupIdx) -> Slot {
+        self.learning[idx].known_chosen
+    }
+
+    /// Counts a request that got no response.
+    pub(crate) fn count_timeout(&mut self, idx: GroupIdx) {
+        self.learning[idx].timeouts = self.learning[idx].timeouts.saturating_add(1);
+    }
+
     /// Sends or queues a replica's request for chosen values.
     pub(crate) fn request_learn(
         &mut self,
@@ -334,18 +333,20 @@ impl CatchUp {
         groups: &mut Groups,
         peers: &mut Peers,
     ) {
-        let is_throttled = groups[idx].is_learn_throttled();
+        let is_throttled = self.is_learn_throttled(&groups[idx]);
         let is_rate_limited = self.limit.is_throttled(cx.now_ns);
         let group = &mut groups[idx];
-        group.catch_up.resize(is_rate_limited);
-        group.catch_up.requested_at = group.records.appended();
-        if group.catch_up.ahead.take() == Some(group.replica.log().chosen().next()) && group.catch_up.timeouts == 0 {
+        self.learning[idx].resize(is_rate_limited);
+        self.learning[idx].requested_at = group.records.appended;
+        if self.learning[idx].ahead.take() == Some(group.replica.log().chosen().next())
+            && self.learning[idx].timeouts == 0
+        {
             return;
         }
-        self.limit.end(idx, group.records.appended());
+        self.limit.end(idx, group.records.appended);
         if is_throttled && (self.limit.has_queued() || !self.may_send_learn(idx, cx, groups)) {
             mark(Mark::LearnWaits);
-            let state = &mut groups[idx].catch_up;
+            let state = &mut self.learning[idx];
             state.pacing = Pacing::Queued;
             if !std::mem::replace(&mut state.queued, true) {
                 self.limit.waiting.push_back(idx);
@@ -370,10 +371,10 @@ impl CatchUp {
         let has_room = bytes >= LEARN_BYTES_MAX
             && !self.limit.has_queued()
             && !self.limit.is_throttled(cx.now_ns)
-            && group.catch_up.requested_at <= group.records.durable();
+            && self.learning[group.idx].requested_at <= group.records.durable;
         let has_more = group.replica.log().chosen() == slot && slot < through && through < chosen;
-        if has_room && has_more && group.catch_up.ahead.is_none() && !is(Bug::CatchUpStopsAndWaits) {
-            group.catch_up.ahead = Some(through.next());
+        if has_room && has_more && self.learning[group.idx].ahead.is_none() && !is(Bug::CatchUpStopsAndWaits) {
+            self.learning[group.idx].ahead = Some(through.next());
             group.replica.extend_learning(through.next());
             peers.send_message(group, from, &Message::LearnRequest { from: through.next(), bytes: bytes as u32 });
         }
@@ -384,9 +385,9 @@ impl CatchUp {
         self.limit.in_flight.retain_mut(|request| {
             let group = &groups[request.idx];
             if group.replica.learning_source().is_none() {
-                request.ended_at.get_or_insert(group.records.appended());
+                request.ended_at.get_or_insert(group.records.appended);
             }
-            request.ended_at.is_none_or(|last| group.records.durable() < last)
+            request.ended_at.is_none_or(|last| group.records.durable < last)
         });
         self.limit.has_room(idx, cx.now_ns)
     }
@@ -400,11 +401,11 @@ impl CatchUp {
         peers: &mut Peers,
     ) {
         let group = &mut groups[idx];
-        if group.catch_up.pacing == Pacing::Queued {
-            group.catch_up.pacing = Pacing::Throttled;
+        if self.learning[idx].pacing == Pacing::Queued {
+            self.learning[idx].pacing = Pacing::Throttled;
         }
-        let LearnState { last_bytes, next_bytes, known_chosen, timeouts, .. } = group.catch_up;
-        group.catch_up.response_bytes = 0;
+        let LearnState { last_bytes, next_bytes, known_chosen, timeouts, .. } = self.learning[idx];
+        self.learning[idx].response_bytes = 0;
         let chosen = group.replica.log().chosen();
         // A learner's poll does not count as in flight: a peer with nothing new does not respond.
         let expects_response = group.replica.votes() || known_chosen > chosen;
@@ -414,7 +415,7 @@ impl CatchUp {
             // The smallest sizes have other meanings on the wire.
             share = self.limit.share(cx.now_ns) / LEARN_BYTES * LEARN_BYTES;
         }
-        if expects_response && group.is_learn_throttled() {
+        if expects_response && self.is_learn_throttled(group) {
             debug_assert!(self.limit.in_flight.len() < REQUESTS_MAX, "a throttled request waits for room");
             self.limit.in_flight.push(InFlightLearn { idx, bytes: last_bytes.max(share), ended_at: None });
         }
@@ -429,8 +430,8 @@ impl CatchUp {
     pub(crate) fn account_learned(&mut self, group: &mut Group, progress: CatchUpProgress, bytes: usize, cx: &Context) {
         let CatchUpProgress::Learned { slot, through, chosen } = progress else { return };
         group.replica.set_sender_chosen(chosen);
-        let is_throttled = group.is_learn_throttled();
-        let state = &mut group.catch_up;
+        let is_throttled = self.is_learn_throttled(group);
+        let state = &mut self.learning[group.idx];
         state.timeouts = 0;
         let newly_chosen =
             if state.known_chosen == Slot::ZERO { 0 } else { chosen.0.saturating_sub(state.known_chosen.0) };
@@ -461,6 +462,8 @@ impl CatchUp {
     pub(crate) fn forget_learning(&mut self, idx: GroupIdx) {
         self.limit.waiting.retain(|queued| *queued != idx);
         self.limit.in_flight.retain(|request| request.idx != idx);
+        self.learning.reset(idx);
+        self.cancel_fetch(idx);
     }
 }
 

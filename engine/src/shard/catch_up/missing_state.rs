@@ -23,16 +23,4 @@ impl Group {
             Rejection::NotLeader { leader: self.leader_node() }
         }
     }
-
-    /// The missing state, and the remedy.
-    pub(crate) fn describe_missing_state(&self) -> String {
-        let (id, next, first) = (self.ids.id, self.delivery.machine_next(), self.first_index());
-        let gap = if next < first { format!("the log begins at {first}") } else { "that entry is damaged".into() };
-        format!(
-            "the state machine of group {id} needs index {next}, but {gap}, and no intact \
-             checkpoint covers the gap: unless another replica can send one, stop the node, and restore the checkpoint \
-             or the state machine's data from a copy that holds index {} or later",
-            next.max(first - 1)
-        )
-    }
 }

@@ -31,7 +31,7 @@ impl CatchUp {
     ) -> bool {
         let group = &mut groups[idx];
         let checkpoints = &group.checkpoints;
-        if is_recent && !(checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to()) {
+        if is_recent && !(checkpoints.on_demand && checkpoints.slot() < group.retention.reclaimed_to) {
             return true;
         }
         if checkpoints.on_demand && !checkpoints.writing {
@@ -75,7 +75,7 @@ pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: 
 /// deadlock: the group may have no quorum without the peer that needs the checkpoint.
 pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
     group.checkpoints.on_demand
-        && group.delivery.machine_next() > group.apply.next_index
+        && group.delivery.machine_next > group.apply.next_index
         && !is(Bug::CheckpointsWaitForTheLog)
         && peers
             .replica_peers(group)

@@ -18,8 +18,8 @@ use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::records::{split_record, split_value_record};
 use crate::shard::storage::retention::retention_policy;
 use crate::state::apply::ApplyState;
@@ -110,7 +110,7 @@ pub(super) fn send_state(
     let group = &groups[idx];
     let retains_entries = retention_policy(group, cx).is_some() && !peers.replica_of(group, peer as usize).is_witness();
     let log_start = group
-        .anchor_at(group.retention.reclaimed_to())
+        .anchor_at(group.retention.reclaimed_to)
         .filter(|anchor| retains_entries && anchor.sequence <= storage.writer().durable_through());
     match log_start {
         Some(anchor) => {

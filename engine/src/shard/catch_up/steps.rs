@@ -5,9 +5,7 @@ use synod_core::{MemberId, Slot};
 use synod_wal::ops::RecordPlace;
 
 use super::checkpoints::{checkpoint_failed, extend_peer_retention};
-use super::fetch::fetch_failed;
 use super::install::ENTRY_FETCH_TIMEOUT_NS;
-use super::learners::{ask_elsewhere_if_stalled, polls_rarely};
 use super::limit::{CatchUpProgress, Pacing, WINDOW_BYTES_MAX};
 use super::serve::{cached_values, offer_checkpoint, offer_newest, send_learned, send_state};
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
@@ -21,10 +19,9 @@ use crate::codec::wire;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
-use crate::shard::catalog::placement::ReplicaPlacement;
 use crate::shard::context::events::Event;
-use crate::shard::group::GroupKind;
-use crate::shard::request::ReadPurpose;
+use crate::shard::group::{GroupKind, ReplicaPlacement};
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
@@ -45,7 +42,7 @@ impl Shard {
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
         let group = &mut groups[idx];
         let served = group.checkpoints.served_to(peer as usize, cx.now_ns);
-        match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.reclaimed_to()).cloned() {
+        match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.retention.reclaimed_to).cloned() {
             Some(kept) => offer_checkpoint(group, peer as usize, kept, cx, peers),
             None => offer_newest(group, peer as usize, cx, peers),
         }
@@ -67,9 +64,7 @@ impl Shard {
             CheckpointMessage::Pull { part, offset, bytes } => {
                 catch_up.on_pull(idx, peer, (part, offset, bytes), cx, groups, peers)
             }
-            CheckpointMessage::Chunk { part, offset, bytes } => {
-                catch_up.on_chunk(idx, peer, (part, offset, bytes), cx, groups)
-            }
+            CheckpointMessage::Chunk { part, offset, bytes } => catch_up.on_chunk(idx, peer, (part, offset, bytes), cx),
         }
     }
 
@@ -85,14 +80,14 @@ impl Shard {
         // Installing discards the log up to the offer, so applied entries count only if they survive a restart without
         // the log.
         let durable = group.restored_index();
-        let is_needed = group.delivery.machine_next() <= offer.index()
-            || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
+        let is_needed =
+            group.delivery.machine_next <= offer.index() || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
         if !group.checkpoints.supported || !is_needed {
             // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.on_peer_state(idx, peer, offer.state);
         }
         if !group.checkpoints.restoring && group.checkpoints.restore.is_none() {
-            self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &mut self.groups, &mut self.peers);
+            self.catch_up.fetch_offer(idx, peer, offer, &self.cx, &self.groups, &mut self.peers);
         }
     }
 
@@ -104,21 +99,21 @@ impl Shard {
         if claimed >= offered.next_index || claimed > group.apply.next_index {
             return false;
         }
-        group.missing.on_trimmed(group.apply.next_index, peer, offered.next_index, now_ns);
-        group.missing.may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns)
+        self.catch_up.missing[idx].on_trimmed(group.apply.next_index, peer, offered.next_index, now_ns);
+        self.catch_up.missing[idx].may_arrive(&self.peers.replica_peers(group), &self.peers, now_ns)
     }
 
     fn on_fetch_finished(&mut self, idx: GroupIdx, part: FetchId, result: Result<CheckpointInfo, String>) {
-        if self.groups[idx].matching_fetch(part).is_none() {
+        if self.catch_up.matching_fetch(idx, part).is_none() {
             return;
         }
         match result {
             Ok(kept) => {
                 mark(Mark::FetchFinished);
-                self.groups[idx].checkpoints.fetch = None;
+                self.catch_up.cancel_fetch(idx);
                 self.install_checkpoint(idx, kept);
             }
-            Err(reason) => fetch_failed(&mut self.groups[idx], &reason, &self.peers),
+            Err(reason) => self.catch_up.fetch_failed(&self.groups[idx], &reason, &self.peers),
         }
     }
 
@@ -130,13 +125,13 @@ impl Shard {
         let Some(newest) = group.checkpoints.newest() else { return };
         let (state, index) = (newest.state.clone(), newest.index());
         // The state machine may have caught up from the log in the meantime.
-        let is_needed = group.delivery.machine_next() <= index;
+        let is_needed = group.delivery.machine_next <= index;
         if group.replica.can_install(state.slot) {
             self.install_state(idx, state);
         }
         if is_needed {
             let group = &mut self.groups[idx];
-            group.checkpoints.restore = Some(group.records.appended());
+            group.checkpoints.restore = Some(group.records.appended);
             self.catch_up.installed.push(idx);
             self.catch_up.restore_state_machine(idx, &mut self.groups);
         }
@@ -153,7 +148,7 @@ impl Shard {
         for idx in self.groups.indexes() {
             let group = &self.groups[idx];
             if let Some(kept) = group.checkpoints.newest()
-                && group.delivery.machine_next() > kept.index()
+                && group.delivery.machine_next > kept.index()
                 && group.replica.can_install(kept.slot())
                 && kept.state.backup().claim().is_none_or(|claim| claim.next_index > kept.index())
                 && group.pinned_below(kept.index() + 1).is_none()
@@ -170,7 +165,7 @@ impl Shard {
         debug_assert!(group.checkpoints.restoring, "the store held the state machine");
         group.checkpoints.restoring = false;
         group.delivery.return_machine(machine, result.as_ref().ok().copied());
-        let needs_trimmed_entries = group.delivery.machine_next() < group.first_index();
+        let needs_trimmed_entries = group.delivery.machine_next < group.first_index();
         match result {
             Ok(index) => {
                 mark(Mark::MachineRestored);
@@ -198,12 +193,14 @@ impl Shard {
     /// Updates the throttling state after the replica has handled a message.
     pub(crate) fn update_catch_up(&mut self, idx: GroupIdx, from: MemberId, progress: CatchUpProgress) {
         let group = &mut self.groups[idx];
-        let pacing = &mut group.catch_up.pacing;
+        let pacing = &mut self.catch_up.learning[idx].pacing;
         match progress {
             CatchUpProgress::None => {}
             CatchUpProgress::Behind => self.on_peer_progress(idx, from),
             // The replica has caught up.
-            CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => group.catch_up.reset(),
+            CatchUpProgress::Learned { .. } if group.replica.learning_source().is_none() => {
+                self.catch_up.learning[idx].reset()
+            }
             CatchUpProgress::Learned { .. } => {
                 self.catch_up.request_ahead(group, from, progress, &self.cx, &mut self.peers)
             }
@@ -215,7 +212,7 @@ impl Shard {
                         if let Some(to) = group.replica.learning_source().filter(|_| was_queued) {
                             mark(Mark::LearnHurries);
                             self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
-                            self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+                            self.arm_timer(idx, true);
                         }
                     }
                     Pacing::Urgent if is_from_leader && !stalled => *pacing = Pacing::Throttled,
@@ -229,17 +226,18 @@ impl Shard {
     pub(crate) fn send_queued_learns(&mut self) {
         while let Some(idx) = self.catch_up.limit.waiting.front().copied() {
             let group = &self.groups[idx];
-            let source = group.replica.learning_source().filter(|_| group.catch_up.pacing == Pacing::Queued);
+            let source =
+                group.replica.learning_source().filter(|_| self.catch_up.learning[idx].pacing == Pacing::Queued);
             if source.is_some() && !self.catch_up.may_send_learn(idx, &self.cx, &self.groups) {
                 return;
             }
             self.catch_up.limit.waiting.pop_front();
-            let state = &mut self.groups[idx].catch_up;
+            let state = &mut self.catch_up.learning[idx];
             debug_assert!(state.queued, "a group is queued once");
             state.queued = false;
             if let Some(to) = source {
                 self.catch_up.send_learn_request(idx, to, &self.cx, &mut self.groups, &mut self.peers);
-                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.arm_timer(idx, true);
             } else if state.pacing == Pacing::Queued {
                 state.pacing = Pacing::Throttled;
             }
@@ -266,7 +264,7 @@ impl Shard {
                 catch_up.checkpoints.transfers.streams -= 1;
                 let idx = groups.find_uid(uid).filter(|idx| !groups[*idx].frozen && groups[*idx].awaits_upload());
                 if let (Some(idx), Ok(Streamed::Complete(kept))) = (idx, &result) {
-                    groups[idx].checkpoints.cancel_fetch();
+                    catch_up.cancel_fetch(idx);
                     self.install_checkpoint(idx, (**kept).clone());
                 }
                 reply(result);
@@ -296,17 +294,17 @@ impl Shard {
         let replica_peers = self.peers.replica_peers(&self.groups[idx]);
         // A lagging state machine still needs the current log. The replica will retry.
         let is_behind = self.applier.is_applying(idx, &self.groups)
-            && self.groups[idx].delivery.machine_next() < self.groups[idx].apply.next_index;
+            && self.groups[idx].delivery.machine_next < self.groups[idx].apply.next_index;
         let group = &mut self.groups[idx];
         let is_restoring = group.checkpoints.restoring || group.checkpoints.restore.is_some();
         if !group.replica.can_install(state.slot) || is_restoring || is_behind {
             return;
         }
         // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
-        let first_missing = if group.has_machine() { group.delivery.machine_next() } else { group.apply.next_index };
+        let first_missing = if group.has_machine() { group.delivery.machine_next } else { group.apply.next_index };
         if first_missing < state.next_index && !group.replica.is_witness() {
             let now_ns = self.cx.now_ns;
-            let (has_machine, missing) = (group.has_machine(), &mut group.missing);
+            let (has_machine, missing) = (group.has_machine(), &mut self.catch_up.missing[idx]);
             let is_new_report = missing.on_trimmed(first_missing, peer, state.next_index, now_ns);
             let has_longest_log = missing.lowest_first_index == state.next_index;
             let (trimmed_by, since_ns) = (&missing.trimmed_by, missing.since_ns);
@@ -335,7 +333,7 @@ impl Shard {
                 return;
             }
             let is_new = |placed: &&ReplicaPlacement| {
-                group.incarnation > 0 && placed.assignment().wants(self.cx.node) && !group.replica.votes()
+                group.incarnation > 0 && placed.assignment.wants(self.cx.node) && !group.replica.votes()
             };
             // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
             if group.placed.as_deref().map_or(group.incarnation > 0, |of| is_new(&of) && !of.may_skip(trimmed_by))
@@ -364,7 +362,7 @@ impl Shard {
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
         if !group.has_machine() {
-            group.delivery.skip_to(state.next_index);
+            group.delivery.machine_next = state.next_index;
         }
         group.apply = state;
         self.storage.skip_to(group, slot);
@@ -384,10 +382,11 @@ impl Shard {
     fn on_peer_progress(&mut self, idx: GroupIdx, from: MemberId) {
         // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
         let group = &self.groups[idx];
-        if polls_rarely(group, &self.cx, &self.peers)
-            || group.kind == GroupKind::Catalog && group.catch_up.known_chosen <= group.replica.log().chosen()
+        if self.catch_up.polls_rarely(group, &self.cx, &self.peers)
+            || group.kind == GroupKind::Catalog
+                && self.catch_up.learning[idx].known_chosen <= group.replica.log().chosen()
         {
-            self.groups[idx].catch_up.timeouts = 0;
+            self.catch_up.learning[idx].timeouts = 0;
             self.redirect_learner(idx, from);
         }
     }
@@ -396,7 +395,7 @@ impl Shard {
     /// to the next peer, so a learner that makes no progress asks another replica as well.
     pub(crate) fn redirect_learner(&mut self, idx: GroupIdx, source: MemberId) {
         self.step_replica(idx, &[], |r, out| r.learn_now(source, out));
-        ask_elsewhere_if_stalled(&mut self.groups[idx], source, &self.cx, &mut self.peers);
+        self.catch_up.ask_elsewhere_if_stalled(&self.groups[idx], source, &self.cx, &mut self.peers);
     }
 
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.

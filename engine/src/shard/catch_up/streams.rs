@@ -3,8 +3,6 @@
 //!
 //! Invariant: a restored group takes entries only after a majority of its data voters has offered the checkpoint.
 
-use synod_core::Slot;
-
 use super::CatchUp;
 use super::fetch::send_checkpoint;
 use super::serve::offer_newest;
@@ -15,42 +13,11 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
-use crate::state::backup::Phase;
 
 /// Clients' operations in flight at a shard's store.
 const OPERATIONS_MAX: usize = 64;
-/// A checkpoint is retained for this long after a client's last request. A client may wait for a slow bucket.
-const DOWNLOAD_NS: u64 = 60_000_000_000;
-
-#[derive(Default)]
-pub(crate) struct GroupStreams {
-    /// The checkpoints that clients download, each with the end of its retention.
-    downloads: Vec<(Slot, u64)>,
-    /// The nodes that have offered the first checkpoint.
-    holders: Vec<u64>,
-}
-
-impl GroupStreams {
-    pub(crate) fn retain(&mut self, slot: Slot, cx: &Context) {
-        self.downloads.retain(|(other, until_ns)| *other != slot && *until_ns > cx.now_ns);
-        self.downloads.push((slot, cx.now_ns + DOWNLOAD_NS));
-    }
-
-    pub(crate) fn release(&mut self, slot: Slot) {
-        self.downloads.retain(|(other, _)| *other != slot);
-    }
-
-    pub(super) fn retains(&self, slot: Slot, cx: &Context) -> bool {
-        self.downloads.iter().any(|(other, until_ns)| *other == slot && *until_ns > cx.now_ns)
-    }
-}
 
 impl Group {
-    /// Whether the group has begun from a checkpoint that too few replicas may have.
-    pub(crate) fn is_loading(&self) -> bool {
-        self.apply.backup().phase() == Phase::Loading
-    }
-
     /// Whether this replica still lacks the checkpoint from which the group has begun.
     pub(crate) fn awaits_upload(&self) -> bool {
         self.is_loading() && self.restored_index() + 1 < self.apply.next_index

@@ -39,7 +39,7 @@ impl Shard {
         let uses = [
             ("groups", self.groups.user_groups().any(|group| group.ids.id > statics)),
             ("migrated groups", !self.cx.shard_table.migrated_dynamic_groups().is_empty()),
-            ("forwarding", self.writes.forwarding().last_group() > Some(statics)),
+            ("forwarding", self.writes.forwarding.last_group() > Some(statics)),
             ("peers' replica ids", overrides.any(|uid| config.is_dynamic_uid(uid))),
             ("peers' incarnations", incarnations.any(|uid| config.is_dynamic_uid(*uid))),
             ("the WAL's index", indexed.any(|(uid, _)| config.is_dynamic_uid(uid))),

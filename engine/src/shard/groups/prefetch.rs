@@ -25,6 +25,8 @@ const LINE_BYTES: usize = 64;
 pub(crate) enum PrefetchFor {
     /// Accepts a slot as a follower.
     Accept,
+    /// Accounts for a record that is written.
+    Record,
     /// Counts a vote as the leader.
     Vote,
     /// Closes the open batch into a slot.
@@ -36,26 +38,30 @@ pub(crate) enum PrefetchFor {
 }
 
 impl Groups {
-    /// Call before each step of a loop. `group` maps a step to its group's index.
+    /// Call before each step of a loop. `group` maps a step to its group's index. Returns the groups of both stages.
     #[inline(always)]
-    pub(crate) fn prefetch(&self, work: PrefetchFor, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
-        if self.are_many() {
-            let ahead = |stages: usize| self.all.get(group(step + stages * STAGE_GROUPS)?.position());
-            if let Some(group) = ahead(2) {
-                group.prefetch_fields(work);
-            }
-            if let Some(group) = ahead(1) {
-                group.prefetch_heap(work);
-            }
+    pub(crate) fn prefetch(
+        &self,
+        work: PrefetchFor,
+        step: usize,
+        group: impl Fn(usize) -> Option<GroupIdx>,
+    ) -> [Option<GroupIdx>; 2] {
+        if !self.are_many() {
+            return [None; 2];
         }
+        let (far, near) = (group(step + 2 * STAGE_GROUPS), group(step + STAGE_GROUPS));
+        if let Some(idx) = far {
+            self.all[idx.position()].prefetch_fields(work);
+        }
+        if let Some(idx) = near {
+            self.all[idx.position()].prefetch_heap(work);
+        }
+        [far, near]
     }
 
-    /// Resolves the group uids in a wire frame to group indexes, in order. Empty if prefetching is off.
-    pub(crate) fn resolve_uids(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
-        if !self.are_many() {
-            return Vec::new();
-        }
-        uids.map(|uid| self.find_uid(uid)).collect()
+    /// Looks up a loop's groups ahead of it. Empty if prefetching is off.
+    pub(crate) fn resolve(&self, lookups: impl Iterator<Item = Option<GroupIdx>>) -> Vec<Option<GroupIdx>> {
+        if self.are_many() { lookups.collect() } else { Vec::new() }
     }
 }
 
@@ -68,21 +74,19 @@ impl Group {
                 fetch_line(std::ptr::from_ref(self).cast::<u8>().wrapping_add(line * LINE_BYTES));
             }
         };
-        let (ids, replica, checkpoints) =
-            (offset_of!(Self, ids), offset_of!(Self, replica), offset_of!(Self, checkpoints));
+        let (replica, applied) = (offset_of!(Self, replica), offset_of!(Self, apply) + ApplyState::HOT_START);
         match work {
-            PrefetchFor::Accept => fields(ids, replica + Replica::<Payload>::FOLLOWER_BYTES),
-            PrefetchFor::Vote | PrefetchFor::Close => {
-                fields(ids, replica + Replica::<Payload>::LEADER_BYTES);
-                fields(offset_of!(Self, transfer), checkpoints);
-            }
+            PrefetchFor::Record => fields(0, 2 * LINE_BYTES),
+            PrefetchFor::Accept => fields(0, replica + Replica::<Payload>::FOLLOWER_BYTES),
+            PrefetchFor::Vote | PrefetchFor::Close => fields(0, replica + Replica::<Payload>::LEADER_BYTES),
             PrefetchFor::Evict => {
                 fetch_one(self.replica.log());
-                fields(ids + LINE_BYTES, offset_of!(Self, routes));
+                fetch_one(&self.records.reappended);
+                fields(applied, applied + LINE_BYTES);
+                fetch_one(&self.delivery.reassembling_from);
             }
             PrefetchFor::Apply => {
-                fields(offset_of!(Self, apply) + ApplyState::HOT_START, ids);
-                fields(checkpoints, checkpoints + 1);
+                fields(applied, offset_of!(Self, checkpoints) + 1);
                 fetch_one(self.replica.log());
             }
         }
@@ -91,19 +95,11 @@ impl Group {
     #[inline(always)]
     fn prefetch_heap(&self, work: PrefetchFor) {
         match work {
-            PrefetchFor::Accept => self.replica.visit_heap(fetch_line),
+            PrefetchFor::Record => {}
+            PrefetchFor::Accept | PrefetchFor::Vote | PrefetchFor::Close => self.replica.visit_heap(fetch_line),
             PrefetchFor::Evict => {
                 let log = self.replica.log();
                 log.get(log.floor().next()).into_iter().for_each(fetch_one);
-            }
-            PrefetchFor::Vote => {
-                self.replica.visit_heap(fetch_line);
-                self.proposals.in_flight().front().into_iter().for_each(fetch_one);
-            }
-            PrefetchFor::Close => {
-                self.replica.visit_heap(fetch_line);
-                self.proposals.open().front().into_iter().for_each(fetch_one);
-                fetch_end(self.proposals.in_flight());
             }
             PrefetchFor::Apply => {
                 self.indexes
@@ -112,8 +108,7 @@ impl Group {
                     .for_each(|last| fetch_line(std::ptr::from_ref(last).wrapping_add(1).cast()));
                 self.apply.sessions.visit_heap(fetch);
                 if self.replica.leads() {
-                    self.proposals.in_flight().front().into_iter().for_each(fetch_one);
-                    fetch(std::ptr::from_ref(self.delivery.responses()).cast(), LINE_BYTES);
+                    fetch(std::sync::Arc::as_ptr(&self.delivery.responses).cast(), LINE_BYTES);
                 }
                 self.delivery.machine().into_iter().for_each(|machine| fetch_line(std::ptr::from_ref(machine).cast()));
                 let next = self.replica.log().get(self.apply.slot.next());
@@ -125,15 +120,17 @@ impl Group {
     }
 }
 
-/// Prefetches the likely address of the next `push_back`.
-fn fetch_end<T>(queue: &VecDeque<T>) {
-    let (front, back) = queue.as_slices();
-    fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
+/// Prefetches the first element, or its place in an empty queue.
+#[inline(always)]
+pub(crate) fn fetch_front<T>(queue: &VecDeque<T>) {
+    if queue.capacity() > 0 {
+        fetch(queue.as_slices().0.as_ptr().cast(), size_of::<T>());
+    }
 }
 
 /// Prefetches the cache lines that cover one value.
 #[inline(always)]
-fn fetch_one<T>(item: &T) {
+pub(super) fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
 }
 

@@ -41,47 +41,31 @@ pub(crate) struct CommitAnnouncer {
     pub(super) lingers: bool,
 }
 
-impl CommitAnnouncer {
-    #[cfg(feature = "simulation")]
-    pub(crate) fn idle_ticks(&self) -> Option<u32> {
-        self.idle_ticks
-    }
-}
-
 impl Leadership {
     /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
     #[inline]
-    pub(crate) fn mark_active(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        match &mut group.announcer.idle_ticks {
-            Some(ticks) => *ticks = 0,
-            None => {
-                group.announcer.idle_ticks = Some(0);
-                self.active_groups.push(idx);
-            }
+    pub(crate) fn mark_active(&mut self, idx: GroupIdx) {
+        if self.announcers[idx].idle_ticks.replace(0).is_none() {
+            self.active_groups.push(idx);
         }
     }
 
     /// Queues the group's next round-robin commit index announcement.
-    pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        if !std::mem::replace(&mut groups[idx].announcer.lingers, true) {
+    pub(super) fn linger(&mut self, idx: GroupIdx, cx: &Context) {
+        if !std::mem::replace(&mut self.announcers[idx].lingers, true) {
             self.lingering.push_back((cx.now_ns + u64::from(REANNOUNCE_TICKS) * MAINTENANCE_TICK_NS, idx));
         }
     }
 
     /// Called on a voter's response: a group that can now quiesce skips the round-robin announcement queue.
-    pub(crate) fn end_lingering(&mut self, idx: GroupIdx, groups: &mut Groups) {
+    pub(crate) fn end_lingering(&mut self, idx: GroupIdx, groups: &Groups) {
         let group = &groups[idx];
-        if group.announcer.lingers
-            && group.announcer.idle_ticks.is_none()
+        if self.announcers[idx].lingers
+            && self.announcers[idx].idle_ticks.is_none()
             && group.replica.low() == group.replica.log().chosen()
         {
-            self.mark_active(idx, groups);
+            self.mark_active(idx);
         }
-    }
-
-    pub(crate) fn forget_announcements(&mut self, idx: GroupIdx) {
-        self.active_groups.retain(|other| *other != idx);
     }
 }
 

@@ -18,10 +18,9 @@ use super::Leadership;
 use super::heartbeats::HEARTBEAT_NS;
 use crate::api::limits::WINDOW_BYTES;
 use crate::planted::{Bug, is};
-use crate::shard::catch_up::learners::polls_rarely;
+use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::Peer;
 use crate::state::group_idx::GroupIdx;
@@ -110,12 +109,8 @@ impl Elections {
     }
 }
 
-/// How many elections a node starts with the short timeout, depending on whether it is the preferred leader.
-pub(crate) fn early_tries(prefers: bool) -> u32 {
-    if prefers { PREFERRED_TRIES } else { 0 }
-}
-
 /// A group's timer, and its part in elections.
+#[derive(Default)]
 pub(crate) struct GroupElection {
     pub(super) state: ElectionState,
     /// The armed timer and its deadline; no deadline once it has fired.
@@ -132,10 +127,6 @@ impl GroupElection {
     pub(crate) fn timer(&self) -> Timer {
         self.timer.0
     }
-
-    pub(crate) fn set_early_tries(&mut self, tries: u32) {
-        self.early_tries = tries;
-    }
 }
 
 /// The results of a group's elections. Apart from [`GroupElection`], which every event reads.
@@ -149,53 +140,18 @@ pub(crate) struct LeaderHistory {
     pub(super) resigned: Option<Ballot>,
 }
 
-impl LeaderHistory {
-    pub(crate) fn follows(&self) -> Option<usize> {
-        self.follows
-    }
-
-    pub(crate) fn won(&self) -> u64 {
-        self.won
-    }
-
-    pub(crate) fn forget_leader(&mut self) {
-        self.follows = None;
-    }
-
-    pub(crate) fn on_elected(&mut self) {
-        (self.won, self.follows, self.resigned) = (self.won + 1, None, None);
-    }
-}
-
-impl Default for GroupElection {
-    fn default() -> Self {
-        Self {
-            state: ElectionState::None,
-            timer: (Timer::Off, None),
-            timer_queued: None,
-            reported_leader: None,
-            early_tries: 0,
-        }
-    }
-}
-
 impl Group {
     /// Whether this replica's election is unfinished: no other leader is known, and it does not accept proposals yet.
     fn is_electing(&self) -> bool {
         self.replica.timer() == Timer::Election || self.replica.leads() && self.replica.epoch().is_none()
     }
-
-    /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
-    pub(crate) fn follow(&mut self, leader: Option<usize>) {
-        (self.leaders.follows, self.preference.transferred_here) = (leader, None);
-    }
 }
 
 #[cold]
-fn learn_timeout_ns(group: &Group, cx: &Context, peers: &Peers) -> u64 {
-    if !group.is_learn_queued() && is_learn_peer_unreachable(group, peers) {
+fn learn_timeout_ns(group: &Group, armed: Timer, cx: &Context, peers: &Peers, catch_up: &CatchUp) -> u64 {
+    if !catch_up.is_learn_queued(group.idx, armed) && is_learn_peer_unreachable(group, peers) {
         LEARN_UNREACHABLE_NS
-    } else if polls_rarely(group, cx, peers) {
+    } else if catch_up.polls_rarely(group, cx, peers) {
         LEARN_RARELY_NS
     } else {
         cx.timeouts.scaled(LEARN_NS)
@@ -203,42 +159,69 @@ fn learn_timeout_ns(group: &Group, cx: &Context, peers: &Peers) -> u64 {
 }
 
 impl Leadership {
+    /// Lets the group's next elections start with the short timeout of a preferred leader, or ends that.
+    pub(crate) fn campaign_early(&mut self, idx: GroupIdx, is_early: bool) {
+        self.timers[idx].early_tries = if is_early { PREFERRED_TRIES } else { 0 };
+    }
+
+    pub(crate) fn followed_peer(&self, idx: GroupIdx) -> Option<usize> {
+        self.histories[idx].follows
+    }
+
+    pub(crate) fn elections_won(&self, idx: GroupIdx) -> u64 {
+        self.histories[idx].won
+    }
+
+    /// Follows another leader. This ends the effect of a manual leadership transfer to this node.
+    pub(crate) fn follow(&mut self, idx: GroupIdx, leader: Option<usize>) {
+        (self.histories[idx].follows, self.preferences[idx].transferred_here) = (leader, None);
+    }
+
+    pub(crate) fn forget_leader(&mut self, idx: GroupIdx) {
+        self.histories[idx].follows = None;
+    }
+
+    pub(crate) fn on_elected(&mut self, idx: GroupIdx, cx: &Context) {
+        self.histories[idx] = LeaderHistory { won: self.elections_won(idx) + 1, follows: None, resigned: None };
+        self.track_unpreferred(idx, cx);
+        self.mark_active(idx);
+    }
+
     /// Arms the timer that the replica needs. A timer of that kind keeps its deadline unless `rearm` is set.
     #[inline]
-    pub(crate) fn arm_timer(
+    pub(super) fn arm_timer(
         &mut self,
-        idx: GroupIdx,
+        group: &Group,
         rearm: bool,
         cx: &mut Context,
-        groups: &mut Groups,
         peers: &Peers,
+        catch_up: &CatchUp,
     ) {
-        let group = &mut groups[idx];
-        let wanted = group.replica.timer();
-        if rearm || wanted != group.election.timer.0 {
+        let (idx, armed, wanted) = (group.idx, self.timers[group.idx].timer.0, group.replica.timer());
+        if rearm || wanted != armed {
             let deadline = match wanted {
                 Timer::Off => None,
                 Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
                 Timer::Election => Some(self.election_deadline(group, cx, peers)),
-                Timer::Learn => Some(cx.now_ns + learn_timeout_ns(group, cx, peers)),
+                Timer::Learn => Some(cx.now_ns + learn_timeout_ns(group, armed, cx, peers, catch_up)),
             };
-            group.election.timer = (wanted, deadline);
-            self.queue_timer(idx, groups);
+            self.timers[group.idx].timer = (wanted, deadline);
+            self.queue_timer(idx);
         }
     }
 
     #[inline(never)]
     #[cold]
     fn election_deadline(&self, group: &Group, cx: &mut Context, peers: &Peers) -> u64 {
-        let (armed, election) = (group.election.timer.0, group.election.state);
+        let (armed, election) = (self.timers[group.idx].timer.0, self.timers[group.idx].state);
         let is_new = group.replica.promised() == Ballot::ZERO;
         // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
-        let defers = self.avoids_leadership() || group.transfer.is_some();
+        let defers = self.avoids_leadership() || self.transfer(group.idx).is_some();
         let range = match election {
             ElectionState::Running => ELECTION_NS,
             ElectionState::Transferring => ELECTION_DEFERRED_NS,
             ElectionState::None | ElectionState::Due if defers => ELECTION_DEFERRED_NS,
-            ElectionState::None | ElectionState::Due if group.election.early_tries > 0 => ELECTION_PREFERRED_NS,
+            ElectionState::None | ElectionState::Due if self.timers[group.idx].early_tries > 0 => ELECTION_PREFERRED_NS,
             ElectionState::None | ElectionState::Due if is_new => ELECTION_DEFERRED_NS,
             ElectionState::None | ElectionState::Due => ELECTION_NS,
         };
@@ -257,11 +240,10 @@ impl Leadership {
     /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
     /// timer for every slot.
     #[inline]
-    pub(super) fn queue_timer(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        let Some(deadline) = group.election.timer.1 else { return };
-        if group.election.timer_queued.is_none_or(|queued| deadline < queued) {
-            if let Some(queued) = group.election.timer_queued.replace(deadline) {
+    pub(super) fn queue_timer(&mut self, idx: GroupIdx) {
+        let Some(deadline) = self.timers[idx].timer.1 else { return };
+        if self.timers[idx].timer_queued.is_none_or(|queued| deadline < queued) {
+            if let Some(queued) = self.timers[idx].timer_queued.replace(deadline) {
                 let was_queued = self.elections.timers.remove(&(queued, idx));
                 debug_assert!(was_queued, "`timer_queued` names the group's entry");
             }
@@ -284,37 +266,29 @@ impl Leadership {
         (4 * (delay + 2 * self.elections.sync_ns)).min(GRACE_NS_MAX)
     }
 
-    /// Restarts a candidate's timer when a promise reports a value. On a narrow link, another attempt would only queue
-    /// the same reports behind those in flight.
-    pub(crate) fn on_report(&mut self, idx: GroupIdx, cx: &mut Context, groups: &mut Groups, peers: &Peers) {
-        let election = &groups[idx].election;
-        if election.state == ElectionState::Running && election.timer() == Timer::Election {
-            self.arm_timer(idx, true, cx, groups, peers);
-        }
-    }
-
     /// Ends the group's election if it has a leader now. Called after each replica event.
-    pub(crate) fn end_election_if_decided(&mut self, group: &mut Group) {
-        if matches!(group.election.state, ElectionState::Running | ElectionState::Transferring) && !group.is_electing()
+    pub(crate) fn end_election_if_decided(&mut self, group: &Group) {
+        if matches!(self.timers[group.idx].state, ElectionState::Running | ElectionState::Transferring)
+            && !group.is_electing()
         {
-            self.end_election(group);
+            self.end_election(group.idx);
         }
     }
 
     /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
-    pub(crate) fn defer_to_transfer_target(&mut self, group: &mut Group, vote: &Vote<Payload>) {
+    pub(crate) fn defer_to_transfer_target(&mut self, group: &Group, vote: &Vote<Payload>) {
         if let Vote::Prepare { ballot, order: transferred_from, .. } = vote
             && *transferred_from != Ballot::ZERO
             && *ballot > group.replica.promised()
         {
-            self.end_election(group);
-            group.election.state = ElectionState::Transferring;
+            self.end_election(group.idx);
+            self.timers[group.idx].state = ElectionState::Transferring;
         }
     }
 
     /// Stops counting the group's election towards the limit on concurrent elections.
-    pub(super) fn end_election(&mut self, group: &mut Group) {
-        let election = &mut group.election.state;
+    pub(super) fn end_election(&mut self, idx: GroupIdx) {
+        let election = &mut self.timers[idx].state;
         self.elections.running -= usize::from(*election == ElectionState::Running);
         if *election != ElectionState::Due {
             *election = ElectionState::None;
@@ -322,11 +296,10 @@ impl Leadership {
     }
 
     /// Cancels the election and timer of a removed or migrating group.
-    pub(crate) fn cancel_election(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        let group = &mut groups[idx];
-        self.end_election(group);
-        group.election.timer.1 = None;
-        if let Some(deadline) = group.election.timer_queued.take() {
+    pub(crate) fn cancel_election(&mut self, idx: GroupIdx) {
+        self.end_election(idx);
+        self.timers[idx].timer.1 = None;
+        if let Some(deadline) = self.timers[idx].timer_queued.take() {
             self.elections.timers.remove(&(deadline, idx));
         }
     }

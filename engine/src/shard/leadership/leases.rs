@@ -25,6 +25,7 @@ use crate::shard::group::Group;
 use crate::shard::peers::grants::LEASE_GRANT_NS;
 use crate::shard::peers::{PEER_LOST_NS, Peers};
 use crate::shard::storage::Storage;
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// The duration of a lease promise; a leader that uses its lease renews it earlier. An unused lease therefore does not
@@ -34,7 +35,7 @@ const LEASE_PROMISE_NS: u64 = 2_000_000_000;
 const _: () = assert!(LEASE_GRANT_NS < PEER_LOST_NS && LEASE_GRANT_NS < LEASE_PROMISE_NS);
 
 /// The maximum difference in rate between two clocks.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ClockDrift {
     percent: u64,
 }
@@ -108,12 +109,6 @@ pub(crate) struct GroupLease {
     state: LeaseState,
 }
 
-impl GroupLease {
-    pub(crate) fn withhold_promises_until(&mut self, until_ns: u64) {
-        self.promises_from_ns = until_ns;
-    }
-}
-
 impl Group {
     /// How many other voters complete a phase-2 quorum, which intersects every phase-1 quorum.
     fn others_needed(&self) -> usize {
@@ -127,14 +122,14 @@ impl Leadership {
     fn lease_end(&self, group: &Group, peers: &Peers) -> u64 {
         let Some(ballot) = group.replica.epoch() else { return 0 };
         let needed = group.others_needed();
-        let state = Some(&group.lease.state).filter(|state| state.ballot == ballot);
+        let state = Some(&self.leases[group.idx].state).filter(|state| state.ballot == ballot);
         if state.is_some_and(|state| state.given_up) || needed > 0 && state.is_none() {
             return 0;
         }
         if needed == 0 {
             return u64::MAX;
         }
-        quorum_value(group, needed, peers, |peer, confirmed| {
+        self.quorum_value(group, needed, peers, |peer, confirmed| {
             let grant = &peers[peer].received_grant;
             // A lease promise counts only within the epoch of the peer's latest grant.
             if confirmed.epoch == 0 || confirmed.epoch != grant.epoch {
@@ -152,16 +147,22 @@ impl Leadership {
     /// Whether this replica must not campaign now: it has a lease promise, may have had one before a restart, or lacks
     /// the state to lead.
     pub(super) fn must_not_campaign(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
-        let election = group.election.timer.0 == Timer::Election;
+        let election = self.timers[group.idx].timer.0 == Timer::Election;
         election
-            && (!self.may_promise(group, cx) || lease_promised_to(group, cx, peers).is_some() || group.lacks_state())
+            && (!self.may_promise(group, cx)
+                || self.lease_promised_to(group, cx, peers).is_some()
+                || group.lacks_state())
     }
 
     /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
     /// migration it waits out the one made on the old shard.
     pub(super) fn promises_from(&self, group: &Group) -> u64 {
         let restarted = if is(Bug::RestartForgetsSupport) { 0 } else { self.promises_from_ns };
-        restarted.max(group.lease.promises_from_ns)
+        restarted.max(self.leases[group.idx].promises_from_ns)
+    }
+
+    pub(crate) fn withhold_promises_until(&mut self, idx: GroupIdx, until_ns: u64) {
+        self.leases[idx].promises_from_ns = until_ns;
     }
 
     fn may_promise(&self, group: &Group, cx: &Context) -> bool {
@@ -170,7 +171,8 @@ impl Leadership {
 
     /// Until when this voter may be bound by a lease promise; 0 if it is not.
     pub(crate) fn lease_promised_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
-        let promise = group.lease.promise.as_ref().filter(|_| lease_promised_to(group, cx, peers).is_some());
+        let promise =
+            self.leases[group.idx].promise.as_ref().filter(|_| self.lease_promised_to(group, cx, peers).is_some());
         promise.map_or(0, |promise| promise.until_ns).max(self.promises_from(group))
     }
 
@@ -184,8 +186,8 @@ impl Leadership {
 
     /// Releases a lease promise if `message` ends it. Returns whether to withhold the message from the replica.
     pub(crate) fn withholds_message(
-        &self,
-        group: &mut Group,
+        &mut self,
+        group: &Group,
         peer: usize,
         message: &Message<Payload>,
         cx: &Context,
@@ -195,11 +197,12 @@ impl Leadership {
         match message {
             // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
-                if lease_promised_to(group, cx, peers)
+                if self
+                    .lease_promised_to(group, cx, peers)
                     .is_some_and(|(to, promised)| to == peer && promised <= *ballot) =>
             {
                 mark(Mark::BindingReleased);
-                group.lease.promise = None;
+                self.leases[group.idx].promise = None;
                 false
             }
             // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
@@ -207,7 +210,7 @@ impl Leadership {
             // A stalled WAL cannot persist a promise, so candidates that won this pre-vote would fail again and again.
             Message::PreVote { .. }
                 if !self.may_promise(group, cx)
-                    || lease_promised_to(group, cx, peers).is_some()
+                    || self.lease_promised_to(group, cx, peers).is_some()
                     || storage.wal_stuck(cx) =>
             {
                 mark(Mark::PreVoteWithheld);
@@ -228,8 +231,9 @@ impl Leadership {
         peers: &Peers,
     ) -> bool {
         let Vote::Prepare { order: transferred_from, .. } = vote else { return false };
-        let is_promised =
-            lease_promised_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *transferred_from);
+        let is_promised = self
+            .lease_promised_to(group, cx, peers)
+            .is_some_and(|(to, ballot)| to != peer && ballot != *transferred_from);
         // A leader's own vote is part of its lease.
         let withholds =
             !self.may_promise(group, cx) || is_promised || !peers.is_empty() && self.holds_lease(group, cx, peers);
@@ -238,110 +242,119 @@ impl Leadership {
         }
         withholds
     }
-}
 
-/// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
-pub(crate) fn lease_state<'a>(group: &'a mut Group, peers: &Peers) -> Option<&'a mut LeaseState> {
-    let (ballot, state) = (group.replica.epoch()?, &mut group.lease.state);
-    if state.ballot != ballot {
-        *state = LeaseState { ballot, ..LeaseState::default() };
+    /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
+    pub(crate) fn lease_state(&mut self, group: &Group, peers: &Peers) -> Option<&mut LeaseState> {
+        let (ballot, state) = (group.replica.epoch()?, &mut self.leases[group.idx].state);
+        if state.ballot != ballot {
+            *state = LeaseState { ballot, ..LeaseState::default() };
+        }
+        // Nodes can be registered during a ballot.
+        state.peers.resize(peers.len(), PeerConfirmation::default());
+        Some(state)
     }
-    // Nodes can be registered during a ballot.
-    state.peers.resize(peers.len(), PeerConfirmation::default());
-    Some(state)
-}
 
-/// The `needed`-th highest `value` among the group's other voters.
-fn quorum_value(group: &Group, needed: usize, peers: &Peers, value: impl Fn(usize, &PeerConfirmation) -> u64) -> u64 {
-    debug_assert!(needed > 0, "a leader that is a quorum by itself needs no confirmation");
-    let confirmations = &group.lease.state.peers;
-    let voters =
-        confirmations.iter().enumerate().filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
-    let mut values: Vec<u64> = voters.map(|(peer, confirmed)| value(peer, confirmed)).collect();
-    values.sort_unstable_by(|a, b| b.cmp(a));
-    values.get(needed - 1).copied().unwrap_or(0)
-}
+    /// The `needed`-th highest `value` among the group's other voters.
+    fn quorum_value(
+        &self,
+        group: &Group,
+        needed: usize,
+        peers: &Peers,
+        value: impl Fn(usize, &PeerConfirmation) -> u64,
+    ) -> u64 {
+        debug_assert!(needed > 0, "a leader that is a quorum by itself needs no confirmation");
+        let confirmations = &self.leases[group.idx].state.peers;
+        let voters = confirmations
+            .iter()
+            .enumerate()
+            .filter(|(peer, _)| peers.member_id_of(group, *peer).learner_peer().is_none());
+        let mut values: Vec<u64> = voters.map(|(peer, confirmed)| value(peer, confirmed)).collect();
+        values.sort_unstable_by(|a, b| b.cmp(a));
+        values.get(needed - 1).copied().unwrap_or(0)
+    }
 
-/// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
-pub(crate) fn confirmed_round(group: &Group, peers: &Peers) -> u64 {
-    let needed = group.others_needed();
-    if needed == 0 {
-        u64::MAX
-    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.state.ballot) {
-        quorum_value(group, needed, peers, |_, confirmed| confirmed.round)
-    } else {
-        0
+    /// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
+    pub(crate) fn confirmed_round(&self, group: &Group, peers: &Peers) -> u64 {
+        let needed = group.others_needed();
+        if needed == 0 {
+            u64::MAX
+        } else if group.replica.epoch().is_some_and(|ballot| ballot == self.leases[group.idx].state.ballot) {
+            self.quorum_value(group, needed, peers, |_, confirmed| confirmed.round)
+        } else {
+            0
+        }
     }
-}
 
-/// Disables lease reads for the rest of this ballot.
-pub(super) fn give_up_lease(group: &mut Group, peers: &Peers) {
-    if is(Bug::LeaseIsKeptInTransfer) {
-        return;
+    /// Disables lease reads for the rest of this ballot.
+    pub(super) fn give_up_lease(&mut self, group: &Group, peers: &Peers) {
+        if is(Bug::LeaseIsKeptInTransfer) {
+            return;
+        }
+        if let Some(state) = self.lease_state(group, peers) {
+            state.given_up = true;
+        }
     }
-    if let Some(state) = lease_state(group, peers) {
-        state.given_up = true;
-    }
-}
 
-/// Whether this leader may acquire or renew its lease.
-pub(crate) fn may_lease(group: &mut Group, peers: &Peers) -> bool {
-    lease_state(group, peers).is_some_and(|state| !state.given_up)
-}
+    /// Whether this leader may acquire or renew its lease.
+    pub(crate) fn may_lease(&mut self, group: &Group, peers: &Peers) -> bool {
+        self.lease_state(group, peers).is_some_and(|state| !state.given_up)
+    }
 
-/// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one,
-/// or `None` if this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
-pub(crate) fn confirm_leader(
-    group: &mut Group,
-    peer: usize,
-    ballot: Ballot,
-    wants_promise: bool,
-    cx: &Context,
-    peers: &Peers,
-    storage: &Storage,
-) -> Option<bool> {
-    let is_current = ballot.member() == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
-    if !is_current || !group.replica.votes() || storage.has_lost_votes() {
-        return None;
+    /// Confirms a peer's leadership, and makes a lease promise if it `wants_promise`. Returns whether it made one,
+    /// or `None` if this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
+    pub(crate) fn confirm_leader(
+        &mut self,
+        group: &Group,
+        (peer, ballot): (usize, Ballot),
+        wants_promise: bool,
+        cx: &Context,
+        peers: &Peers,
+        storage: &Storage,
+    ) -> Option<bool> {
+        let is_current = ballot.member() == peers.member_id_of(group, peer) && group.replica.promised() == ballot;
+        if !is_current || !group.replica.votes() || storage.has_lost_votes() {
+            return None;
+        }
+        // A restarted voter waits out its lease promises only if its WAL is not empty.
+        let granted = peers[peer].issued_grant;
+        let promises =
+            wants_promise && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
+        if promises {
+            let until_ns = cx.now_ns + LEASE_PROMISE_NS;
+            self.leases[group.idx].promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
+        }
+        Some(promises)
     }
-    // A restarted voter waits out its lease promises only if its WAL is not empty.
-    let granted = peers[peer].issued_grant;
-    let promises = wants_promise && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
-    if promises {
-        let until_ns = cx.now_ns + LEASE_PROMISE_NS;
-        group.lease.promise = Some(LeasePromise { peer, ballot, epoch: granted.epoch, until_ns });
-    }
-    Some(promises)
-}
 
-/// Records a voter's confirmation of `ballot` in a ReadIndex round. `promise_epoch` is the grant epoch of its lease
-/// promise, if it made one.
-pub(crate) fn on_leader_confirmed(
-    group: &mut Group,
-    peer: usize,
-    ballot: Ballot,
-    (round, sent_ns): (u64, u64),
-    promise_epoch: Option<u64>,
-    cx: &Context,
-    peers: &Peers,
-) {
-    let Some(state) = lease_state(group, peers) else { return };
-    if state.ballot != ballot || sent_ns > cx.now_ns {
-        return;
+    /// Records a voter's confirmation of `ballot` in a ReadIndex round. `promise_epoch` is the grant epoch of its lease
+    /// promise, if it made one.
+    pub(crate) fn on_leader_confirmed(
+        &mut self,
+        group: &Group,
+        (peer, ballot): (usize, Ballot),
+        (round, sent_ns): (u64, u64),
+        promise_epoch: Option<u64>,
+        cx: &Context,
+        peers: &Peers,
+    ) {
+        let Some(state) = self.lease_state(group, peers) else { return };
+        if state.ballot != ballot || sent_ns > cx.now_ns {
+            return;
+        }
+        let confirmed = &mut state.peers[peer];
+        confirmed.round = confirmed.round.max(round);
+        if let Some(epoch) = promise_epoch {
+            mark(Mark::VoterBound);
+            (confirmed.epoch, confirmed.requested_ns) = (epoch, sent_ns);
+        }
     }
-    let confirmed = &mut state.peers[peer];
-    confirmed.round = confirmed.round.max(round);
-    if let Some(epoch) = promise_epoch {
-        mark(Mark::VoterBound);
-        (confirmed.epoch, confirmed.requested_ns) = (epoch, sent_ns);
-    }
-}
 
-/// The peer and ballot of this voter's lease promise, while it holds.
-fn lease_promised_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
-    let promise = group.lease.promise.as_ref()?;
-    let lasts = promise.ballot == group.replica.promised()
-        && cx.now_ns < promise.until_ns
-        && peers[promise.peer].issued_grant.holds(promise.epoch, cx.now_ns);
-    lasts.then_some((promise.peer, promise.ballot))
+    /// The peer and ballot of this voter's lease promise, while it holds.
+    fn lease_promised_to(&self, group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
+        let promise = self.leases[group.idx].promise.as_ref()?;
+        let lasts = promise.ballot == group.replica.promised()
+            && cx.now_ns < promise.until_ns
+            && peers[promise.peer].issued_grant.holds(promise.epoch, cx.now_ns);
+        lasts.then_some((promise.peer, promise.ballot))
+    }
 }

@@ -3,8 +3,6 @@
 //! The leader accepts a change only for the configuration version that the caller has seen. It reports success once a
 //! slot after the new configuration is chosen. That takes a leader elected by the new voters, so the old voters are no
 //! longer needed.
-//!
-//! Invariant: a group has at most one pending change, and is then in [`Leadership::reconfiguring`].
 
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
@@ -14,11 +12,11 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError, Memb
 use crate::api::outcome::Rejection;
 use crate::api::placement::Move;
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::ReplyTo;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements;
 
@@ -51,8 +49,8 @@ pub(crate) enum ChangeStage {
 
 impl Leadership {
     /// Whether a change that involves `node` is proposed but not yet known to be chosen.
-    pub(crate) fn has_proposed_vote_for(&self, node: u64, groups: &Groups) -> bool {
-        let mut changes = self.reconfiguring.iter().filter_map(|idx| groups[*idx].change.as_ref());
+    pub(crate) fn has_proposed_vote_for(&self, node: u64) -> bool {
+        let mut changes = self.changes.values();
         changes.any(|pending| matches!(pending.stage, ChangeStage::Proposed(..)) && pending.change.node() == Some(node))
     }
 
@@ -62,11 +60,9 @@ impl Leadership {
         idx: GroupIdx,
         error: MembershipError,
         cx: &mut Context,
-        groups: &mut Groups,
         clients: &mut Clients,
     ) {
-        self.reconfiguring.retain(|other| *other != idx);
-        if let Some(pending) = groups[idx].change.take() {
+        if let Some(pending) = self.changes.remove(&idx) {
             clients.send_response(pending.reply, Err(error), cx);
         }
     }
@@ -91,6 +87,7 @@ fn membership_under(group: &Group, configuration: &Configuration, cx: &Context, 
 /// Checks that this node can start `change` on the configuration with this `version`.
 pub(super) fn check_change(
     group: &Group,
+    has_change: bool,
     version: u64,
     change: MembershipChange,
     cx: &Context,
@@ -106,7 +103,7 @@ pub(super) fn check_change(
     if configuration.version != version {
         return Err(MembershipError::VersionConflict { version: configuration.version });
     }
-    if group.change.is_some() {
+    if has_change {
         return Err(MembershipError::Busy);
     }
     let unknown = |node: &u64| {
@@ -195,14 +192,14 @@ fn too_few_reachable(group: &Group, next: &Configuration, cx: &Context, peers: &
 /// The outcome of the group's pending change; `None` while the change is in progress.
 pub(super) fn change_outcome(
     idx: GroupIdx,
+    pending: &mut PendingChange,
     cx: &Context,
-    groups: &mut Groups,
+    groups: &Groups,
     peers: &Peers,
 ) -> Option<MembershipOutcome> {
-    let group = &mut groups[idx];
+    let group = &groups[idx];
     let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
     let current = group.replica.configuration();
-    let pending = group.change.as_mut().expect("a reconfiguring group has a change");
     if let ChangeStage::Proposed(next, _) = &pending.stage
         && current.version >= next.version
     {
@@ -213,8 +210,6 @@ pub(super) fn change_outcome(
         pending.stage = ChangeStage::InEffect(next.clone());
     }
     let is_late = cx.now_ns >= pending.deadline_ns || cx.stopping;
-    let group = &groups[idx];
-    let (pending, current) = (group.change.as_ref()?, group.replica.configuration());
     match &pending.stage {
         // A later configuration also proves success: the new voters, or their successors, chose it.
         ChangeStage::InEffect(next) if chosen > group.replica.configured_at() || current != next => {

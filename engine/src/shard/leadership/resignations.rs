@@ -27,8 +27,8 @@ pub(super) struct Resignations(VecDeque<(u64, GroupIdx)>);
 
 impl Leadership {
     /// Records that this node no longer leads at `ballot`, for whatever reason.
-    pub(crate) fn on_stepped_down(&mut self, idx: GroupIdx, ballot: Ballot, cx: &Context, groups: &mut Groups) {
-        groups[idx].leaders.resigned = Some(ballot);
+    pub(crate) fn on_stepped_down(&mut self, idx: GroupIdx, ballot: Ballot, cx: &Context) {
+        self.histories[idx].resigned = Some(ballot);
         self.resignations.0.push_back((cx.now_ns + cx.timeouts.scaled(DELAY_NS), idx));
     }
 
@@ -38,19 +38,19 @@ impl Leadership {
             && due_ns <= cx.now_ns
         {
             self.resignations.0.pop_front();
-            (0..peers.len()).for_each(|peer| send_resignation(&groups[idx], peer, peers));
+            (0..peers.len()).for_each(|peer| self.send_resignation(&groups[idx], peer, peers));
         }
     }
-}
 
-/// Sends a peer the group's last resignation, if any. A new connection needs it too: the old one may have lost it.
-pub(crate) fn send_resignation(group: &Group, peer: usize, peers: &mut Peers) {
-    if let Some(ballot) = group.leaders.resigned
-        && !group.is_vacant()
-        && !group.frozen
-        && peers.peer_has_replica(group, peer)
-        && !is(Bug::DeposedLeadersStaySilent)
-    {
-        peers.send_message(group, peers.member_id_of(group, peer), &Message::Resign { ballot });
+    /// Sends a peer the group's last resignation, if any. A new connection needs it too: the old one may have lost it.
+    pub(crate) fn send_resignation(&self, group: &Group, peer: usize, peers: &mut Peers) {
+        if let Some(ballot) = self.histories[group.idx].resigned
+            && !group.is_vacant()
+            && !group.frozen
+            && peers.peer_has_replica(group, peer)
+            && !is(Bug::DeposedLeadersStaySilent)
+        {
+            peers.send_message(group, peers.member_id_of(group, peer), &Message::Resign { ballot });
+        }
     }
 }

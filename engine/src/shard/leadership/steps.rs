@@ -1,12 +1,13 @@
 //! The leadership steps that drive a replica or span components: commit announcements, timers and elections, quorum
 //! checks, membership changes, heartbeats, leadership transfers and graceful shutdown.
 
+use std::collections::btree_map::Entry;
+
 use synod_core::{MemberId, Timer};
 
 use super::announcements::{IDLE_TICKS, LINGERING_PER_TICK, QUIESCE_TICKS, REANNOUNCE_TICKS, send_hint};
 use super::elections::{ElectionState, QUORUM_RECHECK_NS};
 use super::heartbeats::HEARTBEAT_NS;
-use super::leases::give_up_lease;
 use super::membership::{ChangeStage, POLL_NS, PendingChange, change_outcome, check_change};
 use super::transfer::evacuation::TRANSFER_TIMEOUT_NS;
 use super::transfer::shutdown::OnLeft;
@@ -21,18 +22,31 @@ use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::catalog::placement::layout::node_layouts;
 use crate::shard::catalog::placement::replicas::is_on_roster;
-use crate::shard::catch_up::divergence::broadcast_final_checksum;
 use crate::shard::catch_up::learners::notify_learners;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
-use crate::shard::group::OpenBatch;
 use crate::shard::peers::peer::Peer;
 use crate::shard::peers::udp_heartbeats::HeartbeatPath;
-use crate::shard::request::ReplyTo;
+use crate::shard::writes::batches::OpenBatch;
 use crate::shard::{SHUTDOWN_TIMEOUT_NS, Shard};
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{self, Assignment};
 
 impl Shard {
+    #[inline]
+    pub(crate) fn arm_timer(&mut self, idx: GroupIdx, rearm: bool) {
+        self.leadership.arm_timer(&self.groups[idx], rearm, &mut self.cx, &self.peers, &self.catch_up);
+    }
+
+    /// Restarts a candidate's timer when a promise reports a value. On a narrow link, another attempt would only queue
+    /// the same reports behind those in flight.
+    pub(crate) fn on_report(&mut self, idx: GroupIdx) {
+        let election = &self.leadership.timers[idx];
+        if election.state == ElectionState::Running && election.timer() == Timer::Election {
+            self.arm_timer(idx, true);
+        }
+    }
+
     /// Sends the commit indexes of active groups, and lets idle groups quiesce. Called on each maintenance tick.
     pub(crate) fn announce_commits(&mut self) {
         let are_many =
@@ -42,26 +56,30 @@ impl Shard {
         let mut active = std::mem::take(&mut self.leadership.active_groups);
         active.retain(|idx| {
             let group = &mut self.groups[*idx];
-            let Some(ticks) = &mut group.announcer.idle_ticks else { return false };
+            let Some(ticks) = &mut self.leadership.announcers[*idx].idle_ticks else { return false };
             *ticks += 1;
             let (ticks, became_idle) = (*ticks, *ticks == IDLE_TICKS);
             if ticks >= IDLE_TICKS && !group.replica.leads() {
-                group.announcer.idle_ticks = None;
+                self.leadership.announcers[*idx].idle_ticks = None;
                 return false;
             }
             if ticks < quiesce_ticks {
                 // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
                 // The voters need that watermark to trim their logs.
-                group.announcer.busy_ticks += 1;
+                self.leadership.announcers[*idx].busy_ticks += 1;
                 // Staggered by group: announcing all at once would delay commits.
-                let phase = group.announcer.busy_ticks.wrapping_add(if are_many { idx.position() as u32 } else { 0 });
+                let phase = self.leadership.announcers[*idx].busy_ticks.wrapping_add(if are_many {
+                    idx.position() as u32
+                } else {
+                    0
+                });
                 let due = rolled || phase.is_multiple_of(REANNOUNCE_TICKS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
                     self.step_replica(*idx, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
                     notify_learners(&self.groups[*idx], &mut self.peers);
-                } else if became_idle && !group.proposals.is_dirty() {
+                } else if became_idle && self.writes[*idx].open().is_empty() {
                     send_hint(&self.groups[*idx], &mut self.peers);
                 }
                 return true;
@@ -69,8 +87,8 @@ impl Shard {
             let is_repeat = ticks.is_multiple_of(REANNOUNCE_TICKS);
             let is_drained = group.replica.log().last() == group.replica.log().chosen();
             if is_repeat && are_many && is_drained && !is(Bug::GroupsNeverLinger) {
-                group.announcer.idle_ticks = None;
-                self.leadership.linger(*idx, &self.cx, &mut self.groups);
+                self.leadership.announcers[*idx].idle_ticks = None;
+                self.leadership.linger(*idx, &self.cx);
                 return false;
             }
             let mut is_quiescent = false;
@@ -79,8 +97,8 @@ impl Shard {
                 notify_learners(&self.groups[*idx], &mut self.peers);
             }
             if is_quiescent {
-                self.groups[*idx].announcer.idle_ticks = None;
-                broadcast_final_checksum(&mut self.groups[*idx], &mut self.peers);
+                self.leadership.announcers[*idx].idle_ticks = None;
+                self.catch_up.broadcast_final_checksum(&self.groups[*idx], &mut self.peers);
             }
             !is_quiescent
         });
@@ -96,17 +114,18 @@ impl Shard {
                 return;
             };
             self.leadership.lingering.pop_front();
-            let group = &mut self.groups[idx];
             // The group was removed or is active again.
-            if !std::mem::take(&mut group.announcer.lingers) || group.announcer.idle_ticks.is_some() {
+            if !std::mem::take(&mut self.leadership.announcers[idx].lingers)
+                || self.leadership.announcers[idx].idle_ticks.is_some()
+            {
                 continue;
             }
             let mut is_quiescent = false;
             self.step_replica(idx, &[], |r, out| is_quiescent = r.heartbeat(true, out));
             if is_quiescent {
-                broadcast_final_checksum(&mut self.groups[idx], &mut self.peers)
+                self.catch_up.broadcast_final_checksum(&self.groups[idx], &mut self.peers)
             } else {
-                self.leadership.linger(idx, &self.cx, &mut self.groups)
+                self.leadership.linger(idx, &self.cx)
             }
         }
     }
@@ -119,36 +138,40 @@ impl Shard {
         {
             self.leadership.elections.timers.pop_first();
             let group = &mut self.groups[idx];
-            debug_assert_eq!(group.election.timer_queued, Some(deadline), "a group has one entry in the timer set");
-            group.election.timer_queued = None;
-            if group.election.timer.1.take_if(|due| *due == deadline).is_none() {
-                self.leadership.queue_timer(idx, &mut self.groups);
+            debug_assert_eq!(
+                self.leadership.timers[idx].timer_queued,
+                Some(deadline),
+                "a group has one entry in the timer set"
+            );
+            self.leadership.timers[idx].timer_queued = None;
+            if self.leadership.timers[idx].timer.1.take_if(|due| *due == deadline).is_none() {
+                self.leadership.queue_timer(idx);
                 continue;
             }
-            self.leadership.end_election(group);
-            let is_election = group.election.timer() == Timer::Election;
+            self.leadership.end_election(idx);
+            let is_election = self.leadership.timers[idx].timer() == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
-            let is_early = is_election && group.election.early_tries > 0;
+            let is_early = is_election && self.leadership.timers[idx].early_tries > 0;
             // Half of a large entry could never be trimmed.
             let completes_entry =
-                group.election.timer() == Timer::Learn && group.apply.entry_boundary() < group.apply.slot;
+                self.leadership.timers[idx].timer() == Timer::Learn && group.apply.entry_boundary() < group.apply.slot;
             if self.storage.wal_stuck(&self.cx)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers) && !completes_entry
                 || !self.storage.may_vote(&self.cx, &self.peers) && !is_early
-                || group.is_learn_queued()
+                || self.catch_up.is_learn_queued(idx, self.leadership.timers[idx].timer())
             {
                 mark(Mark::TimerPutOff);
-                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.arm_timer(idx, true);
             } else if is_election {
-                if group.election.state != ElectionState::Due {
-                    group.election.state = ElectionState::Due;
+                if self.leadership.timers[idx].state != ElectionState::Due {
+                    self.leadership.timers[idx].state = ElectionState::Due;
                     self.leadership.elections.due.push_back(idx);
                 }
             } else {
-                group.catch_up.count_timeout();
+                self.catch_up.count_timeout(idx);
                 self.step_replica(idx, &[], |r, out| r.timeout(out));
-                if self.groups[idx].election.timer.1.is_none() {
-                    self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+                if self.leadership.timers[idx].timer.1.is_none() {
+                    self.arm_timer(idx, true);
                 }
             }
         }
@@ -165,12 +188,12 @@ impl Shard {
         }
         while let Some(idx) = self.leadership.elections.due.front().copied() {
             let group = &mut self.groups[idx];
-            if group.election.timer != (Timer::Election, None) {
+            if self.leadership.timers[idx].timer != (Timer::Election, None) {
                 // Stale entry: the replica has since heard from a leader or a candidate. A leadership transfer can leave
                 // a group with two entries, and the first may have started an election.
                 self.leadership.elections.due.pop_front();
-                if group.election.state == ElectionState::Due {
-                    group.election.state = ElectionState::None;
+                if self.leadership.timers[idx].state == ElectionState::Due {
+                    self.leadership.timers[idx].state = ElectionState::None;
                 }
                 continue;
             }
@@ -179,22 +202,22 @@ impl Shard {
                 return;
             }
             self.leadership.elections.due.pop_front();
-            group.election.state = ElectionState::None;
+            self.leadership.timers[idx].state = ElectionState::None;
             if self.leadership.must_not_campaign(group, &self.cx, &self.peers)
                 || self.storage.yields_leadership(group, &self.cx, &self.peers)
                 || self.leadership.is_leaving()
             {
                 mark(Mark::ElectionPutOff);
-                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+                self.arm_timer(idx, true);
                 continue;
             }
-            group.election.state = ElectionState::Running;
-            group.election.early_tries = group.election.early_tries.saturating_sub(1);
+            self.leadership.timers[idx].state = ElectionState::Running;
+            self.leadership.timers[idx].early_tries = self.leadership.timers[idx].early_tries.saturating_sub(1);
             self.leadership.elections.running += 1;
             group.replica.campaign_above(group.apply.epoch());
             self.step_replica(idx, &[], |r, out| r.timeout(out));
-            if self.groups[idx].election.timer == (Timer::Election, None) {
-                self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+            if self.leadership.timers[idx].timer == (Timer::Election, None) {
+                self.arm_timer(idx, true);
             }
         }
     }
@@ -263,16 +286,16 @@ impl Shard {
     ) {
         let checked = match self.groups.find_group_or_catalog(id) {
             None => Err(self.catalog.absent_rejection(id, &self.cx, &self.groups, &self.peers).into()),
-            Some(idx) => check_change(&self.groups[idx], version, change, &self.cx, &self.peers)
-                .and_then(|()| Ok((idx, self.first_stage(idx, change)?))),
+            Some(idx) => {
+                check_change(&self.groups[idx], self.leadership.has_change(idx), version, change, &self.cx, &self.peers)
+                    .and_then(|()| Ok((idx, self.first_stage(idx, change)?)))
+            }
         };
         match checked {
             Err(error) => self.clients.send_response(reply, Err(error), &mut self.cx),
             Ok((idx, stage)) => {
                 let pending = PendingChange { change, version, stage, deadline_ns, poll_ns: 0, reply };
-                debug_assert!(!self.leadership.reconfiguring.contains(&idx), "a group has one change at a time");
-                self.groups[idx].change = Some(Box::new(pending));
-                self.leadership.reconfiguring.push(idx);
+                self.leadership.changes.insert(idx, pending);
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
                     self.propose_change(idx, None);
                 }
@@ -286,7 +309,7 @@ impl Shard {
         if !group.is_placed() && !is_on_roster(group, &self.cx) {
             return Ok(ChangeStage::Waiting);
         }
-        let assignment = group.placed.as_ref().map(|placed| placed.assignment());
+        let assignment = group.placed.as_ref().map(|placed| &placed.assignment);
         let is_stable = |current: &&Assignment| {
             current.stage == placements::Stage::Settled && current.version >= group.apply.catalog.followed()
         };
@@ -313,7 +336,7 @@ impl Shard {
 
     /// Completes a pending membership change before this replica is deleted: the change may be its own removal.
     pub(crate) fn end_own_removal(&mut self, idx: GroupIdx) {
-        if self.leadership.reconfiguring.contains(&idx) {
+        if self.leadership.has_change(idx) {
             self.step_membership_changes();
         }
     }
@@ -321,7 +344,7 @@ impl Shard {
     /// Proposes the group's waiting membership change, if possible. `caught_up` is a peer that has just caught up.
     fn propose_change(&mut self, idx: GroupIdx, caught_up: Option<usize>) {
         let group = &self.groups[idx];
-        let Some(pending) = &group.change else { return };
+        let Some(pending) = self.leadership.changes.get(&idx) else { return };
         // The group may have been placed on specific nodes while the change waited.
         if !matches!(pending.stage, ChangeStage::Waiting) || group.is_placed() && pending.change.node().is_some() {
             return;
@@ -351,7 +374,7 @@ impl Shard {
         let mut proposed = false;
         self.step_replica(idx, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
         let group = &mut self.groups[idx];
-        if proposed && let Some(pending) = &mut group.change {
+        if proposed && let Some(pending) = self.leadership.changes.get_mut(&idx) {
             tracing::info!(group = group.ids.id, change = ?pending.change, "proposed a membership change");
             pending.stage = ChangeStage::Proposed(next, epoch);
         }
@@ -359,22 +382,20 @@ impl Shard {
 
     /// Advances pending membership changes, and responds to those that have ended.
     pub(crate) fn step_membership_changes(&mut self) {
-        for idx in std::mem::take(&mut self.leadership.reconfiguring) {
+        for idx in Vec::from_iter(self.leadership.changes.keys().copied()) {
             self.propose_change(idx, None);
             self.poll_new_voter(idx);
-            match change_outcome(idx, &self.cx, &mut self.groups, &self.peers) {
-                None => self.leadership.reconfiguring.push(idx),
-                Some(outcome) => {
-                    let pending = self.groups[idx].change.take().expect("a reconfiguring group has a change");
-                    self.clients.send_response(pending.reply, outcome, &mut self.cx);
-                }
+            if let Entry::Occupied(mut pending) = self.leadership.changes.entry(idx)
+                && let Some(outcome) = change_outcome(idx, pending.get_mut(), &self.cx, &self.groups, &self.peers)
+            {
+                self.clients.send_response(pending.remove().reply, outcome, &mut self.cx);
             }
         }
     }
 
     /// Polls the new voter's progress, or repeats the request to the catalog.
     fn poll_new_voter(&mut self, idx: GroupIdx) {
-        let pending = self.groups[idx].change.as_mut().expect("a reconfiguring group has a change");
+        let pending = self.leadership.changes.get_mut(&idx).expect("a reconfiguring group has a change");
         if self.cx.now_ns < pending.poll_ns {
             return;
         }
@@ -405,7 +426,7 @@ impl Shard {
             return;
         }
         let mut heartbeat = self.heartbeat_for(peer, self.cx.now_ns);
-        heartbeat.support = self.peers.udp().advertisement();
+        heartbeat.support = self.peers.udp.advertisement();
         self.peers.push_heartbeat(peer, &heartbeat.encode(), &self.cx);
     }
 
@@ -453,9 +474,10 @@ impl Shard {
             None => Err(TransferError::UnknownGroup(id)),
             Some(_) if self.cx.stopping => Err(TransferError::Stopping),
             Some(idx) => {
-                match self.leadership.begin_transfer(idx, to, timeout_ns, &self.cx, &mut self.groups, &self.peers) {
+                match self.leadership.begin_transfer(idx, to, timeout_ns, &self.cx, &self.groups, &self.peers) {
                     Ok(true) => {
-                        let transfer = self.groups[idx].transfer.as_mut().expect("the transfer has just begun");
+                        let transfer =
+                            self.leadership.transfers.groups.get_mut(&idx).expect("the transfer has just begun");
                         transfer.reply = Some(reply);
                         return;
                     }
@@ -473,8 +495,8 @@ impl Shard {
         let leads = self.groups[idx].replica.epoch().is_some();
         if leads {
             // Let the other voters campaign first.
-            self.groups[idx].election.early_tries = 0;
-            self.groups[idx].preference.transferred_here = None;
+            self.leadership.timers[idx].early_tries = 0;
+            self.leadership.preferences[idx].transferred_here = None;
             self.step_replica(idx, &[], |r, out| r.quorum_lost(out));
         }
         leads
@@ -483,13 +505,12 @@ impl Shard {
     /// Advances leadership transfers and graceful shutdown. Called once per event loop turn.
     pub(crate) fn step_transfers(&mut self) {
         self.leadership.watch_disk(&self.cx, &self.peers, &mut self.storage);
-        let is_evacuated = self.leadership.evacuate(&self.cx, &mut self.groups, &self.peers);
-        for idx in std::mem::take(&mut self.leadership.transfers.groups) {
-            match self.step_transfer(idx) {
-                None => self.leadership.transfers.groups.push(idx),
-                Some(result) => {
+        let is_evacuated = self.leadership.evacuate(&self.cx, &self.groups, &self.peers);
+        if self.leadership.transfers.is_busy() {
+            for idx in Vec::from_iter(self.leadership.transfers.groups.keys().copied()) {
+                if let Some(result) = self.step_transfer(idx) {
                     let Self { cx, groups, peers, clients, leadership, .. } = self;
-                    leadership.end_transfer(&mut groups[idx], result, cx, clients, peers);
+                    leadership.end_transfer(&groups[idx], result, cx, clients, peers);
                 }
             }
         }
@@ -502,8 +523,7 @@ impl Shard {
     fn step_transfer(&mut self, idx: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.cx.now_ns;
         let group = &mut self.groups[idx];
-        let &LeaderTransfer { peer, ballot, deadline_ns, campaign_sent_ns, .. } =
-            group.transfer.as_deref().expect("a listed group has a transfer");
+        let &LeaderTransfer { peer, ballot, deadline_ns, campaign_sent_ns, .. } = self.leadership.transfer(idx)?;
         let expired = deadline_ns <= now_ns;
         if group.replica.epoch() != Some(ballot) {
             return match group.leader_node() {
@@ -522,25 +542,26 @@ impl Shard {
         let member = self.peers.member_id_of(group, peer);
         let due = campaign_sent_ns.is_none_or(|sent_ns| sent_ns + CAMPAIGN_RETRY_NS <= now_ns);
         // Finish a partly proposed large entry first.
-        let is_mid_entry = group.proposals.open().front().is_some_and(OpenBatch::has_begun);
+        let is_mid_entry = self.writes[idx].open().front().is_some_and(OpenBatch::has_begun);
         let lag = group.replica.lag_of(member);
-        let is_paused = pauses_proposals(group, lag, &self.cx);
+        let is_paused = pauses_proposals(self.leadership.transfers.groups.get_mut(&idx)?, group, lag, &self.cx);
         if is_paused && is_mid_entry && self.leadership.avoids_leadership() {
             // Extend the timeout: a large entry is slow on a slow disk, and later proposals would wait anyway.
-            let transfer = group.transfer.as_mut().expect("the transfer is in progress");
+            let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
             if transfer.reply.is_none() {
                 transfer.deadline_ns = transfer.deadline_ns.max(now_ns + TRANSFER_TIMEOUT_NS);
             }
         }
         if is_paused && due && !is_mid_entry && lag == Some(0) {
             // From here on, the transfer's target may become leader at any time.
-            give_up_lease(group, &self.peers);
+            self.leadership.give_up_lease(group, &self.peers);
             debug_assert!(!self.leadership.holds_lease(group, &self.cx, &self.peers) || is(Bug::LeaseIsKeptInTransfer));
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
-            let awaits_restart = self.leadership.is_leaving() && group.preference.preferred == self.cx.node;
+            let awaits_restart =
+                self.leadership.is_leaving() && self.leadership.preferences[idx].preferred == self.cx.node;
             let taken_over_ns =
                 now_ns + self.cx.timeouts.scaled(TAKE_OVER_NS) + self.leadership.election_sync_ns(group, &self.peers);
-            let transfer = group.transfer.as_mut().expect("the transfer is in progress");
+            let transfer = self.leadership.transfers.groups.get_mut(&idx)?;
             if transfer.campaign_sent_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.deadline_ns = transfer.deadline_ns.max(taken_over_ns);
@@ -569,13 +590,12 @@ impl Shard {
             if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
                 continue;
             }
-            let is_successor =
-                |idx: &GroupIdx| self.groups[*idx].transfer.as_ref().is_some_and(|transfer| transfer.peer == peer);
+            let is_successor = |transfer: &LeaderTransfer| transfer.peer == peer;
             let needs_vote = |idx: GroupIdx| {
-                !self.groups[idx].proposals.in_flight().is_empty()
+                !self.writes[idx].in_flight().is_empty()
                     && self.leadership.quorum_is_leaving(&self.groups[idx], &self.cx, &self.peers)
             };
-            if !self.leadership.transfers.groups.iter().any(is_successor) && !self.groups.indexes().any(needs_vote) {
+            if !self.leadership.transfers.groups.values().any(is_successor) && !self.groups.indexes().any(needs_vote) {
                 self.peers[peer].fitness.release();
                 self.send_heartbeat(peer);
             }
@@ -591,7 +611,7 @@ impl Shard {
                     || self.leadership.quorum_is_leaving(&self.groups[*idx], &self.cx, &self.peers)
             };
             let late: Vec<GroupIdx> = self.writes.queued_groups().filter(is_late).collect();
-            late.into_iter().for_each(|idx| self.writes.reject_open(idx, Rejection::Stopping, &mut self.groups));
+            late.into_iter().for_each(|idx| self.writes.reject_open(idx, Rejection::Stopping));
         }
     }
 }

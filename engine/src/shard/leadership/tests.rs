@@ -8,7 +8,7 @@ use crate::state::group_idx::GroupIdx;
 
 /// Arms the group's election timer, and lets it fire.
 fn time_out(shard: &mut Shard, idx: GroupIdx) {
-    shard.leadership.arm_timer(idx, true, &mut shard.cx, &mut shard.groups, &shard.peers);
+    shard.arm_timer(idx, true);
     shard.cx.now_ns += 60_000_000_000;
     shard.fire_timers();
 }
@@ -17,18 +17,18 @@ fn time_out(shard: &mut Shard, idx: GroupIdx) {
 fn a_transfer_that_interrupts_a_queued_election_leaks_no_place_in_the_limit() {
     let (mut shard, idx) = (started_with(1), GroupIdx::new(0));
     // Only this group has a timer, not the catalog.
-    shard.leadership.cancel_election(GroupIdx::new(1), &mut shard.groups);
+    shard.leadership.cancel_election(GroupIdx::new(1));
     shard.leadership.elections.max = 0;
     time_out(&mut shard, idx);
     let ballot = |round| Ballot::new(round, MemberId(2));
     let prepare = Vote::Prepare { ballot: ballot(2), attempt: 0, version: 0, order: ballot(1) };
-    shard.leadership.defer_to_transfer_target(&mut shard.groups[idx], &prepare);
+    shard.leadership.defer_to_transfer_target(&shard.groups[idx], &prepare);
     time_out(&mut shard, idx);
     assert_eq!(shard.leadership.elections.due, [idx, idx]);
 
     shard.leadership.elections.max = 2;
     shard.fire_timers();
     assert_eq!(shard.leadership.elections.running, 1);
-    shard.leadership.cancel_election(idx, &mut shard.groups);
+    shard.leadership.cancel_election(idx);
     assert_eq!(shard.leadership.elections.running, 0);
 }

@@ -8,31 +8,29 @@
 //! A manual transfer overrides the preferred leader until another node takes over or the preferred node restarts. An
 //! operator can thus drain a node before stopping it, and the node regains its groups afterwards.
 //!
-//! Invariants:
-//! - A group has at most one transfer, and is then in [`LeaderTransfers::groups`].
-//! - The leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
+//! Invariant: the leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 pub(crate) mod evacuation;
 pub(crate) mod shutdown;
 pub(crate) mod slow_disk;
 pub(crate) mod stalled_machines;
 
+use std::collections::BTreeMap;
+
 use synod_core::{Ballot, Message, Slot};
 
 use super::Leadership;
-use super::elections::early_tries;
 use crate::api::outcome::{NodeId, TransferError};
 use crate::codec::wire::condition::{Condition, DiskSpeed};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
-use crate::protocol::v1::{RejectionV1, ReplyV1};
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::peers::{PEER_LOST_NS, Peers};
-use crate::shard::request::ReplyTo;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
 use crate::state::group_idx::GroupIdx;
@@ -86,8 +84,9 @@ impl LeaderTransfer {
 }
 
 /// A shard's leadership transfers, and the state that triggers automatic ones.
+#[derive(Default)]
 pub(crate) struct LeaderTransfers {
-    pub(super) groups: Vec<GroupIdx>,
+    pub(super) groups: BTreeMap<GroupIdx, LeaderTransfer>,
     failback_due_ns: u64,
     /// Groups led here whose preferred leader is another node, plus stale entries.
     unpreferred: Vec<GroupIdx>,
@@ -101,23 +100,6 @@ pub(crate) struct LeaderTransfers {
     leaving: Option<Leaving>,
     /// When the latest shutdown announcement of a peer expires.
     pub(super) peers_leave_until_ns: u64,
-}
-
-impl Default for LeaderTransfers {
-    fn default() -> Self {
-        Self {
-            groups: Vec::new(),
-            failback_due_ns: 0,
-            unpreferred: Vec::new(),
-            failback_limit: FAILBACK_GROUPS_MIN,
-            failback_full: false,
-            disk: SlowDiskDetector::default(),
-            apply_delays: ApplyDelays::default(),
-            evacuation: Evacuation::default(),
-            leaving: None,
-            peers_leave_until_ns: 0,
-        }
-    }
 }
 
 impl LeaderTransfers {
@@ -138,17 +120,36 @@ pub(crate) struct Preference {
     leads_unpreferred: bool,
 }
 
-impl Preference {
-    pub(crate) fn preferred(&self) -> u64 {
-        self.preferred
-    }
-
-    pub(crate) fn set_preferred(&mut self, node: u64) {
-        self.preferred = node;
-    }
-}
-
 impl Leadership {
+    /// Sets a new replica's preferred leader from the node's config.
+    pub(crate) fn add_group(&mut self, group: &Group, config: &Config) {
+        let is_catalog = group.kind == GroupKind::Catalog;
+        self.prefer(group.idx, if is_catalog { 0 } else { config.preferred(group.ids.id) });
+        self.campaign_early(group.idx, config.prefers(if is_catalog { group.ids.home } else { group.ids.id }));
+    }
+
+    pub(crate) fn prefer(&mut self, idx: GroupIdx, node: NodeId) {
+        self.preferences[idx].preferred = node;
+    }
+
+    pub(crate) fn preferred(&self, idx: GroupIdx) -> NodeId {
+        self.preferences[idx].preferred
+    }
+
+    /// Overrides the preferred leader if `message` is a manual transfer to this node.
+    pub(crate) fn pin_if_manual_transfer(&mut self, group: &Group, message: &Message<Payload>, peers: &Peers) {
+        if let Message::Campaign { ballot, stays: true } = message
+            && *ballot == group.replica.promised()
+        {
+            self.pin_leadership(group, peers);
+        }
+    }
+
+    /// Keeps the leadership on this node rather than returning it to the preferred leader.
+    fn pin_leadership(&mut self, group: &Group, peers: &Peers) {
+        self.preferences[group.idx].transferred_here = Some(peers.boot_of(self.preferences[group.idx].preferred));
+    }
+
     /// Starts a leadership transfer. Returns false if the target is this node.
     pub(crate) fn begin_transfer(
         &mut self,
@@ -156,18 +157,18 @@ impl Leadership {
         to: NodeId,
         timeout_ns: u64,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &Peers,
     ) -> Result<bool, TransferError> {
-        let group = &mut groups[idx];
+        let group = &groups[idx];
         let Some(ballot) = group.replica.epoch() else {
             return Err(TransferError::NotLeader { leader: group.leader_node() });
         };
-        if group.transfer.is_some() {
+        if self.transfer(idx).is_some() {
             return Err(TransferError::Busy);
         }
         if to == cx.node {
-            pin_leadership(group, peers);
+            self.pin_leadership(group, peers);
             return Ok(false);
         }
         if cx.config.is_witness(to) {
@@ -180,7 +181,7 @@ impl Leadership {
                 && peers.member_id_of(group, *peer_idx).learner_peer().is_none()
         };
         let peer = peers.peer_on(group, to).filter(is_ready).ok_or(TransferError::NotReady(to))?;
-        group.transfer = Some(Box::new(LeaderTransfer {
+        let transfer = LeaderTransfer {
             peer,
             ballot,
             deadline_ns: cx.now_ns.saturating_add(timeout_ns),
@@ -188,9 +189,8 @@ impl Leadership {
             pauses_proposals: false,
             campaign_sent_ns: None,
             reply: None,
-        }));
-        debug_assert!(!self.transfers.groups.contains(&idx), "only groups with a transfer are listed");
-        self.transfers.groups.push(idx);
+        };
+        self.transfers.groups.insert(idx, transfer);
         Ok(true)
     }
 
@@ -224,15 +224,16 @@ impl Leadership {
         }
     }
 
-    pub(super) fn end_transfer(
+    /// Reports the result of the group's transfer, if it has one.
+    pub(crate) fn end_transfer(
         &mut self,
-        group: &mut Group,
+        group: &Group,
         result: Result<(), TransferError>,
         cx: &mut Context,
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        let Some(LeaderTransfer { peer, reply, .. }) = group.transfer.take().map(|transfer| *transfer) else { return };
+        let Some(LeaderTransfer { peer, reply, .. }) = self.transfers.groups.remove(&group.idx) else { return };
         if result.is_ok() {
             mark(Mark::Transferred);
             self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(cx.now_ns));
@@ -249,23 +250,9 @@ impl Leadership {
         }
     }
 
-    /// Fails the leadership transfer of a removed or migrating group.
-    pub(crate) fn cancel_transfer(
-        &mut self,
-        idx: GroupIdx,
-        error: TransferError,
-        cx: &mut Context,
-        groups: &mut Groups,
-        clients: &mut Clients,
-        peers: &mut Peers,
-    ) {
-        self.transfers.groups.retain(|other| *other != idx);
-        self.end_transfer(&mut groups[idx], Err(error), cx, clients, peers);
-    }
-
     /// Tracks a group that this node leads, if its preferred leader is another node.
-    pub(crate) fn track_unpreferred(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups) {
-        let preference = &mut groups[idx].preference;
+    pub(crate) fn track_unpreferred(&mut self, idx: GroupIdx, cx: &Context) {
+        let preference = &mut self.preferences[idx];
         if preference.preferred != 0 && preference.preferred != cx.node && !preference.leads_unpreferred {
             preference.leads_unpreferred = true;
             self.transfers.unpreferred.push(idx);
@@ -273,7 +260,7 @@ impl Leadership {
     }
 
     /// Returns groups to their preferred leaders: a few at first, more while the transfers succeed.
-    pub(crate) fn return_to_preferred_leaders(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) {
+    pub(crate) fn return_to_preferred_leaders(&mut self, cx: &Context, groups: &Groups, peers: &Peers) {
         if cx.now_ns < self.transfers.failback_due_ns
             || cx.stopping
             || self.is_leaving()
@@ -285,6 +272,7 @@ impl Leadership {
         if !(0..peers.len()).any(|peer| is_peer_healthy(peer, cx, peers)) {
             return;
         }
+        self.transfers.failback_limit = self.transfers.failback_limit.max(FAILBACK_GROUPS_MIN);
         if self.transfers.failback_full && self.transfers.groups.is_empty() {
             // The last round of transfers reached the limit and had no failure.
             self.transfers.failback_limit = (2 * self.transfers.failback_limit).min(FAILBACK_GROUPS_MAX);
@@ -295,12 +283,13 @@ impl Leadership {
             if in_progress >= limit {
                 return true;
             }
-            let group = &mut groups[*idx];
-            if !group.replica.leads() || group.preference.preferred == cx.node {
-                group.preference.leads_unpreferred = false;
+            let group = &groups[*idx];
+            if !group.replica.leads() || self.preferences[*idx].preferred == cx.node {
+                self.preferences[*idx].leads_unpreferred = false;
                 return false;
             }
-            let (preferred, transferred_here) = (group.preference.preferred, group.preference.transferred_here);
+            let (preferred, transferred_here) =
+                (self.preferences[*idx].preferred, self.preferences[*idx].transferred_here);
             let is_pinned = transferred_here == Some(peers.boot_of(preferred));
             if !is_pinned
                 && can_take_over(group, preferred, cx, peers)
@@ -321,21 +310,21 @@ impl Leadership {
     pub(crate) fn fail_transfers(
         &mut self,
         cx: &mut Context,
-        groups: &mut Groups,
+        groups: &Groups,
         clients: &mut Clients,
         peers: &mut Peers,
     ) {
-        for idx in std::mem::take(&mut self.transfers.groups) {
-            self.end_transfer(&mut groups[idx], Err(TransferError::Stopping), cx, clients, peers);
+        while let Some(&idx) = self.transfers.groups.keys().next() {
+            self.end_transfer(&groups[idx], Err(TransferError::Stopping), cx, clients, peers);
         }
     }
 }
 
 /// Whether proposals are paused. They pause only once the target keeps up, so that a lagging or unreachable target
 /// cannot stall the group.
-pub(super) fn pauses_proposals(group: &mut Group, lag: Option<u64>, cx: &Context) -> bool {
+pub(super) fn pauses_proposals(transfer: &mut LeaderTransfer, group: &Group, lag: Option<u64>, cx: &Context) -> bool {
     let now_ns = cx.now_ns;
-    let (Some(transfer), Some(lag)) = (&mut group.transfer, lag) else { return false };
+    let Some(lag) = lag else { return false };
     let (last, (proposed, since_ns)) = (group.replica.log().last(), transfer.round);
     if !transfer.pauses_proposals && last.0 - lag >= proposed.0 {
         if now_ns < since_ns + KEEPS_UP_NS {
@@ -346,20 +335,6 @@ pub(super) fn pauses_proposals(group: &mut Group, lag: Option<u64>, cx: &Context
         }
     }
     transfer.pauses_proposals
-}
-
-/// Overrides the preferred leader if `message` is a manual transfer to this node.
-pub(crate) fn pin_if_manual_transfer(group: &mut Group, message: &Message<Payload>, peers: &Peers) {
-    if let Message::Campaign { ballot, stays: true } = message
-        && *ballot == group.replica.promised()
-    {
-        pin_leadership(group, peers);
-    }
-}
-
-/// Keeps the leadership on this node rather than returning it to the preferred leader.
-fn pin_leadership(group: &mut Group, peers: &Peers) {
-    group.preference.transferred_here = Some(peers.boot_of(group.preference.preferred));
 }
 
 /// Whether a node is healthy, connected and caught up enough to take over the group at once.
@@ -384,25 +359,4 @@ fn is_peer_healthy(peer: usize, cx: &Context, peers: &Peers) -> bool {
         && !peer.disk_full
         && cx.now_ns > peer.healthy_since_ns.saturating_add(HEALTHY_NS)
         && cx.now_ns < peer.acked_ns + peer.timeouts(cx).scaled(PEER_LOST_NS)
-}
-
-impl From<Result<(), TransferError>> for ReplyV1 {
-    fn from(result: Result<(), TransferError>) -> Self {
-        match result {
-            Ok(()) => Self::Done,
-            Err(TransferError::NotLeader { leader }) => {
-                Self::Rejected { rejection: RejectionV1::NotLeader, leader: leader.unwrap_or(0) }
-            }
-            Err(error) => Self::Failed { text: error.to_string() },
-        }
-    }
-}
-
-impl Group {
-    /// Sets the preferred leader from the node's config.
-    pub(crate) fn prefer(&mut self, config: &Config) {
-        let id = self.ids.id;
-        self.preference.preferred = config.preferred(id);
-        self.election.set_early_tries(early_tries(config.prefers(id)));
-    }
 }

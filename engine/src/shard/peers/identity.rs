@@ -14,8 +14,8 @@ use crate::codec::wire;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::timeouts::QUORUM_LOST_NS;
+use crate::shard::group::routes::VoterRoutes;
 use crate::shard::group::{Group, GroupIds};
-use crate::shard::groups::routes::VoterRoutes;
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 
@@ -120,7 +120,7 @@ impl Peers {
         let node = self.all[peer].node;
         self.is_counterpart(group, &self.all[peer])
             && group.placed.as_ref().is_none_or(|placed| {
-                placed.assignment().incarnation_of(node).is_some()
+                placed.assignment.incarnation_of(node).is_some()
                     || group.replica.configuration().voter_on(node).is_some()
             })
     }
@@ -135,7 +135,7 @@ impl Peers {
         let peer = &self.all[peer];
         let followed = if is(Bug::OldPlacementsAreFollowed) { 0 } else { group.apply.catalog.followed() };
         group.placed.as_ref().map_or(followed == 0, |placed| {
-            let assignment = placed.assignment();
+            let assignment = &placed.assignment;
             followed <= assignment.version
                 && assignment.incarnation_of(peer.node) == Some(peer.incarnation_of(group.ids.uid))
         })

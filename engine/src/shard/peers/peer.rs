@@ -54,6 +54,7 @@ pub(crate) enum RecordChunk {
 
 impl RecordChunk {
     /// Appends `next` if it follows in the same WAL frame, or if both are small copies. Returns whether it did.
+    #[inline(always)]
     pub(crate) fn extend(&mut self, next: &Self) -> bool {
         match (self, next) {
             (Self::Shared(frame, _, end), Self::Shared(other, start, next_end))
@@ -291,11 +292,6 @@ impl Peer {
             self.bulk.push(chunk);
         }
         true
-    }
-
-    /// Whether acknowledgements wait for the next flush.
-    pub(crate) fn has_acks(&self) -> bool {
-        !self.acks.is_empty()
     }
 
     /// Whether bytes wait for a long link.

@@ -14,8 +14,7 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::registrations::{self, REGISTRATIONS};
 use crate::config::Member;
 use crate::config::introductions::NodeRegistration;
-use crate::shard::context::Context;
-use crate::shard::request::Notice;
+use crate::shard::context::{Context, Notice};
 use fences::Fences;
 
 /// The nodes registered at run time.

@@ -13,12 +13,10 @@ use crate::api::shard_map::ShardOf;
 use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat};
 use crate::config::introductions::NodeRegistration;
 use crate::marks::{Mark, mark};
-use crate::protocol::log_requests::AdminReply;
+use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
+use crate::shard::context::Notice;
 use crate::shard::context::events::Event;
-use crate::shard::leadership::elections::early_tries;
-use crate::shard::leadership::resignations::send_resignation;
-use crate::shard::request::{Notice, retry};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
@@ -88,16 +86,17 @@ impl Shard {
             let group = &mut self.groups[idx];
             group.replica.set_peer_count(self.peers.nodes.len());
             let (id, config) = (group.ids.id, &self.cx.config);
-            if group.kind.is_user_group() {
-                group.preference.set_preferred(config.preferred(id));
+            // A placed group prefers one of its own nodes.
+            if group.kind.is_user_group() && group.placed.is_none() {
+                self.leadership.prefer(idx, config.preferred(id));
             }
             if self.cx.started {
-                self.leadership.arm_timer(idx, false, &mut self.cx, &mut self.groups, &self.peers);
+                self.arm_timer(idx, false);
                 if self.groups[idx].replica.leads() {
-                    self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
+                    self.leadership.track_unpreferred(idx, &self.cx);
                 }
             } else {
-                self.groups[idx].election.set_early_tries(early_tries(config.prefers(id)));
+                self.leadership.campaign_early(idx, config.prefers(id));
             }
         }
     }
@@ -106,7 +105,7 @@ impl Shard {
     pub(crate) fn fence(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
         self.peers.registry.fences.set(node, token, until_ns, self.cx.now_ns);
         if self.cx.now_ns < until_ns
-            && (self.leadership.has_proposed_vote_for(node, &self.groups) || self.catalog.has_command_naming(node))
+            && (self.leadership.has_proposed_vote_for(node) || self.catalog.has_command_naming(node))
         {
             return retry(format!("node {node} is currently being given a vote or a replica"));
         }
@@ -180,7 +179,7 @@ impl Shard {
         self.storage.check_resharded_log(node, lost, &mut self.cx);
         self.peers.identity_mut(peer).replica_ids = replica_ids;
         let state = &mut self.peers[peer];
-        state.connection.into_iter().for_each(|replaced| self.writes.forwarding().forget_connection(replaced));
+        state.connection.into_iter().for_each(|replaced| self.writes.forwarding.forget_connection(replaced));
         state.disconnect();
         state.connection = Some(connection);
         state.boot = boot;
@@ -206,7 +205,7 @@ impl Shard {
         if self.peers.is_counterpart(&self.groups[idx], &self.peers[peer]) {
             let member = self.peers.member_id_of(&self.groups[idx], peer);
             self.step_replica(idx, &[], |r, out| r.connected(member, out));
-            send_resignation(&self.groups[idx], peer, &mut self.peers);
+            self.leadership.send_resignation(&self.groups[idx], peer, &mut self.peers);
         }
     }
 
@@ -226,7 +225,7 @@ impl Shard {
         }
         let Some(peer) = self.peers.peer_by_connection(connection) else { return };
         self.peers[peer].disconnect();
-        self.writes.forwarding().forget_connection(connection);
+        self.writes.forwarding.forget_connection(connection);
         // Backdate the last heartbeat, so that the peer times out within `PEER_BROKEN_NS` unless it reconnects.
         let [broken_ns, lost_ns] =
             [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.peers[peer].timeouts(&self.cx).scaled(ns));
@@ -251,8 +250,8 @@ impl Shard {
     /// Notifies the groups that follow a leader on this peer that the leader is gone.
     fn on_leader_peer_lost(&mut self, peer: usize) {
         for idx in self.groups.indexes() {
-            if self.groups[idx].leaders.follows() == Some(peer) {
-                self.groups[idx].leaders.forget_leader();
+            if self.leadership.followed_peer(idx) == Some(peer) {
+                self.leadership.forget_leader(idx);
                 self.step_replica(idx, &[], Replica::leader_lost);
             }
         }

@@ -14,12 +14,13 @@ use crate::api::reads::{CommittedEntries, ReadError};
 use crate::protocol::v1::ReplyV1;
 use crate::shard::apply::reassembly::part_payload;
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::clients::sending::UNCOUNTED_BYTES;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
 use crate::shard::storage::Storage;
 use crate::shard::storage::batches::append_stored;
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::compression;
 use crate::state::group_idx::GroupIdx;
 
@@ -34,8 +35,8 @@ pub(crate) struct WaitingReads {
 
 impl Reads {
     /// Takes the reads that are waiting for a group's new entries.
-    pub(crate) fn take_waiters(&mut self, group: &mut Group) -> Vec<ReadRequest> {
-        let waiters = std::mem::take(&mut group.reads.waiters);
+    pub(crate) fn take_waiters(&mut self, idx: GroupIdx) -> Vec<ReadRequest> {
+        let waiters = std::mem::take(&mut self.groups[idx].waiters);
         assert!(waiters.len() <= self.tailing.waiters);
         self.tailing.waiters -= waiters.len();
         waiters
@@ -139,19 +140,4 @@ pub(super) fn is_short_tail(group: &Group, start: usize) -> bool {
 pub(crate) fn response_to(request: &ReadRequest, entries: Entries, group: &Group) -> CommittedEntries {
     let (next_index, is_sealed) = (group.apply.next_index, group.apply.control().is_sealed());
     CommittedEntries { first_index: request.from_index, entries, next_index, parts: 0, is_sealed }
-}
-
-impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {
-    fn from(response: Result<CommittedEntries, ReadError>) -> Self {
-        match response {
-            Ok(CommittedEntries { first_index, next_index, parts, .. }) if parts > 0 => {
-                Self::InParts { index: first_index, parts, next_index }
-            }
-            Ok(CommittedEntries { first_index, entries, next_index, .. }) => {
-                Self::Entries { first_index, next_index, ends: entries.ends.into_vec(), bytes: entries.bytes }
-            }
-            Err(ReadError::Trimmed { first_index }) => Self::Trimmed { first_index },
-            Err(error) => Self::Failed { text: error.to_string() },
-        }
-    }
 }

@@ -54,8 +54,9 @@ impl Reads {
         }
         let group = &groups[idx];
         let log = group.replica.log();
-        let is_awaited = log.last() > log.chosen() && !group.reads.is_empty();
-        let Some(leader) = group.leaders.follows().filter(|_| is_awaited) else { return };
+        let is_awaited = log.last() > log.chosen() && group.replica.votes() && self.wait_in(idx);
+        let ballot = group.replica.leader().filter(|_| is_awaited && !group.replica.leads());
+        let Some(leader) = ballot.and_then(|ballot| peers.peer_of(group, ballot.member())) else { return };
         if self.hints.leaders.get(&(idx, leader)).is_none_or(|until_ns| *until_ns <= cx.now_ns) {
             self.hints.leaders.insert((idx, leader), cx.now_ns + SUBSCRIPTION_NS / 2);
             send_forwarding(leader, group.ids.id, &ForwardMessage::Interest, peers);

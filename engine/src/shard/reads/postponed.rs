@@ -10,10 +10,10 @@ use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::protocol::v1::ReplyV1;
+use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::clients::{ClientLiveness, Clients};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
-use crate::shard::request::{ReadRequest, ReplyTo};
 
 pub(super) enum PostponedRead {
     Entries(ReadRequest),

@@ -16,22 +16,18 @@ use synod_core::Ballot;
 
 use super::Reads;
 use crate::api::limits::POINT_READS_MAX;
-use crate::api::outcome::Epoch;
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::codec::wire::read_index;
 use crate::codec::wire::read_index::{LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
-use crate::protocol::v1::ReplyV1;
-use crate::shard::apply::job::AtReadIndex;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
+use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::Leadership;
-use crate::shard::leadership::leases::{confirm_leader, confirmed_round, lease_state, may_lease, on_leader_confirmed};
 use crate::shard::peers::Peers;
-use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
 /// A ReadIndex or confirmation request without a response is resent after this long.
@@ -107,13 +103,13 @@ impl Reads {
         idx: GroupIdx,
         mut read: IndexRead,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) {
         if cx.config.quorum_reads && read.consistency == Consistency::Linearizable {
             read.consistency = Consistency::Quorum;
         }
-        let reads = &mut groups[idx].reads.index_reads;
+        let reads = &mut self.groups[idx].index_reads;
         if reads.is_empty() {
             self.read_index.groups.push(idx);
         }
@@ -129,7 +125,7 @@ impl Reads {
         idx: GroupIdx,
         (until_ns, reply): (u64, IndexReadReply),
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) -> bool {
         let has_room = self.read_index.waiting < POINT_READS_MAX / 2;
@@ -141,7 +137,7 @@ impl Reads {
     }
 
     /// A state machine may start ahead of its replica's log, after a power failure or a lost WAL, but not ahead of its group.
-    pub(crate) fn audit_machine(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+    pub(crate) fn audit_machine(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &mut Peers) {
         if let Some(index) = groups[idx].machine_beyond_log() {
             self.start_own_read(idx, (u64::MAX, IndexReadReply::Audit(index)), cx, groups, peers);
         }
@@ -151,14 +147,14 @@ impl Reads {
     /// request.
     pub(super) fn request_read_index(
         &mut self,
-        idx: GroupIdx,
+        group: &Group,
         reads: &mut [IndexRead],
         by_lease: bool,
         cx: &Context,
-        groups: &mut Groups,
         peers: &Peers,
+        leadership: &mut Leadership,
     ) {
-        let (now_ns, number) = (cx.now_ns, self.read_index.next);
+        let (idx, now_ns, number) = (group.idx, cx.now_ns, self.read_index.next);
         let needs = |read: &IndexRead| {
             read.read_index.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
@@ -170,7 +166,7 @@ impl Reads {
             }
             is_overdue
         };
-        if let Some(ballot) = groups[idx].replica.epoch() {
+        if let Some(ballot) = group.replica.epoch() {
             let mut due = false;
             let mut wants_promise = by_lease;
             for read in reads.iter_mut().filter(|read| needs(read)) {
@@ -183,8 +179,8 @@ impl Reads {
                     sent => (*sent, due) = (ReadRequestSent::Voters(ballot, number, now_ns), true),
                 }
             }
-            wants_promise &= may_lease(&mut groups[idx], peers);
-            if wants_promise && let Some(lease) = lease_state(&mut groups[idx], peers) {
+            wants_promise &= leadership.may_lease(group, peers);
+            if wants_promise && let Some(lease) = leadership.lease_state(group, peers) {
                 // Renew a lease in use before the voters' promises expire.
                 due = lease.request_promises(due, now_ns);
             }
@@ -193,7 +189,7 @@ impl Reads {
             }
             return;
         }
-        let leaders = possible_leaders(&groups[idx], peers);
+        let leaders = possible_leaders(group, peers);
         if leaders.is_empty() {
             return;
         }
@@ -247,26 +243,6 @@ impl Reads {
         }
     }
 
-    /// Handles a voter's confirmations of this node's ballots.
-    pub(super) fn on_round_response(
-        &self,
-        peer: usize,
-        header: ListHeader,
-        entries: impl Iterator<Item = ListEntry>,
-        cx: &Context,
-        groups: &mut Groups,
-        peers: &Peers,
-    ) {
-        for entry in entries {
-            let Some(idx) = groups.find_uid(entry.uid) else { continue };
-            if header.number < self.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none() {
-                let promised = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
-                let round = (header.number, header.sent_ns);
-                on_leader_confirmed(&mut groups[idx], peer, entry.ballot, round, promised, cx, peers);
-            }
-        }
-    }
-
     /// Handles a follower's ReadIndex requests.
     pub(super) fn on_read_index_request(
         &mut self,
@@ -274,7 +250,7 @@ impl Reads {
         header: ListHeader,
         entries: impl Iterator<Item = ListEntry>,
         cx: &Context,
-        groups: &mut Groups,
+        groups: &Groups,
         peers: &mut Peers,
     ) {
         // Respond on this connection only: a restarted peer reuses request numbers.
@@ -311,7 +287,7 @@ pub(super) fn assign_read_indexes(
         return false;
     };
     let (leased, confirmed, mut by_lease) =
-        (leadership.holds_lease(group, cx, peers), confirmed_round(group, peers), false);
+        (leadership.holds_lease(group, cx, peers), leadership.confirmed_round(group, peers), false);
     for read in reads.iter_mut().filter(|read| read.read_index.is_none()) {
         match (read.consistency, read.sent) {
             (Consistency::Stale | Consistency::AtLeast(_), _) => continue,
@@ -347,41 +323,6 @@ pub(super) fn possible_leaders(group: &Group, peers: &Peers) -> Vec<usize> {
 pub(super) fn push_list(peer: usize, kind: u8, header: &ListHeader, entries: &[ListEntry], peers: &mut Peers) {
     for entries in entries.chunks(LIST_ENTRIES_MAX) {
         peers.push_wire_frame(peer, kind, &read_index::encode(header, entries));
-    }
-}
-
-/// Confirms to a leader which of its ballots this node still has promised.
-pub(super) fn on_round(
-    peer: usize,
-    header: ListHeader,
-    entries: impl Iterator<Item = ListEntry>,
-    cx: &Context,
-    groups: &mut Groups,
-    peers: &mut Peers,
-    storage: &mut Storage,
-) {
-    if !storage.may_vote(cx, peers) {
-        return;
-    }
-    let mut confirmed = Vec::new();
-    for entry in entries {
-        if let Some(idx) = groups.find_uid(entry.uid)
-            && let Some(promised) =
-                confirm_leader(&mut groups[idx], peer, entry.ballot, entry.number == 1, cx, peers, storage)
-        {
-            confirmed.push(ListEntry { number: u64::from(promised), ..entry });
-        }
-    }
-    let header = ListHeader { epoch: peers.issued_grant_epoch(peer, cx), ..header };
-    push_list(peer, read_index::ROUND_RESPONSE, &header, &confirmed, peers);
-}
-
-impl From<Result<ReadPoint, ReadError>> for ReplyV1 {
-    fn from(result: Result<ReadPoint, ReadError>) -> Self {
-        match result {
-            Ok(ReadPoint { index, epoch }) => Self::Point { index, epoch: epoch.map_or(0, Epoch::number) },
-            Err(error) => Self::Failed { text: error.to_string() },
-        }
     }
 }
 

@@ -7,8 +7,7 @@ use super::entries::{is_short_tail, read_memory, response_to};
 use super::hints::send_hint_now;
 use super::postponed::PostponedRead;
 use super::read_index::{
-    IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, on_round, possible_leaders, push_list,
-    read_position,
+    IndexRead, IndexReadReply, ReadRequestSent, assign_read_indexes, possible_leaders, push_list, read_position,
 };
 use crate::api::batch::Entries;
 use crate::api::binding::Binding;
@@ -24,7 +23,8 @@ use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
 use crate::shard::apply::delivery::ahead_of_history;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::request::{ReadPurpose, ReadRequest, ReplyTo};
+use crate::shard::clients::replies::{ReadRequest, ReplyTo};
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
@@ -100,7 +100,7 @@ impl Shard {
             Some(_) if self.cx.stopping => ReadError::Stopping,
             Some(_) if self.cx.is_witness() => ReadError::Witness,
             Some(_) if self.reads.read_index.waiting >= POINT_READS_MAX => ReadError::Overloaded,
-            Some(idx) => return self.reads.queue_index_read(idx, read, &self.cx, &mut self.groups, &mut self.peers),
+            Some(idx) => return self.reads.queue_index_read(idx, read, &self.cx, &self.groups, &mut self.peers),
         };
         self.complete_index_read(None, read.reply, Err(error));
     }
@@ -110,7 +110,7 @@ impl Shard {
     pub(crate) fn serve_index_reads(&mut self) {
         for idx in std::mem::take(&mut self.reads.read_index.groups) {
             self.serve_group_index_reads(idx);
-            if !self.groups[idx].reads.index_reads.is_empty() {
+            if !self.reads.groups[idx].index_reads.is_empty() {
                 self.reads.read_index.groups.push(idx);
             }
         }
@@ -119,14 +119,14 @@ impl Shard {
 
     fn serve_group_index_reads(&mut self, idx: GroupIdx) {
         let now_ns = self.cx.now_ns;
-        let mut reads = std::mem::take(&mut self.groups[idx].reads.index_reads);
+        let mut reads = std::mem::take(&mut self.reads.groups[idx].index_reads);
         debug_assert!(reads.len() <= self.reads.read_index.waiting);
         let by_lease = assign_read_indexes(&self.groups[idx], &mut reads, &self.cx, &self.peers, &self.leadership);
         let group = &self.groups[idx];
         let applied = read_position(group);
         // An entry counts as applied only once the state machine has applied it.
         let machine_next =
-            if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next() } else { group.applied_next() };
+            if is(Bug::ReadsOutrunApplyThreads) { group.delivery.machine_next } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
         // A migrating group must not start an apply job.
         let defers_queries = group.is_machine_in_job() || group.frozen && self.applier.scheduler().has_threads();
@@ -158,9 +158,16 @@ impl Shard {
             }
         }
         self.reads.read_index.waiting -= served.len() + expired.len();
-        self.reads.request_read_index(idx, &mut reads, by_lease, &self.cx, &mut self.groups, &self.peers);
-        debug_assert!(self.groups[idx].reads.index_reads.is_empty(), "no read arrives while reads are served");
-        self.groups[idx].reads.index_reads = reads;
+        self.reads.request_read_index(
+            &self.groups[idx],
+            &mut reads,
+            by_lease,
+            &self.cx,
+            &self.peers,
+            &mut self.leadership,
+        );
+        debug_assert!(self.reads.groups[idx].index_reads.is_empty(), "no read arrives while reads are served");
+        self.reads.groups[idx].index_reads = reads;
         for (reply, point) in served {
             self.complete_index_read(Some(idx), reply, Ok(point));
         }
@@ -185,19 +192,48 @@ impl Shard {
     pub(crate) fn on_read_index_message(&mut self, peer: usize, kind: u8, body: &[u8]) -> Result<(), Malformed> {
         let (header, entries) = read_index::decode(body)?;
         match kind {
-            read_index::ROUND => {
-                on_round(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers, &mut self.storage)
-            }
-            read_index::ROUND_RESPONSE => {
-                self.reads.on_round_response(peer, header, entries, &self.cx, &mut self.groups, &self.peers)
-            }
+            read_index::ROUND => self.on_round(peer, header, entries),
+            read_index::ROUND_RESPONSE => self.on_round_response(peer, header, entries),
             read_index::READ_INDEX => {
-                self.reads.on_read_index_request(peer, header, entries, &self.cx, &mut self.groups, &mut self.peers)
+                self.reads.on_read_index_request(peer, header, entries, &self.cx, &self.groups, &mut self.peers)
             }
             read_index::READ_INDEX_RESPONSE => self.on_read_index_response(peer, header, entries),
             _ => return Err(Malformed("the kind of list")),
         }
         Ok(())
+    }
+
+    /// Handles a voter's confirmations of this node's ballots.
+    fn on_round_response(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+        let Self { cx, groups, peers, leadership, reads, .. } = self;
+        for entry in entries {
+            let Some(idx) = groups.find_uid(entry.uid) else { continue };
+            if header.number < reads.read_index.next && peers.member_id_of(&groups[idx], peer).learner_peer().is_none()
+            {
+                let promised = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
+                let round = (header.number, header.sent_ns);
+                leadership.on_leader_confirmed(&groups[idx], (peer, entry.ballot), round, promised, cx, peers);
+            }
+        }
+    }
+
+    /// Confirms to a leader which of its ballots this node still has promised.
+    fn on_round(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
+        let Self { cx, groups, peers, leadership, storage, .. } = self;
+        if !storage.may_vote(cx, peers) {
+            return;
+        }
+        let mut confirmed = Vec::new();
+        for entry in entries {
+            if let Some(idx) = groups.find_uid(entry.uid)
+                && let Some(promised) =
+                    leadership.confirm_leader(&groups[idx], (peer, entry.ballot), entry.number == 1, cx, peers, storage)
+            {
+                confirmed.push(ListEntry { number: u64::from(promised), ..entry });
+            }
+        }
+        let header = ListHeader { epoch: peers.issued_grant_epoch(peer, cx), ..header };
+        push_list(peer, read_index::ROUND_RESPONSE, &header, &confirmed, peers);
     }
 
     /// Handles a ReadIndex response, which serves all reads that were waiting when the request was sent.
@@ -207,7 +243,7 @@ impl Shard {
         }
         for entry in entries {
             let Some(idx) = self.groups.find_uid(entry.uid) else { continue };
-            for read in &mut self.groups[idx].reads.index_reads {
+            for read in &mut self.reads.groups[idx].index_reads {
                 if let ReadRequestSent::Leader(number, _) = read.sent
                     && number <= header.number
                     && read.read_index.is_none()
@@ -273,7 +309,7 @@ impl Shard {
         self.reads.read_index.groups.retain(|other| *other != idx);
         self.reads.read_index.round.retain(|(other, _)| *other != idx);
         self.reads.read_index.forward.retain(|(_, other, _)| *other != idx);
-        for read in std::mem::take(&mut self.groups[idx].reads.index_reads) {
+        for read in std::mem::take(&mut self.reads.groups[idx].index_reads) {
             self.reads.read_index.waiting -= 1;
             self.complete_index_read(None, read.reply, Err(error.clone()));
         }
@@ -282,10 +318,7 @@ impl Shard {
     /// Fails all reads because the node is stopping.
     pub(crate) fn fail_index_reads(&mut self) {
         for idx in std::mem::take(&mut self.reads.read_index.groups) {
-            for read in std::mem::take(&mut self.groups[idx].reads.index_reads) {
-                self.reads.read_index.waiting -= 1;
-                self.complete_index_read(None, read.reply, Err(ReadError::Stopping));
-            }
+            self.fail_group_index_reads(idx, &ReadError::Stopping);
         }
         debug_assert_eq!(self.reads.read_index.waiting, 0);
     }
@@ -321,8 +354,8 @@ impl Shard {
                     return clients.send_response(request.reply, Err(ReadError::Overloaded), cx);
                 }
                 reads.tailing.waiters += 1;
-                group.reads.waiters.push(request);
-                debug_assert!(group.reads.waiters.len() <= reads.tailing.waiters);
+                reads.groups[idx].waiters.push(request);
+                debug_assert!(reads.groups[idx].waiters.len() <= reads.tailing.waiters);
                 reads.tailing.waiting.push(idx);
                 reads.subscribe_to_hints(idx, cx, groups, peers);
             } else {
@@ -341,7 +374,7 @@ impl Shard {
                     request.client.set_charge(0);
                     // A waiting read that has timed out is retried on every tick.
                     reads.tailing.waiters += 1;
-                    group.reads.waiters.push(ReadRequest { wait_until_ns: 0, ..request });
+                    reads.groups[idx].waiters.push(ReadRequest { wait_until_ns: 0, ..request });
                     return reads.tailing.waiting.push(idx);
                 }
             };
@@ -408,8 +441,8 @@ impl Shard {
     /// Retries a group's tailing reads. A read that still has no entries and has not timed out waits again.
     #[inline(always)]
     pub(crate) fn wake_readers(&mut self, idx: GroupIdx) {
-        if self.reads.tailing.waiters > 0 && !self.groups[idx].reads.waiters.is_empty() {
-            for request in self.reads.take_waiters(&mut self.groups[idx]) {
+        if self.reads.tailing.waiters > 0 && !self.reads.groups[idx].waiters.is_empty() {
+            for request in self.reads.take_waiters(idx) {
                 self.read_at(idx, request);
             }
         }
@@ -423,7 +456,7 @@ impl Shard {
         waiting.dedup();
         for idx in waiting {
             let now_ns = self.cx.now_ns;
-            let waiters = &self.groups[idx].reads.waiters;
+            let waiters = &self.reads.groups[idx].waiters;
             if waiters.iter().any(|read| read.wait_until_ns <= now_ns || read.client.is_disconnected()) {
                 self.wake_readers(idx);
             } else if !waiters.is_empty() {

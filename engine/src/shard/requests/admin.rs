@@ -6,13 +6,14 @@ use crate::api::groups::{GroupChange, GroupError, GroupOutcome, catalog_number};
 use crate::api::keep::Retention;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::placement::{PlacementCommand, PlacementError, Replicas};
-use crate::protocol::log_requests::{AdminReply, AdminRequest, LogReply};
+use crate::protocol::log_requests::{AdminReply, AdminRequest, AdminResult, LogReply, retry};
 use crate::shard::Shard;
 use crate::shard::catalog::Catalog;
+use crate::shard::clients::replies::{Callback, ReplyTo};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::request::{AdminResult, Callback, ReplyTo, retry};
+use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::shard::writes::sessions::SessionRequest;
 
 impl Shard {

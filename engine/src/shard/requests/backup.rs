@@ -14,13 +14,13 @@ use crate::checkpoint::streams::{StreamOp, Streamed};
 use crate::codec::checkpoints::PULL_BYTES_MAX;
 use crate::codec::wire::log_calls::{BackupCall, LogOutcome, Operation, REMEMBERED_MAX};
 use crate::planted::{Bug, is};
-use crate::protocol::log_requests::AdminReply;
+use crate::protocol::log_requests::{AdminReply, retry};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::group::Group;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
-use crate::shard::request::retry;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::shard::writes::forwarding::relay::{Caller, Served};
 use crate::state::backup::BackupCommand;
 use crate::state::group_idx::GroupIdx;
@@ -46,7 +46,7 @@ impl Shard {
     ) {
         let name @ (id, _) = (self.groups[idx].ids.id, self.groups[idx].ids.uid);
         let work = self.work_for(idx, call, data.bytes);
-        let relay = self.writes.forwarding().relay();
+        let relay = &mut self.writes.forwarding.relay;
         match work {
             Err(outcome) => self.respond_to(caller, outcome),
             Ok(Work::Store(op)) if self.catch_up.has_stream_room() => {
@@ -93,8 +93,7 @@ impl Shard {
     pub(super) fn claim_catalog(&mut self, catalog: GroupId, claim: Option<Claim>) -> AdminReply {
         let is_current = |group: &Group| group.epoch().is_some() && group.apply.slot == group.replica.log().last();
         let idx = catalog_number(catalog).and_then(|number| self.groups.catalog(number));
-        let Some(idx) = idx.filter(|idx| is_current(&self.groups[*idx]) && !self.groups[*idx].pending_work().proposals)
-        else {
+        let Some(idx) = idx.filter(|idx| is_current(&self.groups[*idx]) && self.writes[*idx].is_empty()) else {
             return retry("the catalog has no idle leader");
         };
         let apply = &self.groups[idx].apply;

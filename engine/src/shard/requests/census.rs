@@ -8,11 +8,11 @@ use crate::shard::Shard;
 use crate::shard::catch_up::checkpoints::KEPT_MAX;
 use crate::shard::catch_up::fetch::TRANSFER_READS_MAX;
 use crate::shard::catch_up::limit::REQUESTS_MAX;
-use crate::shard::group::{Group, PendingWork};
-use crate::shard::groups::Groups;
+use crate::shard::group::Group;
 use crate::shard::peers::flow::OUTBOX_EXTRA_BYTES_MAX;
 use crate::shard::peers::peer::{CONTROL_BYTES_MAX, Peer};
 use crate::shard::writes::proposals::CLOSED_PROPOSERS_MAX;
+use crate::state::group_idx::GroupIdx;
 
 /// Slots beyond the replication window: a new leader may adopt earlier unchosen slots and append an epoch start.
 const ADOPTED_SLOTS_MAX: u64 = 64;
@@ -45,6 +45,14 @@ impl Shard {
             self.storage.memory().full_bytes() + self.storage.memory().replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
         let queue_bytes = self.cx.config.buffer_share(SHARD_QUEUE_BYTES_MAX);
         let is_replicating = self.writes.has_slots_in_flight() && self.next_tick_ns() <= self.maintenance_due_ns;
+        // For slots in flight, the ticks of a replicating shard are enough.
+        let needs_ticks = |idx: &GroupIdx| {
+            let proposals = &self.writes[*idx];
+            proposals.has_waiting()
+                || !proposals.is_empty() && !is_replicating
+                || self.reads.wait_in(*idx)
+                || self.has_admin_command(*idx)
+        };
         let [index_reads, tailing_reads] = self.reads.sizes();
         let [submitted, large, closed_proposers] = self.writes.sizes();
         [
@@ -58,8 +66,8 @@ impl Shard {
                 VOTES_MIN + self.groups.len() * self.peers.len() * VOTES_PER_PEER,
             ),
             bound("unchosen slots", most(&unchosen), (WINDOW_SLOTS + ADOPTED_SLOTS_MAX) as usize),
-            bound("slots in flight", most(&|group| group.proposals.in_flight().len()), WINDOW_SLOTS as usize),
-            bound("open batch bytes", most(&|group| group.proposals.open_bytes()), GROUP_QUEUE_BYTES_MAX),
+            bound("slots in flight", most(&|group| self.writes[group.idx].in_flight().len()), WINDOW_SLOTS as usize),
+            bound("open batch bytes", most(&|group| self.writes[group.idx].open_bytes), GROUP_QUEUE_BYTES_MAX),
             bound("open batch bytes of all groups", self.writes.queued_bytes(), queue_bytes),
             bound("submitted bytes", submitted, queue_bytes),
             bound("queued large entries", large, LARGE_ENTRIES_MAX),
@@ -68,7 +76,7 @@ impl Shard {
             bound("running elections", self.leadership.elections().running(), self.leadership.elections().max),
             bound("queued catch-up requests", self.catch_up.limit().waiting(), self.groups.len()),
             bound("catch-up requests in flight", self.catch_up.limit().in_flight(), REQUESTS_MAX),
-            bound("checksums that differ", most(&|group| group.divergence.peer_checksums()), self.peers.len()),
+            bound("checksums that differ", self.catch_up.most_peer_checksums(), self.peers.len()),
             bound("closed proposers", closed_proposers, CLOSED_PROPOSERS_MAX),
             bound("disk reads", self.storage.reads_in_flight(), READS_MAX),
             bound("ReadIndex reads", index_reads, POINT_READS_MAX),
@@ -78,22 +86,12 @@ impl Shard {
             bound("undelivered outcomes", self.writes.completions(), 0),
             bound(
                 "unfinished groups on an idle shard",
-                if self.is_busy() { 0 } else { unfinished_groups(&self.groups, is_replicating) },
+                if self.is_busy() { 0 } else { self.groups.indexes().filter(needs_ticks).count() },
                 0,
             ),
             bound("index bytes", self.storage.index_bytes(), 2 * self.storage.index_bytes_max() + (1 << 20)),
         ]
     }
-}
-
-/// The number of groups with unfinished work that needs ticks. For slots in flight, the ticks of a shard that
-/// `is_replicating` are enough.
-fn unfinished_groups(groups: &Groups, is_replicating: bool) -> usize {
-    let is_unfinished = |group: &&Group| {
-        let PendingWork { proposals, reads, admin_commands, state: _ } = group.pending_work();
-        proposals && (!is_replicating || group.proposals.has_waiting()) || reads || admin_commands
-    };
-    groups.iter().filter(is_unfinished).count()
 }
 
 /// Votes per group and peer that may wait on four WAL frames (two in flight, two being filled): a promise with its

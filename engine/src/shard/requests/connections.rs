@@ -13,8 +13,8 @@ use crate::protocol::v1::{ReplyV1, Request, SHARDS, rejected};
 use crate::shard::Shard;
 use crate::shard::clients::UploadKey;
 use crate::shard::clients::streams::StreamPosition;
-use crate::shard::group::ProposalReply;
-use crate::shard::request::{Notice, ShardRequest};
+use crate::shard::context::Notice;
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::state::large::{LargeBudget, LargePermit};
 
 impl Shard {
@@ -137,8 +137,8 @@ impl Shard {
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.cx.shard_table.shard(group) == self.cx.shard {
             let (permit, reply, submitted_ns) = (Some(permit), ProposalReply::Client(connection, request), now_ns);
-            let propose = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
-            self.on_request(group, propose);
+            let propose = WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
+            self.on_write(group, propose);
         } else {
             let append = ClientRequest::V1(Request::Append { group, session, entries });
             self.cx.notices.push(Notice::Forward(connection, request, append, Some(permit)));

@@ -16,10 +16,12 @@ use crate::protocol::submissions::SubmitResponse;
 use crate::protocol::texts::RESTORING;
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::clients::replies::ReadRequest;
+use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::reads::read_index::{IndexRead, IndexReadReply};
-use crate::shard::request::{ReadRequest, ShardRequest};
+use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::forwarding::fragments::Fragments;
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller, Served};
 use crate::shard::writes::forwarding::send_forwarding;
@@ -62,7 +64,7 @@ impl Shard {
             return self.respond_to(caller, outcome);
         }
         let (name @ (id, _), submitted_ns) = ((group.ids.id, group.ids.uid), self.cx.now_ns);
-        let (relay, client) = (self.writes.forwarding().relay(), ClientLiveness::default());
+        let (relay, client) = (&mut self.writes.forwarding.relay, ClientLiveness::default());
         let served = move |outcome| Served::Proposal(operation, count, outcome);
         let reply = |caller| ProposalReply::Callback(relay.on_served(name, caller, served));
         let request = match operation {
@@ -83,16 +85,25 @@ impl Shard {
                 return self.report_rejection(proposed);
             }
             Operation::Backup(call) => return self.serve_backup(idx, call, entries, deadline_ns, caller),
-            Operation::OpenSession => {
-                ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply: reply(caller) }
-            }
+            Operation::OpenSession => ShardRequest::Write(WriteRequest::Session {
+                request: SessionRequest::Open,
+                submitted_ns,
+                reply: reply(caller),
+            }),
             Operation::CloseSession(session) => {
                 let request = SessionRequest::Close(session ^ group.kind.session_id_prefix());
-                ShardRequest::Session { request, submitted_ns, reply: reply(caller) }
+                ShardRequest::Write(WriteRequest::Session { request, submitted_ns, reply: reply(caller) })
             }
             Operation::Append(stamp) => {
                 let session = group.convert_session_id(Some(BatchKind::from(stamp).header()));
-                ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply: reply(caller) }
+                ShardRequest::Write(WriteRequest::Propose {
+                    entries,
+                    session,
+                    handle: None,
+                    submitted_ns,
+                    permit,
+                    reply: reply(caller),
+                })
             }
         };
         self.on_request(id, request);
@@ -100,10 +111,10 @@ impl Shard {
 
     /// Responds to the calls whose proposals or reads have ended.
     pub(crate) fn finish_log_calls(&mut self) {
-        while let Some(((id, uid), caller, served)) = self.writes.forwarding().relay().next_served() {
+        while let Some(((id, uid), caller, served)) = self.writes.forwarding.relay.next_served() {
             let group = self.groups.find(id).map(|idx| &self.groups[idx]).filter(|group| group.ids.uid == uid);
             let outcome = match (served, group) {
-                (Served::Read(Ok(read)), _) if send_entries(&caller, &read, self.writes.forwarding().fragments()) => {
+                (Served::Read(Ok(read)), _) if send_entries(&caller, &read, &mut self.writes.forwarding.fragments) => {
                     continue;
                 }
                 (Served::Read(Ok(_)), _) => Overload::Memory.rejection().into(),
@@ -137,7 +148,7 @@ impl Shard {
             // These may be large. If there is no room, the caller repeats its read.
             Caller::Peer(connection, number) if matches!(outcome, LogOutcome::State(_) | LogOutcome::Data(_)) => {
                 let message = ForwardMessage::Return { number, outcome };
-                self.writes.forwarding().fragments().push(connection, (0, None), &message, &Entries::new());
+                self.writes.forwarding.fragments.push(connection, (0, None), &message, &Entries::new());
             }
             Caller::Peer(connection, number) => {
                 if let Some(peer) = self.peers.peer_by_connection(connection) {

@@ -84,7 +84,7 @@ impl LocalShard<'_> {
 
     /// Elections won by this shard's groups since the start.
     pub fn elections(&self) -> u64 {
-        self.shard.groups.iter().filter(|g| g.kind.is_user_group()).map(|g| g.leaders.won()).sum()
+        self.shard.groups.user_groups().map(|group| self.shard.leadership.elections_won(group.idx)).sum()
     }
 }
 

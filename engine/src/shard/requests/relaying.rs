@@ -9,7 +9,7 @@ use crate::codec::wire::condition::Release;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
 use crate::shard::Shard;
-use crate::shard::request::ReadRequest;
+use crate::shard::clients::replies::ReadRequest;
 use crate::shard::writes::forwarding::relay::{CallRequest, Relayed, RemoteRead, Waiter};
 use crate::shard::writes::forwarding::send_forwarding;
 use crate::state::placements::Stage;
@@ -43,7 +43,7 @@ impl Shard {
         match sent {
             Ok(to) => {
                 let relayed = Relayed { group: id, sent_to: Some(to), deadline_ns, waiter: Waiter::Call(caller) };
-                self.writes.forwarding().relay().add(relayed);
+                self.writes.forwarding.relay.add(relayed);
             }
             Err(outcome) => self.respond_to(caller, outcome),
         }
@@ -51,16 +51,16 @@ impl Shard {
 
     /// Sends a call under the relay's next number. Returns the peer and the connection.
     fn send_to_leader(&mut self, id: GroupId, call: LogCall, entries: &Entries) -> Result<(usize, u64), LogOutcome> {
-        let (forwarding, peers) = (self.writes.forwarding(), &mut self.peers);
-        let route = forwarding.locator().leader(id, self.cx.now_ns, &self.groups, peers);
+        let (forwarding, peers) = (&mut self.writes.forwarding, &mut self.peers);
+        let route = forwarding.locator.leader(id, self.cx.now_ns, &self.groups, peers);
         let ((peer, connection), _) = route.ok_or(LogOutcome::NotLeader(None))?;
-        let message = ForwardMessage::Call { number: forwarding.relay().next_number(), call };
+        let message = ForwardMessage::Call { number: forwarding.relay.next_number(), call };
         match peers.runs(peer, Release::Writers) {
             None => return Err(LogOutcome::NotLeader(None)),
             Some(false) => return Err(LogOutcome::Rejected(LogError::NeedsUpgrade(peers[peer].node))),
-            Some(true) if forwarding.relay().is_full() => return Err(Overload::Shard.rejection().into()),
+            Some(true) if forwarding.relay.is_full() => return Err(Overload::Shard.rejection().into()),
             Some(true) if entries.is_empty() => send_forwarding(peer, id, &message, peers),
-            Some(true) if forwarding.fragments().push(connection, (id, None), &message, entries) => {}
+            Some(true) if forwarding.fragments.push(connection, (id, None), &message, entries) => {}
             Some(true) => return Err(Overload::Memory.rejection().into()),
         }
         Ok((peer, connection))
@@ -92,7 +92,7 @@ impl Shard {
             Err(ReadError::Stopping)
         } else if read.deadline_ns <= now_ns {
             read.fallback
-        } else if self.writes.forwarding().relay().is_full() {
+        } else if self.writes.forwarding.relay.is_full() {
             Err(ReadError::Overloaded)
         } else {
             let wait_ms =
@@ -109,20 +109,15 @@ impl Shard {
 
     fn keep_read(&mut self, group: GroupId, read: RemoteRead, sent_to: Option<(usize, u64)>) {
         let deadline_ns = read.deadline_ns.min(self.cx.now_ns + READ_TIMEOUT_NS);
-        self.writes.forwarding().relay().add(Relayed {
-            group,
-            sent_to,
-            deadline_ns,
-            waiter: Waiter::Read(read.into()),
-        });
+        self.writes.forwarding.relay.add(Relayed { group, sent_to, deadline_ns, waiter: Waiter::Read(read.into()) });
     }
 
     /// Handles the leader's response to a relayed call.
     pub(crate) fn on_relayed(&mut self, number: u64, outcome: LogOutcome, entries: Entries) {
-        let forwarding = self.writes.forwarding();
-        let Some(Relayed { group, waiter, .. }) = forwarding.relay().take(number) else { return };
+        let forwarding = &mut self.writes.forwarding;
+        let Some(Relayed { group, waiter, .. }) = forwarding.relay.take(number) else { return };
         if let LogOutcome::NotLeader(_) = outcome {
-            forwarding.locator().on_miss(group);
+            forwarding.locator.on_miss(group);
         }
         let read = match waiter {
             Waiter::Call(caller) => return self.respond_to(caller, outcome),
@@ -145,10 +140,10 @@ impl Shard {
 
     /// Ends or repeats the relayed calls whose responses are overdue.
     pub(crate) fn expire_relayed(&mut self) {
-        let overdue = self.writes.forwarding().relay().take_overdue(self.cx.now_ns, &self.peers);
+        let overdue = self.writes.forwarding.relay.take_overdue(self.cx.now_ns, &self.peers);
         for Relayed { group, waiter, sent_to, .. } in overdue {
             if sent_to.is_some() {
-                self.writes.forwarding().locator().on_miss(group);
+                self.writes.forwarding.locator.on_miss(group);
             }
             match waiter {
                 Waiter::Call(caller) => self.respond_to(caller, LogOutcome::Unknown),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::api::limits::POINT_READS_MAX;
-use crate::shard::request::Callback;
+use crate::shard::clients::replies::Callback;
 
 /// Callbacks, keyed by deadline and a unique number.
 #[derive(Default)]

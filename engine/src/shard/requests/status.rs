@@ -16,7 +16,6 @@ use crate::planted::{Bug, is};
 use crate::protocol::log_requests::{Cursor, LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, WITHOUT_ROOM};
 use crate::protocol::v1::{GroupInfoV1, SHARDS};
 use crate::shard::Shard;
-use crate::shard::apply::Applier;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::leadership::refusals::leader_refuses;
@@ -134,7 +133,7 @@ impl Shard {
         };
         let voters = &group.replica.configuration().voters;
         ReplicaHealth {
-            catching_up: is_catching_up(idx, &self.groups, &self.applier),
+            catching_up: self.is_catching_up(idx),
             stopping: self.cx.stopping || self.leadership.is_leaving(),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
@@ -169,9 +168,7 @@ impl Shard {
     fn is_recovering(&self, idx: GroupIdx) -> bool {
         let replica = &self.groups[idx].replica;
         let awaits_vote = !replica.votes() && replica.configuration().voter_on(self.cx.node).is_some();
-        awaits_vote
-            || is_catching_up(idx, &self.groups, &self.applier)
-            || self.leadership.is_machine_hung(idx, &self.cx, &self.groups)
+        awaits_vote || self.is_catching_up(idx) || self.leadership.is_machine_hung(idx, &self.cx, &self.groups)
     }
 
     /// The state that decides readiness. A leader counts only if this node's requests can reach it.
@@ -269,7 +266,7 @@ impl Shard {
             let (leader, lag, checkpoints) = (group.leader_node(), group.replica.lag(), &group.checkpoints);
             let state = self.group_state(idx);
             if group.lacks_state()
-                && !checkpoints.is_fetching()
+                && !self.catch_up.is_fetching(idx)
                 && !checkpoints.restoring
                 && metrics.missing_states.len() < UNHEALTHY_GROUPS_MAX
             {
@@ -325,7 +322,7 @@ impl Shard {
             next_index: group.apply.next_index,
             first_index: group.visible_first_index(),
             chain: group.apply.chain,
-            elections: group.leaders.won(),
+            elections: self.leadership.elections_won(idx),
             configuration: group.replica.configuration().version,
             votes: group.replica.votes(),
             witness: group.replica.is_witness(),
@@ -339,6 +336,19 @@ impl Shard {
             shard: self.cx.shard as u32,
         }
     }
+
+    fn is_catching_up(&self, idx: GroupIdx) -> bool {
+        let group = &self.groups[idx];
+        let checkpoints = &group.checkpoints;
+        let is_applying = group.delivery.replaying || self.applier.is_applying(idx, &self.groups);
+        let replays = is_applying && group.apply.next_index.saturating_sub(group.delivery.machine_next) > REPLAY_MAX;
+        group.replica.lag() > LAG_MAX
+            || replays
+            || group.retention.replay_awaits_repair
+            || checkpoints.restoring
+            || checkpoints.needs_fetch
+            || self.catch_up.is_fetching(idx)
+    }
 }
 
 /// The indexes of the groups with reader cursors and ids above `after`, sorted by id.
@@ -348,19 +358,6 @@ fn groups_with_cursors_after(after: GroupId, groups: &Groups) -> Vec<GroupIdx> {
     let mut indexes: Vec<GroupIdx> = groups.indexes().filter(has_cursors).collect();
     indexes.sort_unstable_by_key(|idx| id(*idx));
     indexes
-}
-
-fn is_catching_up(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
-    let group = &groups[idx];
-    let checkpoints = &group.checkpoints;
-    let is_applying = group.delivery.is_replaying() || applier.is_applying(idx, groups);
-    let replays = is_applying && group.apply.next_index.saturating_sub(group.delivery.machine_next()) > REPLAY_MAX;
-    group.replica.lag() > LAG_MAX
-        || replays
-        || group.retention.replay_awaits_repair()
-        || checkpoints.restoring
-        || checkpoints.needs_fetch
-        || checkpoints.is_fetching()
 }
 
 /// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.

@@ -11,8 +11,10 @@ use crate::api::reads::{Consistency, ReadError};
 use crate::codec::wire::CLIENT_REQUEST;
 use crate::protocol::v1::{ReplyV1, Request, SHARDS};
 use crate::shard::Shard;
+use crate::shard::clients::replies::ReplyTo;
+use crate::shard::context::Notice;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{Notice, ReplyTo, ShardRequest};
+use crate::shard::request::ShardRequest;
 use crate::shard::tests::started_with;
 use crate::state::group_idx::GroupIdx;
 

@@ -12,12 +12,13 @@ use crate::protocol::submissions::{SubmitRequest, SubmitResponse};
 use crate::protocol::v1::{ReplyV1, Request, placement_reply};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::{Callback, ReplyTo};
 use crate::shard::clients::submissions::submit_response;
 use crate::shard::context::Context;
-use crate::shard::group::ProposalReply;
 use crate::shard::reads::read_index::IndexReadReply;
-use crate::shard::request::{Callback, ReplyTo, ShardRequest};
+use crate::shard::request::ShardRequest;
 use crate::shard::writes::Writes;
+use crate::shard::writes::batches::{ProposalReply, WriteRequest};
 use crate::shard::writes::forwarding::relay::{CallRequest, Caller};
 use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::writes::sessions::SessionRequest;
@@ -169,17 +170,19 @@ fn translate_v1(
         Request::Append { session, entries, .. } => {
             let permit = writes.large_budget().admit(&entries)?;
             let reply = caller.proposal_reply();
-            ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
+            ShardRequest::Write(WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply })
         }
         Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
-        Request::OpenSession { .. } => {
-            ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply: caller.proposal_reply() }
-        }
-        Request::CloseSession { session, .. } => ShardRequest::Session {
+        Request::OpenSession { .. } => ShardRequest::Write(WriteRequest::Session {
+            request: SessionRequest::Open,
+            submitted_ns,
+            reply: caller.proposal_reply(),
+        }),
+        Request::CloseSession { session, .. } => ShardRequest::Write(WriteRequest::Session {
             request: SessionRequest::Close(session),
             submitted_ns,
             reply: caller.proposal_reply(),
-        },
+        }),
         Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
             binding: Binding::default(),
             from_index,
@@ -226,11 +229,11 @@ fn translate_v1(
 
 fn translate_log(request: LogRequest, caller: ClientCaller, cx: &Context) -> ShardRequest {
     match request {
-        LogRequest::Keep { keep, .. } => ShardRequest::Session {
+        LogRequest::Keep { keep, .. } => ShardRequest::Write(WriteRequest::Session {
             request: SessionRequest::Keep(keep),
             submitted_ns: cx.now_ns,
             reply: caller.proposal_reply(),
-        },
+        }),
         LogRequest::Place { order, wait_ms } => {
             let reply = caller.callback_with(|outcome| Response::V1(placement_reply(outcome)));
             ShardRequest::Place { order, wait_ns: nanoseconds(wait_ms), reply }

@@ -7,10 +7,6 @@ use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::state::backup::Phase;
 
-/// A sample of the log's end, and its time. The next sample is taken once the archive has reached this one.
-#[derive(Default)]
-pub(crate) struct ArchiveLag(Option<(u64, u64)>);
-
 impl Group {
     /// The first index that this replica stores and the group's archive does not.
     pub(super) fn unarchived_index(&self) -> Option<u64> {
@@ -48,7 +44,7 @@ impl Group {
 
     /// A lower bound on the age of the oldest entry that is not archived.
     pub(crate) fn archive_lag_ns(&self, cx: &Context) -> u64 {
-        self.retention.archive_lag.0.map_or(0, |(_, since_ns)| cx.now_ns.saturating_sub(since_ns))
+        self.retention.archive_lag.map_or(0, |(_, since_ns)| cx.now_ns.saturating_sub(since_ns))
     }
 }
 
@@ -56,8 +52,8 @@ impl Storage {
     /// Samples a group's lag, and keeps the cache for its archiver: under load, reads from the disk could not keep up.
     pub(crate) fn attend_archive(&mut self, group: &mut Group, cx: &Context) {
         let claim = group.apply.backup().claim().filter(|_| !group.apply.backup().is_restoring());
-        let samples = [group.retention.archive_lag.0, Some((group.apply.next_index, cx.now_ns))];
-        group.retention.archive_lag.0 =
+        let samples = [group.retention.archive_lag, Some((group.apply.next_index, cx.now_ns))];
+        group.retention.archive_lag =
             samples.into_iter().flatten().find(|(end, _)| claim.is_some_and(|claim| claim.next_index < *end));
         if claim.is_some() {
             self.enable_full_cache(cx);

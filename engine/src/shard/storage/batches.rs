@@ -13,22 +13,6 @@ use crate::state::compression;
 /// The result of a read from the WAL.
 pub(super) type ReadRecords = [Result<Vec<u8>, DiskError>];
 
-/// By how many times a group's last read from the WAL grew in decompression. It sizes the next read.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Expansion(u8);
-
-impl Expansion {
-    pub(crate) fn measure(&mut self, records: &ReadRecords) {
-        let stored: usize = records.iter().flatten().map(Vec::len).sum();
-        self.0 = plain_sizes(records).sum::<usize>().div_ceil(stored.max(1)).try_into().unwrap_or(u8::MAX);
-    }
-
-    /// How many stored bytes probably hold `plain_bytes`.
-    pub(super) fn stored_bytes(self, plain_bytes: usize) -> usize {
-        plain_bytes / usize::from(self.0.max(1))
-    }
-}
-
 fn plain_sizes(records: &ReadRecords) -> impl Iterator<Item = usize> {
     let bodies = records.iter().map(|record| split_value_record(record.as_ref().ok()?));
     bodies.map(|found| found.map_or(0, |(_, body)| compression::plain_bytes(body)))
@@ -62,4 +46,10 @@ pub(super) fn entries_of(records: &ReadRecords, mut skip: usize, bytes_max: usiz
         append_stored(&mut entries, body, std::mem::take(&mut skip))?;
     }
     Ok(entries)
+}
+
+/// By how many times a read from the WAL grows in decompression.
+pub(crate) fn expansion_of(records: &ReadRecords) -> u8 {
+    let stored: usize = records.iter().flatten().map(Vec::len).sum();
+    plain_sizes(records).sum::<usize>().div_ceil(stored.max(1)).try_into().unwrap_or(u8::MAX)
 }

@@ -105,7 +105,8 @@ impl Storage {
         self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
     }
 
-    /// Evicts Paxos values, oldest first, while the cache is over its limit.
+    /// Evicts Paxos values, oldest first, while the cache is over its limit. Without recent readers, values leave as
+    /// soon as no voter needs them from this leader.
     pub(crate) fn evict_cache(&mut self, cx: &Context, groups: &mut Groups) {
         // A witness's values use no buffers, so they are limited by frame count.
         let frames_max = if cx.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
@@ -115,37 +116,29 @@ impl Storage {
                 return;
             }
             let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
-            if !is_full && !self.may_evict_early(oldest, cx, groups) {
+            let is_unread = cx.now_ns >= self.full_cache_until_ns
+                && (self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
+                    || self.cached.len() > IDLE_FRAMES_MAX);
+            if !is_full && !is_unread {
                 return;
             }
-            // The parts of a large entry stay until reassembled, unless memory is nearly full.
-            let applied = |(idx, slot): &(GroupIdx, Slot)| *slot <= groups[*idx].evictable_to();
-            if !oldest.iter().all(applied) {
-                return;
+            for (step, &(idx, slot)) in oldest.iter().enumerate() {
+                groups.prefetch(PrefetchFor::Evict, step, |step| Some(oldest.get(step)?.0));
+                let group = &mut groups[idx];
+                // The parts of a large entry stay until reassembled, unless memory is nearly full.
+                if slot > group.evictable_to() || !is_full && group.replica.leads() && slot > group.replica.low() {
+                    return drop(self.cached[0].drain(..step));
+                }
+                self.evict_value(group, slot);
             }
             mark(Mark::CacheReleased);
-            let oldest = self.cached.pop_front().expect("the cache is not empty");
-            self.evict_values(&oldest, groups);
+            self.cached.pop_front();
         }
     }
 
     /// Enables the full cache size for a while: one log read predicts more.
     pub(crate) fn enable_full_cache(&mut self, cx: &Context) {
         self.full_cache_until_ns = cx.now_ns + FULL_CACHE_NS;
-    }
-
-    /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
-    /// leader.
-    fn may_evict_early(&self, values: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
-        let is_replicated = |(step, (idx, slot)): (usize, &(GroupIdx, Slot))| {
-            groups.prefetch(PrefetchFor::Evict, step, |step| values.get(step).map(|(idx, _)| *idx));
-            let replica = &groups[*idx].replica;
-            !replica.leads() || *slot <= replica.low()
-        };
-        (self.frames.bytes_in_use() > IDLE_CACHE_BYTES_MAX.min(self.memory.cache_bytes / 2)
-            || self.cached.len() > IDLE_FRAMES_MAX)
-            && cx.now_ns >= self.full_cache_until_ns
-            && values.iter().enumerate().all(is_replicated)
     }
 
     /// Periodically frees the memory that a turn's eviction leaves behind.
@@ -165,26 +158,19 @@ impl Storage {
             if !self.cached[position].is_empty() && self.cached[position].iter().all(applied) {
                 mark(Mark::CacheReleasedBehind);
                 let values = std::mem::take(&mut self.cached[position]);
-                self.evict_values(&values, groups);
+                values.into_iter().for_each(|(idx, slot)| self.evict_value(&mut groups[idx], slot));
             }
         }
     }
 
-    fn evict_values(&self, values: &[(GroupIdx, Slot)], groups: &mut Groups) {
-        for (idx, slot) in values {
-            let group = &mut groups[*idx];
-            debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
-            if let Some((lowest, frame)) = group.records.reappended
-                && *slot >= lowest
-            {
-                if !self.is_durable(frame) {
-                    continue;
-                }
-                group.records.reappended = None;
-            }
-            if *slot > group.replica.log().floor() {
-                group.replica.release(*slot);
-            }
+    #[inline]
+    fn evict_value(&self, group: &mut Group, slot: Slot) {
+        debug_assert!(slot <= group.apply.slot, "only applied values are evicted");
+        let is_readable =
+            group.records.reappended.is_none_or(|(lowest, frame)| slot < lowest || self.is_durable(frame));
+        group.records.reappended.take_if(|(lowest, _)| is_readable && slot >= *lowest);
+        if is_readable && slot > group.replica.log().floor() {
+            group.replica.release(slot);
         }
     }
 }

@@ -21,6 +21,7 @@ use synod_wal::recover::SegmentInfo;
 
 use super::Storage;
 use super::account::Cut;
+use super::disk_reads::ReadPurpose;
 use super::frames::TrackedRecord;
 use super::records::{split_record, split_value_record};
 use super::retention::RetentionWindow;
@@ -31,7 +32,6 @@ use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReadPurpose;
 use crate::state::anchors::{Anchor, LogPosition};
 use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;

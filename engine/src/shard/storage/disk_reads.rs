@@ -2,18 +2,67 @@
 
 use std::collections::HashMap;
 
-use synod_core::Slot;
+use synod_core::{Slot, Value};
 use synod_wal::ops::{DiskError, DiskOp, RecordPlace, UNCACHED_READ};
 
 use super::Storage;
 use super::background::BackgroundReads;
 use super::read_ahead::ReadAhead;
 use super::repair::is_damage;
+use crate::protocol::v1::ReplyV1;
+use crate::shard::clients::ClientLiveness;
+use crate::shard::clients::replies::{ReadRequest, ReplyTo};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReadPurpose;
 use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+
+/// Why a disk read was issued.
+pub(crate) enum ReadPurpose {
+    /// Chosen values for a lagging replica. The response continues with the `cached` values.
+    Learn { group: GroupIdx, peer: u16, cached: Vec<(Slot, Value<Payload>)> },
+    /// Entries for a reader, which has not requested the first `skip` entries of the first batch.
+    Entries { group: GroupIdx, request: ReadRequest, skip: usize },
+    /// Entries that a reader is expected to request next.
+    Ahead { locations: Vec<RecordPlace> },
+    /// Entries for the group's state machine.
+    StateMachine { group: GroupIdx, slots: Vec<(Slot, u64)> },
+    /// Parts of a large entry being reassembled.
+    Reassembly { group: GroupIdx, number: u64 },
+    /// Records of a group that is migrating to another shard.
+    Migration { group: GroupIdx },
+    /// Live records of the oldest segment, for compaction.
+    Compaction,
+    /// The apply state at the start of a group's log, for a lagging replica.
+    /// With `or_newest`, the newest state stands in for an unusable record.
+    BaseState { group: GroupIdx, peer: u16, or_newest: bool },
+    /// A value that may not be chosen, for a peer's repair.
+    Doubtful { group: GroupIdx, peer: u16 },
+    /// Records that are only verified.
+    Scrub,
+    /// A damaged record, in case the fault was transient.
+    Reread { group: GroupIdx },
+    /// One part of a large entry for a client. `response` still lacks the part's bytes.
+    Part { group: GroupIdx, slot: Slot, response: ReplyV1, client: ClientLiveness, reply: ReplyTo<ReplyV1> },
+}
+
+impl ReadPurpose {
+    pub(crate) fn group(&self) -> Option<GroupIdx> {
+        match self {
+            Self::Learn { group, .. }
+            | Self::Entries { group, .. }
+            | Self::StateMachine { group, .. }
+            | Self::Reassembly { group, .. }
+            | Self::Part { group, .. }
+            | Self::Migration { group }
+            | Self::Reread { group }
+            | Self::Doubtful { group, .. }
+            | Self::BaseState { group, .. } => Some(*group),
+            Self::Compaction | Self::Scrub | Self::Ahead { .. } => None,
+        }
+    }
+}
 
 #[derive(Default)]
 pub(super) struct DiskReads {
@@ -104,7 +153,7 @@ impl Storage {
         start: usize,
         bytes_max: usize,
     ) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
-        let bytes_max = group.records.expansion.stored_bytes(bytes_max);
+        let bytes_max = bytes_max / usize::from(group.records.expansion.max(1));
         let (mut slots, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (slot, first) in group.indexes.range(start..) {
             if *slot > group.replica.log().floor() || group.indexes.slots(*slot) > 1 {

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use synod_wal::record::RecordHeader;
 
 use super::Storage;
-use super::records::GroupRecords;
 use crate::api::batch::Batch;
 use crate::api::formats::{Format, Formats};
 use crate::codec::persist::base_record;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::group::stored::GroupRecords;
 use crate::shard::groups::Groups;
 use crate::state::apply::ApplyState;
 use crate::state::catalog::CatalogCommand;

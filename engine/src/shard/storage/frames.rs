@@ -65,21 +65,11 @@ pub(super) struct OpenFrame {
 
 impl OpenFrame {
     /// Queues records for a peer. Adjacent records of a WAL frame become one range.
+    #[inline(always)]
     pub(super) fn send(&mut self, peer: u16, chunk: RecordChunk) {
         let last = self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer);
         if !last.is_some_and(|(_, last)| last.extend(&chunk)) {
             self.sends.push((peer, chunk));
-        }
-    }
-
-    /// Like [`Self::send`], for a record of this frame.
-    #[inline]
-    pub(super) fn send_own(&mut self, peer: u16, span: RecordSpan) {
-        match self.sends.iter_mut().rev().take(VOTERS_MAX).find(|(other, _)| *other == peer) {
-            Some((_, RecordChunk::Shared(frame, _, end))) if *end == span.start && Rc::ptr_eq(frame, &self.frame) => {
-                *end = span.end
-            }
-            _ => self.sends.push((peer, RecordChunk::Shared(Rc::clone(&self.frame), span.start, span.end))),
         }
     }
 }

@@ -8,8 +8,6 @@
 //!   start.
 //! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
 
-use std::collections::BTreeMap;
-
 use super::Storage;
 use super::space::Pressure;
 use crate::api::error::{Error, ErrorKind};
@@ -19,6 +17,7 @@ use crate::marks::{Mark, mark};
 use crate::protocol::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::group::stored::Pin;
 use crate::shard::groups::Groups;
 
 /// The limit on pins (readers' claims that prevent trimming) per group.
@@ -26,17 +25,6 @@ pub(crate) const PINS_MAX: usize = 64;
 /// The limit on holds (clients' temporary pins) per group, so that read-only clients cannot crowd out named readers.
 const HOLDS_MAX: usize = 16;
 const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
-
-/// A reader's claim on a group's log from `index` on.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Pin {
-    pub(super) index: u64,
-    /// When the pin expires unless renewed; `None` for a reader's cursor, which never expires.
-    until_ns: Option<u64>,
-    /// False for a reader's new cursor until it is durable.
-    is_durable: bool,
-    is_hold: bool,
-}
 
 /// A step in updating a reader's cursor. The new position is persisted between `Hold` and `Advance`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,13 +35,6 @@ pub(crate) enum CursorStep {
     Advance(u64),
     /// Delete the cursor.
     Drop,
-}
-
-/// What keeps a group's log from being trimmed on this node.
-#[derive(Default)]
-pub(crate) struct Pins {
-    pub(super) by_name: BTreeMap<String, Pin>,
-    pub(super) trimming_paused: bool,
 }
 
 impl Group {

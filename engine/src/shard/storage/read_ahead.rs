@@ -8,11 +8,11 @@
 use synod_wal::ops::{DiskError, RecordPlace};
 
 use super::Storage;
-use super::batches::{Expansion, entries_of};
+use super::batches::{entries_of, expansion_of};
+use super::disk_reads::ReadPurpose;
 use crate::api::batch::Entries;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::planted::{Bug, is};
-use crate::shard::request::ReadPurpose;
 
 /// Maximum reads ahead per shard. Further readers wait for the disk.
 const READS_AHEAD_MAX: usize = 8;
@@ -27,7 +27,7 @@ pub(super) struct ReadAhead {
 
 enum State {
     InFlight { request: u64 },
-    Ready { entries: Entries, expansion: Expansion, until_ns: u64 },
+    Ready { entries: Entries, expansion: u8, until_ns: u64 },
 }
 
 impl Storage {
@@ -43,7 +43,7 @@ impl Storage {
     }
 
     /// Takes the entries of the batches at these locations, if they have been read ahead.
-    pub(crate) fn take_read_ahead(&mut self, locations: &[RecordPlace]) -> Option<(Entries, Expansion)> {
+    pub(crate) fn take_read_ahead(&mut self, locations: &[RecordPlace]) -> Option<(Entries, u8)> {
         let position = self.position_ahead(locations)?;
         let State::Ready { entries, expansion, .. } = &mut self.disk_reads.ahead[position].state else { return None };
         let read = (std::mem::take(entries), *expansion);
@@ -71,8 +71,7 @@ impl Storage {
         now_ns: u64,
     ) {
         let Some(position) = self.position_ahead(locations) else { return };
-        let mut expansion = Expansion::default();
-        expansion.measure(&result);
+        let expansion = expansion_of(&result);
         match entries_of(&result, 0, READ_BYTES_MAX) {
             Ok(entries) => {
                 self.disk_reads.ahead[position].state =

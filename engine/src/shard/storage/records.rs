@@ -10,21 +10,20 @@ use synod_wal::index::SlotLocation;
 use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
 
 use super::Storage;
-use super::batches::Expansion;
 use super::cache::CachedFrame;
 use super::frames::{FrameWaiters, FramedValue, InFlightFrame, LastRecord, OpenFrame, TrackedRecord};
-use crate::api::formats::Formats;
-use crate::api::machine::StateMachine;
 use crate::codec::persist::{base_of, incarnation_header, record_header};
 use crate::codec::wire;
 use crate::codec::wire::{Ack, kind};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::group::Group;
+use crate::shard::group::stored::GroupRecords;
 use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::peers::Peers;
 use crate::shard::peers::peer::RecordChunk;
-use crate::state::anchors::{WRITTEN_AT_START, padding};
+use crate::state::anchors::padding;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
@@ -48,73 +47,6 @@ pub(crate) fn split_value_record(record: &[u8]) -> Option<(RecordHeader, &[u8])>
             Some((RecordHeader { kind: kind::LEARNED, numbers, ..header }, body))
         }
         _ => None,
-    }
-}
-
-/// Which of a group's records are appended, and which are durable.
-#[derive(Default)]
-#[repr(C)]
-pub(crate) struct GroupRecords {
-    /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
-    /// counts them.
-    pub(super) written: u64,
-    pub(super) counted: Slot,
-    pub(super) appended: RecordSeq,
-    pub(super) durable: RecordSeq,
-    /// The id of the WAL frame with the group's last record.
-    last_frame: u64,
-    /// The highest slot with a WAL record.
-    last_recorded: Slot,
-    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
-    /// cannot be read back until that frame is durable.
-    pub(super) reappended: Option<(Slot, u64)>,
-    /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
-    pub(super) unused_formats: Option<Box<Formats>>,
-    pub(crate) expansion: Expansion,
-}
-
-impl GroupRecords {
-    /// The record state of a group whose log ends at slot `last`.
-    pub(crate) fn new(last: Slot, machine: Option<&dyn StateMachine>) -> Self {
-        let unused_formats = machine.map(StateMachine::formats).filter(|formats| !formats.is_empty()).map(Box::new);
-        Self { written: WRITTEN_AT_START, counted: last, last_recorded: last, unused_formats, ..Self::default() }
-    }
-
-    pub(crate) fn are_durable(&self) -> bool {
-        debug_assert!(self.durable <= self.appended);
-        self.durable == self.appended
-    }
-
-    pub(crate) fn appended(&self) -> RecordSeq {
-        self.appended
-    }
-
-    pub(crate) fn durable(&self) -> RecordSeq {
-        self.durable
-    }
-
-    #[inline(always)]
-    fn on_appended(&mut self, record: LastRecord, open: &mut OpenFrame) {
-        debug_assert!(record.seq > self.durable, "a new record cannot be durable already");
-        match open.waiters.last_records.last_mut() {
-            Some(last) if last.group == record.group => *last = record,
-            _ => open.waiters.last_records.push(record),
-        }
-        (self.appended, self.last_frame) = (record.seq, open.id);
-    }
-
-    pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
-        assert!(seq <= self.appended, "a record that was never appended cannot be durable");
-        debug_assert!(seq >= self.durable, "records become durable in sequence order");
-        self.durable = seq;
-        if self.are_durable() {
-            self.reappended = None;
-        }
-    }
-
-    /// Continues the count of WAL bytes where recovery ended.
-    pub(crate) fn resume(&mut self, written: u64, counted: Slot) {
-        (self.written, self.counted) = (written, counted);
     }
 }
 
@@ -182,7 +114,8 @@ impl Storage {
     /// Sends the record that was appended last.
     #[inline]
     pub(crate) fn send_appended(&mut self, peer: u16, span: RecordSpan) {
-        self.frames.open.back_mut().expect("a frame has the record").send_own(peer, span);
+        let open = self.frames.open.back_mut().expect("a frame has the record");
+        open.send(peer, RecordChunk::Shared(Rc::clone(&open.frame), span.start, span.end));
     }
 
     /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
@@ -270,7 +203,11 @@ impl Storage {
         let counts = |RecordHeader { flags, numbers: [slot, .., client, _], .. }, group: &Group| {
             has_user_entries(flags, client) && Slot(slot) > group.records.counted
         };
-        let counted = open.values.iter().filter(|value| counts(header_of(value), &groups[value.group])).count();
+        let mut counted = 0;
+        for (step, value) in open.values.iter().enumerate() {
+            groups.prefetch(PrefetchFor::Record, step, |step| Some(open.values.get(step)?.group));
+            counted += usize::from(counts(header_of(value), &groups[value.group]));
+        }
         let padding = padding(sealed.len() as u64, used, counted);
         let mut cached = CachedFrame::with_capacity(open.values.len());
         // In WAL order, so that an anchor counts exactly the values before it.
@@ -411,6 +348,17 @@ impl Group {
     }
 }
 
+impl GroupRecords {
+    #[inline(always)]
+    fn on_appended(&mut self, record: LastRecord, open: &mut OpenFrame) {
+        debug_assert!(record.seq > self.durable, "a new record cannot be durable already");
+        match open.waiters.last_records.last_mut() {
+            Some(last) if last.group == record.group => *last = record,
+            _ => open.waiters.last_records.push(record),
+        }
+        (self.appended, self.last_frame) = (record.seq, open.id);
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,6 +20,7 @@ use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::recover::is_lost;
 
 use super::Storage;
+use super::disk_reads::ReadPurpose;
 use crate::api::reads::ReadError;
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
@@ -27,7 +28,6 @@ use crate::protocol::texts::NO_GOOD_COPY;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReadPurpose;
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
 use crate::state::compacted::Copied;

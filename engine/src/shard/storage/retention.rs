@@ -7,13 +7,9 @@
 //! - Pinned entries are never reclaimed. Unless space is short, neither are those a peer needs after its checkpoint.
 //! - The start of a group's log only advances.
 
-use std::cell::Cell;
-
 use synod_core::Slot;
 
 use super::Storage;
-use super::archive::ArchiveLag;
-use super::pins::Pins;
 use super::space::Pressure;
 use crate::api::keep::Retention;
 use crate::config::Config;
@@ -22,9 +18,9 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::context::events::Event;
 use crate::shard::group::Group;
+use crate::shard::group::stored::{GroupRetention, Pins, UnreadEntries};
 use crate::shard::groups::Groups;
-use crate::state::anchors::{Anchor, Anchors, LogPosition};
-use crate::state::compacted::Copied;
+use crate::state::anchors::{Anchor, LogPosition};
 
 /// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_REPORT_NS: u64 = 3_600_000_000_000;
@@ -56,85 +52,6 @@ pub(super) enum TrimBlocker {
     Summary,
 }
 
-/// How far a group's log was read, and which entries were deleted unread.
-#[derive(Clone, Copy, Default, Debug)]
-struct UnreadEntries {
-    /// All entries before this index were read on this node.
-    next: u64,
-    /// The half-open range of indexes deleted unread since the last report; zeros for none.
-    lost: (u64, u64),
-    reported_ns: u64,
-}
-
-/// Where a group's log begins in the WAL, and what keeps it from being trimmed.
-#[derive(Default)]
-pub(crate) struct GroupRetention {
-    /// Slots up to and including this one have been removed from the WAL.
-    pub(super) reclaimed_to: Slot,
-    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
-    pub(super) anchors: Anchors,
-    pub(super) bases: Anchors,
-    pub(super) copied: Copied,
-    /// Caches [`Storage::last_old_copy`]: (segment generation, last copied slot, result).
-    pub(super) old_copy: Cell<Option<(u64, Slot, Slot)>>,
-    /// Segments before this generation hold no records of the group.
-    first_generation: u64,
-    /// Entries before this index were trimmed on request and may be reclaimed.
-    pub(super) trim_index: u64,
-    /// Tracks entries that were reclaimed without being read.
-    unread: UnreadEntries,
-    /// Readers' pins, by name. Each retains the log from an index on.
-    pub(super) pins: Pins,
-    pub(super) archive_lag: ArchiveLag,
-    /// The generation of the segment whose unchosen values were last re-appended.
-    pub(super) rewritten_for: u64,
-    /// The state machine's next entry is in a damaged record.
-    pub(super) replay_awaits_repair: bool,
-}
-
-impl GroupRetention {
-    pub(crate) fn new(reclaimed_to: Slot) -> Self {
-        Self { reclaimed_to, ..Self::default() }
-    }
-
-    pub(crate) fn reclaimed_to(&self) -> Slot {
-        self.reclaimed_to
-    }
-
-    pub(crate) fn anchors(&self) -> &Anchors {
-        &self.anchors
-    }
-
-    pub(crate) fn replay_awaits_repair(&self) -> bool {
-        self.replay_awaits_repair
-    }
-
-    /// Makes repair continue the state machine's replay.
-    pub(crate) fn suspend_replay(&mut self) {
-        self.replay_awaits_repair = true;
-    }
-
-    /// Restores the anchors and copies that recovery found.
-    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied: Copied) {
-        (self.anchors, self.bases, self.copied) = (anchors, bases, copied);
-    }
-
-    /// Declares that no segment before this generation holds a record of the group.
-    pub(crate) fn begin_in(&mut self, generation: u64) {
-        self.first_generation = generation;
-    }
-
-    /// Records that a reader has requested this index.
-    pub(crate) fn record_read(&mut self, index: u64) {
-        self.unread.next = self.unread.next.max(index);
-    }
-
-    /// Takes the pins out, for a group that migrates to another shard.
-    pub(crate) fn take_pins(&mut self) -> Pins {
-        std::mem::take(&mut self.pins)
-    }
-}
-
 impl Group {
     /// The group's own retention policy, or else the default. An exclusive writer truncates its log itself.
     pub(crate) fn keep(&self, cx: &Context) -> Retention {
@@ -161,7 +78,7 @@ impl Group {
     /// Whether the state machine still needs an entry before a position.
     fn machine_needs(&self, up_to: LogPosition) -> bool {
         // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
-        let next = self.delivery.machine_next();
+        let next = self.delivery.machine_next;
         let is_replayed = || next < up_to.next_index && next >= self.first_index();
         up_to.slot > self.apply.slot
             || self.has_machine() && (self.restored_index() + 1 < up_to.next_index || is_replayed())
@@ -172,7 +89,7 @@ impl Group {
         if self.retention.pins.trimming_paused {
             return Slot::ZERO;
         }
-        let covered = || if self.checkpoints.on_demand() { self.restored_index() } else { self.checkpoints.index() };
+        let covered = || if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
         let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
         let pinned = self.retention.pins.by_name.values().map(|pin| pin.index).chain(held).min();
         let unpinned = match pinned {
@@ -537,16 +454,19 @@ impl Storage {
         // Report one group per reason, since any of the reasons may be the stuck one.
         let mut reasons = Vec::new();
         let held = groups.iter().filter_map(|group| {
-            let why = self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
+            let why =
+                self.segment_blocker(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
-            let (slot, start) = (self.last_slot_in_segment(group, oldest.generation).0, self.log_start_after_reclaim(group, oldest.generation));
+            let (slot, start) = (
+                self.last_slot_in_segment(group, oldest.generation).0,
+                self.log_start_after_reclaim(group, oldest.generation),
+            );
             let (low, restored, covered) = (group.replica.low().0, group.restored_index(), group.checkpoints.slot().0);
             let (id, reclaimed_to, progress) = (group.ids.id, group.retention.reclaimed_to, group.replica.progress());
             let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
             Some(format!(
-                "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
-                 {low} gone {reclaimed_to} begin {start:?} restored {restored}",
-                group.announcer.idle_ticks()
+                "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} slot {slot} low \
+                 {low} gone {reclaimed_to} begin {start:?} restored {restored}"
             ))
         });
         let held = held.collect::<Vec<_>>().join(", ");

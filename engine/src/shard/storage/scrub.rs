@@ -7,10 +7,10 @@ use synod_wal::PAGE_BYTES;
 use synod_wal::ops::RecordPlace;
 
 use super::Storage;
+use super::disk_reads::ReadPurpose;
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReadPurpose;
 
 /// The size of one read.
 const READ_BYTES: u64 = 256 << 10;

@@ -6,8 +6,9 @@ use synod_wal::ops::DiskError;
 use synod_wal::record::RecordHeader;
 
 use super::Storage;
-use super::batches::entries_of;
+use super::batches::{entries_of, expansion_of};
 use super::closing::{Closing, ROUNDS_MAX};
+use super::disk_reads::ReadPurpose;
 use super::pins::CursorStep;
 use super::records::split_value_record;
 use super::repair::is_damage;
@@ -24,8 +25,8 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::layout::redirect;
 use crate::shard::catch_up::serve::{on_base_state_read, on_learn_read};
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::reads::entries::{on_part_read, response_to};
-use crate::shard::request::{ReadPurpose, ReplyTo};
 use crate::state::group_idx::GroupIdx;
 
 impl Shard {
@@ -118,7 +119,7 @@ impl Shard {
             }
             ReadPurpose::Learn { group, peer, cached } => on_learn_read(&groups[group], peer, result, cached, peers),
             ReadPurpose::Entries { group, request, skip } => {
-                groups[group].records.expansion.measure(&result);
+                groups[group].records.expansion = expansion_of(&result);
                 let response = entries_of(&result, skip, request.bytes_max)
                     .map(|entries| response_to(&request, entries, &groups[group]));
                 clients.send_response(request.reply, response, cx);

@@ -12,13 +12,12 @@ use super::retention::TrimBlocker;
 use crate::api::error::{Error, ErrorKind};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
-use crate::protocol::v1::ReplyV1;
 use crate::shard::clients::Clients;
+use crate::shard::clients::replies::ReplyTo;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReplyTo;
-use crate::state::anchors::{Anchor, LogPosition};
+use crate::state::anchors::Anchor;
 use crate::state::group_idx::GroupIdx;
 
 /// The limit on concurrent trim requests per shard.
@@ -116,21 +115,17 @@ impl Storage {
         };
         let is_under_way =
             request.oldest < oldest.generation && !self.compaction_lacks_room() || self.compaction.is_active();
-        if request.is_exhausted || has_timed_out && is_under_way {
-            let is_covered = |anchor: LogPosition| anchor.next_index <= request.before;
-            let end = self.cut_anchor(group, is_covered);
-            if end == group.log_start() || self.blocking_consumer(group, end, 0, cx).is_none() {
-                return Some(Ok(first_index));
-            }
+        let own_blocker = || {
+            let end = self.cut_anchor(group, |anchor| anchor.next_index <= request.before);
+            self.blocking_consumer(group, end, 0, cx).filter(|_| end != group.log_start())
+        };
+        if (request.is_exhausted || has_timed_out && is_under_way) && own_blocker().is_none() {
+            return Some(Ok(first_index));
         }
         has_timed_out.then(|| {
             let window = self.retention_window(groups);
             let blocker = |group| self.segment_blocker(group, oldest.generation, window, cx);
-            let end = self.cut_anchor(group, |anchor| anchor.next_index <= request.before);
-            let own = self
-                .blocking_consumer(group, end, 0, cx)
-                .filter(|_| end != group.log_start())
-                .map(|why| (group.ids.id, why));
+            let own = own_blocker().map(|why| (group.ids.id, why));
             let reason = match own.or_else(|| groups.iter().find_map(|group| Some((group.ids.id, blocker(group)?)))) {
                 Some((id, why)) => format!("group {id} keeps the oldest part of the log, since {}", why.reason()),
                 None => "trimming the rest timed out".into(),
@@ -162,21 +157,6 @@ impl Storage {
                 Err(Error::new(ErrorKind::Stopping, "the node is stopping").with_effect(true)),
                 cx,
             );
-        }
-    }
-}
-
-impl From<Result<u64, Error>> for ReplyV1 {
-    fn from(response: Result<u64, Error>) -> Self {
-        response.map_err(|error| error.to_string()).into()
-    }
-}
-
-impl From<Result<u64, String>> for ReplyV1 {
-    fn from(response: Result<u64, String>) -> Self {
-        match response {
-            Ok(first_index) => Self::Trimmed { first_index },
-            Err(text) => Self::Failed { text },
         }
     }
 }

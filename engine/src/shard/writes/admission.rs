@@ -5,13 +5,14 @@
 //! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
 
 use super::Writes;
+use super::batches::OpenBatch;
 use super::proposals::GroupProposals;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{GroupId, Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, GroupKind, OpenBatch};
+use crate::shard::group::{Group, GroupKind};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 use crate::shard::storage::Storage;
@@ -79,7 +80,7 @@ impl Writes {
     /// Whether independent calls must be proposed one by one: `before_propose` may reject only some of them, or they
     /// exceed a batch.
     pub(crate) fn separates(&self, group: GroupId, calls: usize, groups: &Groups) -> bool {
-        let rewrites = || groups.find(group).is_some_and(|idx| groups[idx].proposals.rewrites_proposals);
+        let rewrites = || groups.find(group).is_some_and(|idx| groups[idx].delivery.rewrites_proposals);
         calls > 1 && (calls > self.admission.batch_entries_max || rewrites() && !is(Bug::ProposalsFailTogether))
     }
 
@@ -116,9 +117,9 @@ impl Writes {
         peers: &Peers,
         storage: &Storage,
     ) -> Option<Overload> {
-        if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
+        if self.queues[group.idx].open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
-        } else if !has_queue_memory(group.proposals.open_bytes + bytes, self.proposals.dirty_bytes + bytes, cx)
+        } else if !has_queue_memory(self.queues[group.idx].open_bytes + bytes, self.proposals.dirty_bytes + bytes, cx)
             || storage.memory_full()
         {
             Some(Overload::Memory)
@@ -142,10 +143,10 @@ impl Writes {
     }
 
     /// Rejects batches that have been queued for too long, and all later batches of the same group.
-    pub(crate) fn expire_queues(&mut self, cx: &Context, groups: &mut Groups) {
+    pub(crate) fn expire_queues(&mut self, cx: &Context) {
         let is_expired = |idx: &GroupIdx| {
             // A large entry does not time out once its first part is proposed.
-            let mut open = groups[*idx].proposals.open.iter();
+            let mut open = self.queues[*idx].open.iter();
             open.find(|batch| !batch.has_begun())
                 .is_some_and(|batch| self.admission.has_timed_out(batch.opened_ns, cx.now_ns))
         };
@@ -153,19 +154,19 @@ impl Writes {
         for idx in expired {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);
-            let begun = groups[idx].proposals.open.front().is_some_and(OpenBatch::has_begun);
-            self.reject_from(idx, usize::from(begun), rejection, groups);
+            let begun = self.queues[idx].open.front().is_some_and(OpenBatch::has_begun);
+            self.reject_from(idx, usize::from(begun), rejection);
         }
     }
 
     /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
     /// its last part.
-    pub(crate) fn reject_open(&mut self, idx: GroupIdx, rejection: Rejection, groups: &mut Groups) {
-        self.reject_from(idx, 0, rejection, groups);
+    pub(crate) fn reject_open(&mut self, idx: GroupIdx, rejection: Rejection) {
+        self.reject_from(idx, 0, rejection);
     }
 
-    fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection, groups: &mut Groups) {
-        let GroupProposals { open, open_bytes, .. } = &mut groups[idx].proposals;
+    fn reject_from(&mut self, idx: GroupIdx, from: usize, rejection: Rejection) {
+        let GroupProposals { open, open_bytes, .. } = &mut self.queues[idx];
         debug_assert!(!open.iter().skip(1).any(OpenBatch::has_begun), "only the first batch can be partly proposed");
         let rejected: Vec<OpenBatch> = open.drain(from..).collect();
         let weight: usize = rejected.iter().map(OpenBatch::weight).sum();
@@ -185,7 +186,7 @@ impl Writes {
                 if let Some(handle) = run.handle {
                     self.close_proposer(handle);
                 }
-                self.fail_queued(idx, run, error, &mut groups[idx]);
+                self.fail_queued(idx, run, error);
             }
         }
     }

@@ -7,31 +7,30 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::admission::has_queue_memory;
+use super::batches::WriteRequest;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
-use crate::shard::request::ShardRequest;
 use crate::state::group_idx::GroupIdx;
 
 #[derive(Default)]
 pub(crate) struct DeferredRequests {
     /// Each group's deferred requests, and their total bytes.
-    groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
+    groups: BTreeMap<GroupId, (VecDeque<WriteRequest>, usize)>,
     bytes: usize,
 }
 
 /// The submission time and memory use of a request that writes to the log. Large entries have a separate budget.
-pub(super) fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
+pub(super) fn age_and_bytes(request: &WriteRequest) -> (u64, usize) {
     match request {
-        ShardRequest::Propose { submitted_ns, entries, permit: None, .. } => {
-            Some((*submitted_ns, size_of::<ShardRequest>() + entries.body_bytes()))
+        WriteRequest::Propose { submitted_ns, entries, permit: None, .. } => {
+            (*submitted_ns, size_of::<WriteRequest>() + entries.body_bytes())
         }
-        ShardRequest::Propose { submitted_ns, .. } | ShardRequest::Session { submitted_ns, .. } => {
-            Some((*submitted_ns, size_of::<ShardRequest>()))
+        WriteRequest::Propose { submitted_ns, .. } | WriteRequest::Session { submitted_ns, .. } => {
+            (*submitted_ns, size_of::<WriteRequest>())
         }
-        _ => None,
     }
 }
 
@@ -40,7 +39,7 @@ impl DeferredRequests {
         !self.groups.is_empty()
     }
 
-    pub(crate) fn requests(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
+    pub(crate) fn requests(&self, group: GroupId) -> impl Iterator<Item = &WriteRequest> {
         self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
     }
 
@@ -50,14 +49,9 @@ impl DeferredRequests {
         self.groups.keys().copied().collect()
     }
 
-    /// Defers a write request of `bytes`. Returns the request if it exceeds a queue limit.
-    pub(super) fn push(
-        &mut self,
-        group: GroupId,
-        request: ShardRequest,
-        bytes: usize,
-        cx: &Context,
-    ) -> Option<ShardRequest> {
+    /// Defers a write request. Returns the request if it exceeds a queue limit.
+    pub(super) fn push(&mut self, group: GroupId, request: WriteRequest, cx: &Context) -> Option<WriteRequest> {
+        let (_, bytes) = age_and_bytes(&request);
         let group_bytes = self.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
         if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || !has_queue_memory(group_bytes + bytes, self.bytes + bytes, cx)
         {
@@ -71,9 +65,9 @@ impl DeferredRequests {
     }
 
     /// Takes the group's oldest request if `is_ready` accepts its submission time.
-    pub(crate) fn pop(&mut self, group: GroupId, is_ready: impl Fn(u64) -> bool) -> Option<ShardRequest> {
+    pub(crate) fn pop(&mut self, group: GroupId, is_ready: impl Fn(u64) -> bool) -> Option<WriteRequest> {
         let (requests, group_bytes) = self.groups.get_mut(&group)?;
-        let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
+        let (_, bytes) = requests.front().map(age_and_bytes).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
         let request = requests.pop_front();
         (*group_bytes, self.bytes) = (*group_bytes - bytes, self.bytes - bytes);
         if requests.is_empty() {
@@ -89,7 +83,7 @@ impl DeferredRequests {
 pub(super) fn awaits_rewrite_hook(group: GroupId, cx: &Context, groups: &Groups) -> bool {
     let awaits = |idx: GroupIdx| {
         let group = &groups[idx];
-        group.proposals.rewrites_proposals && group.is_machine_in_job() && group.replica.epoch().is_some()
+        group.delivery.rewrites_proposals && group.is_machine_in_job() && group.replica.epoch().is_some()
     };
     !cx.stopping && groups.find(group).is_some_and(awaits)
 }

@@ -72,9 +72,9 @@ pub(crate) struct Forwarding {
     completed: (u32, u64),
     /// The session whose state machine responses a peer wants, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
-    relay: Relay,
-    locator: Locator,
-    fragments: Fragments,
+    pub(crate) relay: Relay,
+    pub(crate) locator: Locator,
+    pub(crate) fragments: Fragments,
 }
 
 impl Forwarding {
@@ -84,18 +84,6 @@ impl Forwarding {
 
     pub(crate) fn has_watchers(&self) -> bool {
         self.is_busy() || !self.watches.is_empty()
-    }
-
-    pub(crate) fn relay(&mut self) -> &mut Relay {
-        &mut self.relay
-    }
-
-    pub(crate) fn locator(&mut self) -> &mut Locator {
-        &mut self.locator
-    }
-
-    pub(crate) fn fragments(&mut self) -> &mut Fragments {
-        &mut self.fragments
     }
 
     /// Whether log calls or fragments need timer ticks. Unlike submissions, they do not delay a shutdown.

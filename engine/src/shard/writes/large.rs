@@ -78,26 +78,24 @@ impl LargeEntries {
     }
 }
 
-impl Group {
-    /// Whether the first queued batch is a large entry that was started in an earlier epoch.
-    pub(super) fn is_large_stale(&self) -> bool {
-        let large = self.proposals.open.front().and_then(|batch| batch.large.as_ref());
-        large.is_some_and(|large| large.origin.is_some_and(|origin| self.replica.epoch() != Some(origin)))
-    }
-}
-
 impl Writes {
+    /// Whether the first queued batch is a large entry that was started in an earlier epoch.
+    pub(super) fn is_large_stale(&self, group: &Group) -> bool {
+        let large = self.queues[group.idx].open.front().and_then(|batch| batch.large.as_ref());
+        large.is_some_and(|large| large.origin.is_some_and(|origin| group.replica.epoch() != Some(origin)))
+    }
+
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
     /// batches queued behind them.
-    pub(crate) fn abort_stale_large(&mut self, groups: &mut Groups) {
+    pub(crate) fn abort_stale_large(&mut self, groups: &Groups) {
         if self.large.waiting() == 0 {
             return;
         }
         let stale: Vec<GroupIdx> =
-            self.proposals.dirty.iter().copied().filter(|idx| groups[*idx].is_large_stale()).collect();
+            self.proposals.dirty.iter().copied().filter(|idx| self.is_large_stale(&groups[*idx])).collect();
         for idx in stale {
             let rejection = self.overloaded(Overload::Group);
-            self.reject_open(idx, rejection, groups);
+            self.reject_open(idx, rejection);
         }
     }
 }

@@ -7,12 +7,13 @@
 use synod_core::{Ballot, Slot};
 
 use super::Writes;
+use super::batches::{ProposalReply, ProposalRun};
 use super::proposals::{GroupProposals, rewind};
 use crate::api::outcome::{Committed, Outcome, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::state::apply::Effect;
 use crate::state::group_idx::GroupIdx;
@@ -30,22 +31,19 @@ impl Writes {
     ) {
         let now_ns = cx.now_ns;
         let session_prefix = groups[idx].kind.session_id_prefix();
-        while groups[idx].proposals.in_flight.front().is_some_and(|batch| batch.slot <= slot) {
-            let queue = &mut groups[idx].proposals.in_flight;
+        while self.queues[idx].in_flight.front().is_some_and(|batch| batch.slot <= slot) {
+            let queue = &mut self.queues[idx].in_flight;
             let batch = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
-            applier.charge_backlog(idx, &batch, groups);
+            applier.charge_backlog(idx, batch.bytes, batch.runs.len(), groups);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             if let Some((times, entries)) = self.proposals.times.add(batch.times, u64::from(batch.entries)) {
                 times.record(&mut cx.phases, now_ns, entries);
             }
-            self.proposals.window.on_committed(batch.bytes);
-            self.proposals.pacing.on_slot_applied(&batch.times);
-            let took_ns = now_ns.saturating_sub(batch.times.closed);
-            self.proposals.sharing.on_chosen((batch.ticket, batch.bytes), took_ns, now_ns);
-            self.admission.record_slot_latency(took_ns);
+            self.scheduler.on_slot_applied(&batch, now_ns);
+            self.admission.record_slot_latency(now_ns.saturating_sub(batch.times.closed));
             let is_ours = origin == batch.origin && batch.slot == slot;
             let mut first = match effect {
                 Effect::Entries { first_index } => first_index,
@@ -66,7 +64,7 @@ impl Writes {
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
-                self.queue_outcome(idx, run, outcome, &mut groups[idx], applier);
+                self.queue_outcome(idx, run, outcome, &groups[idx], applier);
             }
         }
     }
@@ -84,24 +82,24 @@ impl Writes {
         idx: GroupIdx,
         run: ProposalRun,
         outcome: Outcome,
-        group: &mut Group,
+        group: &Group,
         applier: &Applier,
     ) {
         let index = group.apply.next_index - 1;
-        if group.proposals.deferred_outcomes.is_empty() && !applier.awaits_machine(group, index) {
+        if self.queues[idx].deferred_outcomes.is_empty() && !applier.awaits_machine(group, index) {
             self.proposals.completions.push((run, idx, outcome));
             return;
         }
         mark(Mark::OutcomeHeld);
-        if group.proposals.deferred_outcomes.is_empty() {
+        if self.queues[idx].deferred_outcomes.is_empty() {
             self.proposals.deferring.push(idx);
         }
-        group.proposals.deferred_outcomes.push_back((index, run, outcome));
+        self.queues[idx].deferred_outcomes.push_back((index, run, outcome));
     }
 
     /// Fails entries that were never proposed, while earlier ones may still be in flight.
-    pub(super) fn fail_queued(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, group: &mut Group) {
-        let GroupProposals { open, in_flight, .. } = &mut group.proposals;
+    pub(super) fn fail_queued(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError) {
+        let GroupProposals { open, in_flight, .. } = &mut self.queues[idx];
         let earlier =
             open.back_mut().map(|batch| &mut batch.runs).or(in_flight.back_mut().map(|batch| &mut batch.runs));
         match (&run.reply, earlier) {
@@ -109,13 +107,13 @@ impl Writes {
                 runs.push(ProposalRun { reply: ProposalReply::FailedLocal(producer, Box::new(error)), ..run });
             }
             (ProposalReply::FailedLocal(..), Some(runs)) => runs.push(run),
-            _ => self.queue_failure(idx, run, error, group),
+            _ => self.queue_failure(idx, run, error),
         }
     }
 
     /// Queues a proposer's failure behind the group's deferred outcomes.
-    pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError, group: &mut Group) {
-        let deferred = &mut group.proposals.deferred_outcomes;
+    pub(super) fn queue_failure(&mut self, idx: GroupIdx, run: ProposalRun, error: ProposeError) {
+        let deferred = &mut self.queues[idx].deferred_outcomes;
         match deferred.back() {
             Some(&(index, ..)) => deferred.push_back((index, run, Err(error))),
             None => self.proposals.completions.push((run, idx, Err(error))),
@@ -123,12 +121,12 @@ impl Writes {
     }
 
     /// Releases the deferred outcomes of state machines that have caught up.
-    pub(crate) fn release_deferred_outcomes(&mut self, groups: &mut Groups, applier: &Applier) {
+    pub(crate) fn release_deferred_outcomes(&mut self, groups: &Groups, applier: &Applier) {
         let mut deferring = std::mem::take(&mut self.proposals.deferring);
         deferring.retain(|idx| {
-            let outcomes = &groups[*idx].proposals.deferred_outcomes;
+            let outcomes = &self.queues[*idx].deferred_outcomes;
             let count = outcomes.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*idx], *index));
-            let outcomes = &mut groups[*idx].proposals.deferred_outcomes;
+            let outcomes = &mut self.queues[*idx].deferred_outcomes;
             self.proposals.completions.extend(outcomes.drain(..count).map(|(_, run, outcome)| (run, *idx, outcome)));
             !outcomes.is_empty()
         });
@@ -137,11 +135,13 @@ impl Writes {
     }
 
     /// Releases the deferred outcomes of a removed group, and drops the group from all lists and timers.
-    pub(crate) fn forget_proposals(&mut self, idx: GroupIdx, groups: &mut Groups) {
+    pub(crate) fn forget_proposals(&mut self, idx: GroupIdx) {
         self.proposals.dirty.retain(|other| *other != idx);
         self.expiry.forget(idx);
         self.proposals.deferring.retain(|other| *other != idx);
-        let outcomes = std::mem::take(&mut groups[idx].proposals.deferred_outcomes);
+        let outcomes = std::mem::take(&mut self.queues[idx].deferred_outcomes);
         self.proposals.completions.extend(outcomes.into_iter().map(|(_, run, outcome)| (run, idx, outcome)));
+        assert!(self.queues[idx].is_empty(), "a removed group's proposals have failed");
+        self.queues.reset(idx);
     }
 }

@@ -10,21 +10,18 @@ use std::collections::VecDeque;
 use synod_core::{Ballot, Slot};
 
 use super::Writes;
-use super::pacing::Pacing;
-use super::sharing::{Share, Sharing};
+use super::batches::{InFlightBatch, OpenBatch, ProposalReply, ProposalRun, ProposalRuns};
 use super::slots::compressor::{Backoff, Compressor};
-use super::window::Window;
 use crate::api::batch::Entries;
-use crate::api::machine::StateMachine;
 use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::codec::wire::Ack;
 use crate::marks::{Mark, mark};
 use crate::metrics::{Repeats, SlotTimes};
 use crate::planted::{Bug, is};
 use crate::shard::context::Context;
-use crate::shard::group::{Group, InFlightBatch, OpenBatch, PREFIX_SHIFT, ProposalReply, ProposalRun, ProposalRuns};
+use crate::shard::group::{Group, PREFIX_SHIFT};
 use crate::shard::groups::Groups;
-use crate::shard::peers::Peers;
+use crate::shard::groups::prefetch::{PrefetchFor, fetch_front};
 use crate::shard::storage::Storage;
 use crate::state::group_idx::GroupIdx;
 
@@ -42,9 +39,6 @@ pub(crate) struct Proposals {
     /// Slots that this node has proposed and not yet applied, and their bytes.
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
-    pub(super) window: Window,
-    pub(super) pacing: Pacing,
-    pub(super) sharing: Sharing,
     pub(super) compressor: Compressor,
     /// The times of applied slots that are not in the histograms yet.
     pub(super) times: Repeats<SlotTimes>,
@@ -62,24 +56,17 @@ pub(crate) struct Proposals {
 /// A group's proposals, from the open batch to the outcome.
 #[derive(Default)]
 pub(crate) struct GroupProposals {
-    pub(super) share: Share,
     pub(super) backoff: Backoff,
     /// Outcomes deferred until the state machine has applied their indexes.
     pub(super) deferred_outcomes: VecDeque<(u64, ProposalRun, Outcome)>,
     pub(super) open: VecDeque<OpenBatch>,
-    pub(super) open_bytes: usize,
+    pub(crate) open_bytes: usize,
     /// In the shard's list of groups with open batches.
     pub(super) dirty: bool,
-    /// The state machine may rewrite or reject entries before they are proposed.
-    pub(super) rewrites_proposals: bool,
     pub(super) in_flight: VecDeque<InFlightBatch>,
 }
 
 impl GroupProposals {
-    pub(crate) fn new(machine: Option<&dyn StateMachine>) -> Self {
-        Self { rewrites_proposals: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
-    }
-
     /// Whether no proposer waits for an outcome.
     pub(crate) fn is_empty(&self) -> bool {
         self.in_flight.is_empty() && !self.has_waiting()
@@ -100,21 +87,11 @@ impl GroupProposals {
         &self.in_flight
     }
 
-    /// Whether the group is in the shard's list of groups with open batches.
-    pub(crate) fn is_dirty(&self) -> bool {
-        self.dirty
-    }
-
     /// Whether the group has batches left after a pass, and so returns to that list.
     pub(super) fn stays_dirty(&mut self) -> bool {
         self.dirty = !self.open.is_empty();
         debug_assert!(self.dirty || self.open_bytes == 0);
         self.dirty
-    }
-
-    #[cfg(feature = "simulation")]
-    pub(crate) fn open_bytes(&self) -> usize {
-        self.open_bytes
     }
 
     /// Records, for the latency metrics, when the `needed` followers have acknowledged a batch.
@@ -155,46 +132,66 @@ impl Group {
         let sessions = &self.apply.sessions;
         self.convert_session_id(session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
     }
+}
+
+impl Writes {
+    /// Like [`Groups::prefetch`], for a loop that also uses the groups' batches.
+    #[inline(always)]
+    pub(crate) fn prefetch(
+        &self,
+        groups: &Groups,
+        work: PrefetchFor,
+        step: usize,
+        group: impl Fn(usize) -> Option<GroupIdx>,
+    ) {
+        let [far, near] = groups.prefetch(work, step, group);
+        far.into_iter().for_each(|idx| self.queues.prefetch(idx));
+        if let Some(GroupProposals { open, in_flight, .. }) = near.map(|idx| &self.queues[idx]) {
+            if matches!(work, PrefetchFor::Close) {
+                fetch_front(open);
+            }
+            fetch_front(in_flight);
+        }
+    }
 
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
     /// index.
-    pub(crate) fn expect_responses(&mut self, slot: Slot, origin: Ballot, first: u64) {
-        let oldest = self.proposals.in_flight.front();
+    pub(crate) fn expect_responses(&self, group: &Group, slot: Slot, origin: Ballot, first: u64) {
+        let oldest = self.queues[group.idx].in_flight.front();
         let Some(batch) = oldest.filter(|batch| (batch.slot, batch.origin) == (slot, origin)) else { return };
         let mut index = first;
         for run in &batch.runs {
             if matches!(run.reply, ProposalReply::Executed(_) | ProposalReply::ExecutedBatch(_)) {
-                self.delivery.responses().expect(index, run.count);
+                group.delivery.responses.expect(index, run.count);
             }
             index += u64::from(run.count);
         }
     }
-}
 
-impl Writes {
     /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
     /// or cannot be shared.
-    pub(super) fn batch_for<'a>(
+    pub(super) fn batch_for(
         &mut self,
-        group: &'a mut Group,
+        idx: GroupIdx,
         (entries, bytes): (usize, usize),
         session: Option<(u64, u64)>,
         cx: &Context,
-    ) -> &'a mut OpenBatch {
+    ) -> &mut OpenBatch {
         let fits = |batch: &OpenBatch| {
             let is_shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
             is_shared
                 && batch.entries.has_room(entries, bytes, self.admission.batch_entries_max)
-                && batch.entries.bytes.len() < self.proposals.sharing.batch_bytes_max(cx.now_ns)
+                && batch.entries.bytes.len() < self.scheduler.sharing.batch_bytes_max(cx.now_ns)
         };
-        let open = &mut group.proposals.open;
+        let open = &mut self.queues[idx].open;
         if !open.back().is_some_and(fits) {
             rewind(open);
             open.push_back(OpenBatch { session, opened_ns: cx.now_ns, ..OpenBatch::default() });
         }
         let batch = open.back_mut().expect("a batch is open");
         debug_assert!(batch.session == session && batch.large.is_none());
-        if batch.entries.is_empty()
+        if session.is_none()
+            && batch.entries.is_empty()
             && let Some(spare) = self.proposals.spare_entries.pop()
         {
             batch.entries = spare;
@@ -203,12 +200,12 @@ impl Writes {
     }
 
     /// Accounts for `bytes` that were added to the group's open batches.
-    pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize, group: &mut Group) {
-        debug_assert!(!group.proposals.open.is_empty());
-        group.proposals.open_bytes += bytes;
+    pub(super) fn add_queued_bytes(&mut self, idx: GroupIdx, bytes: usize) {
+        debug_assert!(!self.queues[idx].open.is_empty());
+        self.queues[idx].open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
-        if !group.proposals.dirty {
-            group.proposals.dirty = true;
+        if !self.queues[idx].dirty {
+            self.queues[idx].dirty = true;
             self.proposals.dirty.push(idx);
         }
     }
@@ -217,7 +214,7 @@ impl Writes {
     #[inline]
     pub(super) fn add_in_flight(
         &mut self,
-        group: &mut Group,
+        group: &Group,
         runs: ProposalRuns,
         (entries, bytes): (u32, usize),
         rank: Option<u64>,
@@ -227,9 +224,9 @@ impl Writes {
         let slot = group.replica.log().last().next();
         self.proposals.slots += 1;
         self.proposals.slot_bytes += bytes;
-        self.proposals.pacing.on_slot_proposed(times.closed);
-        let ticket = self.proposals.sharing.on_proposed(&mut group.proposals.share, rank, bytes, times.closed);
-        group.proposals.in_flight.push_back(InFlightBatch {
+        self.scheduler.on_slot_proposed(times.closed);
+        let ticket = self.scheduler.sharing.on_proposed(group.idx, rank, bytes, times.closed);
+        self.queues[group.idx].in_flight.push_back(InFlightBatch {
             slot,
             origin,
             runs,
@@ -239,7 +236,7 @@ impl Writes {
             times,
             ticket,
         });
-        debug_assert!(group.proposals.in_flight.len() <= self.proposals.slots);
+        debug_assert!(self.queues[group.idx].in_flight.len() <= self.proposals.slots);
     }
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
@@ -268,46 +265,25 @@ impl Writes {
     }
 
     /// Whether no proposal is in flight.
-    pub(crate) fn is_idle(&self, groups: &Groups) -> bool {
-        !self.forwarding.is_busy() && !groups.iter().any(|group| group.pending_work().proposals)
-    }
-
-    /// Updates the latencies by which bulk groups are limited. Called on every tick.
-    pub(crate) fn adapt_sharing(&mut self, peers: &Peers, now_ns: u64) {
-        self.proposals.sharing.adapt(&self.proposals.pacing, peers, now_ns);
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.forwarding.is_busy() && self.queues.values().all(GroupProposals::is_empty)
     }
 
     /// When the next WAL frame may start; `u64::MAX` if that takes another event.
     pub(crate) fn next_frame_ns(&self, storage: &Storage, now_ns: u64) -> u64 {
-        let Proposals { dirty_bytes, sharing, pacing, .. } = &self.proposals;
-        if *dirty_bytes == 0 && storage.frames().open() == 0 || !storage.writer().may_start_frame() {
-            return u64::MAX;
-        }
-        // A second frame without the bulk would take the place of the one that keeps the disk busy.
-        let queued_bytes = if sharing.holds_bulk(now_ns) { 0 } else { *dirty_bytes };
-        pacing.delays_frame(storage.frames(), queued_bytes, sharing.is_isolating(now_ns), now_ns).unwrap_or(now_ns)
-    }
-
-    /// Whether the next WAL frame was filled with bulk during the last write.
-    pub(crate) fn is_frame_filled(&self, storage: &Storage, now_ns: u64) -> bool {
-        self.proposals.sharing.is_isolating(now_ns) && Pacing::is_filled(storage.frames())
+        self.scheduler.next_frame_ns(self.proposals.dirty_bytes, storage, now_ns)
     }
 
     /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
-        self.proposals.pacing.delays_proposals(self.proposals.dirty_bytes, now_ns)
-    }
-
-    /// How many more proposals and submissions would end the batching delay; 0 if no number would.
-    pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
-        self.proposals.pacing.awaited_proposals(now_ns)
+        self.scheduler.delays_proposals(self.proposals.dirty_bytes, now_ns)
     }
 
     /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
     /// batches are rejected.
-    pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &mut Groups) {
-        self.proposals.pacing.on_leadership_lost();
-        for batch in std::mem::take(&mut groups[idx].proposals.in_flight) {
+    pub(crate) fn fail_in_flight(&mut self, idx: GroupIdx, groups: &Groups) {
+        self.scheduler.on_leadership_lost();
+        for batch in std::mem::take(&mut self.queues[idx].in_flight) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= batch.bytes;
             mark(Mark::FlightUnknown);
@@ -316,13 +292,13 @@ impl Writes {
             } else {
                 ProposeError::Unknown
             };
-            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error, &mut groups[idx]));
+            batch.runs.into_iter().for_each(|run| self.queue_failure(idx, run, error));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
         let group = &groups[idx];
         let rejection =
             if group.dropping { Rejection::GroupDropped } else { Rejection::NotLeader { leader: group.leader_node() } };
-        self.reject_open(idx, rejection, groups);
+        self.reject_open(idx, rejection);
     }
 
     /// The bytes in all open batches.

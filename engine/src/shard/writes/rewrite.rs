@@ -42,7 +42,7 @@ impl Group {
         entry: &'a [u8],
         reasons: &mut Reasons,
     ) -> Result<Cow<'a, [u8]>, Rejection> {
-        if !self.proposals.rewrites_proposals {
+        if !self.delivery.rewrites_proposals {
             return Ok(Cow::Borrowed(entry));
         }
         let has_state = !self.lacks_state();

@@ -7,7 +7,7 @@ mod steps;
 /// next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
 /// Limit on a light group's slots per WAL frame, when sessions prevent merging its batches.
-const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
+const LIGHT_SLOTS_PER_FRAME_MAX: usize = 8;
 
 /// One pass over the groups with open batches, which fills one WAL frame.
 struct Pass {

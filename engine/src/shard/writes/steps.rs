@@ -3,7 +3,8 @@
 
 use std::rc::Rc;
 
-use super::deferred::{age_and_bytes, awaits_rewrite_hook};
+use super::batches::{OpenBatch, ProposalReply, ProposalRun, WriteRequest};
+use super::deferred::awaits_rewrite_hook;
 use super::large::LargeEntry;
 use super::sessions::SessionRequest;
 use crate::api::batch::Entries;
@@ -13,8 +14,7 @@ use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, Repeats};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
-use crate::shard::group::{OpenBatch, ProposalReply, ProposalRun, is_restored};
-use crate::shard::request::ShardRequest;
+use crate::shard::group::is_restored;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{BatchKind, releases_entries};
 use crate::state::large::{LargePermit, SplitLimits};
@@ -26,6 +26,11 @@ type Rejected = (ProposalRun, Rejection);
 impl Shard {
     /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
     pub(crate) fn deliver_completions(&mut self) {
+        self.deliver_outcomes();
+        self.wake_producers();
+    }
+
+    pub(crate) fn deliver_outcomes(&mut self) {
         let (mut callers, mut took_ns, mut totals) = (0, 0, Repeats::default());
         while !self.writes.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.writes.proposals.completions);
@@ -70,12 +75,12 @@ impl Shard {
                     ProposalReply::Awaited(caller) => caller.complete(outcome),
                     ProposalReply::Callback(reply) => reply(outcome),
                     ProposalReply::Executed(reply) => reply(outcome.map(|committed| {
-                        let answer = self.groups[idx].delivery.responses().take(committed.first_index);
+                        let answer = self.groups[idx].delivery.responses.take(committed.first_index);
                         Executed { committed, answer }
                     })),
                     ProposalReply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
                         committed,
-                        answers: self.groups[idx].delivery.responses().take_all(committed),
+                        answers: self.groups[idx].delivery.responses.take_all(committed),
                     })),
                     ProposalReply::Forwarded(forwarded) | ProposalReply::Watched(forwarded) => {
                         self.writes.finish_attempt(&forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
@@ -88,8 +93,7 @@ impl Shard {
         totals.take().into_iter().for_each(|(ns, entries)| self.cx.phases.total.record_weighted(ns, entries));
         let (submitters, submitted_ns) = self.writes.forwarding.take_completed();
         let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
-        self.writes.proposals.pacing.on_responses(callers + submitters, took_ns, self.cx.now_ns);
-        self.wake_producers();
+        self.writes.scheduler.on_responses(callers + submitters, took_ns, self.cx.now_ns);
     }
 
     #[inline]
@@ -98,16 +102,74 @@ impl Shard {
             && (self.writes.deferred.has_requests() || awaits_rewrite_hook(group, &self.cx, &self.groups))
     }
 
-    /// Queues the request if it must wait; otherwise returns it.
-    pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
-        let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
-        if awaits_rewrite_hook(group, &self.cx, &self.groups) {
-            // If the queue is full, the request is rejected as overloaded: `before_propose` is unavailable.
-            return self.writes.deferred.push(group, request, bytes, &self.cx);
+    /// Proposes a request, or defers it if it must wait for the state machine.
+    pub(crate) fn on_write(&mut self, group: GroupId, mut request: WriteRequest) {
+        if let WriteRequest::Propose { reply, .. } = &request {
+            self.writes.scheduler.on_proposals(reply.calls());
         }
-        self.resume_group(group);
-        debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
-        Some(request)
+        if self.may_defer(group) && awaits_rewrite_hook(group, &self.cx, &self.groups) {
+            // If the queue is full, the request is rejected as overloaded: `before_propose` is unavailable.
+            let Some(refused) = self.writes.deferred.push(group, request, &self.cx) else { return };
+            request = refused;
+        } else if self.writes.deferred.has_requests() {
+            self.resume_group(group);
+            debug_assert!(self.writes.deferred.requests(group).next().is_none(), "no request overtakes a deferred one");
+        }
+        self.propose_request(group, request);
+    }
+
+    fn propose_request(&mut self, group: GroupId, request: WriteRequest) {
+        match request {
+            WriteRequest::Propose { entries, submitted_ns, reply: ProposalReply::Each(callers), .. }
+                if self.writes.separates(group, entries.len(), &self.groups) =>
+            {
+                for (position, caller) in callers.split().enumerate() {
+                    let entry = entries.slice(position..position + 1);
+                    self.propose_request(group, WriteRequest::propose_each(entry, submitted_ns, caller));
+                }
+            }
+            WriteRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
+                let (count, proposer) = (entries.len() as u32, handle.map(|(id, _)| id));
+                let run = ProposalRun { reply, tag: 0, count, submitted_ns, handle: proposer };
+                let proposed = match self.groups.find(group) {
+                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
+                    Some(idx) => match handle {
+                        Some((id, epoch)) if !self.writes.proposer_is_open(id, idx, epoch, &self.groups) => {
+                            Err((run, Rejection::HandleClosed))
+                        }
+                        _ => self.propose_user_entries(idx, entries, session, run, permit).inspect_err(|_| {
+                            proposer.into_iter().for_each(|id| self.writes.close_proposer(id));
+                        }),
+                    },
+                };
+                self.report_rejection(proposed);
+            }
+            WriteRequest::Session { request, submitted_ns, reply } => {
+                let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns, handle: None };
+                let proposed = match self.groups.find(group) {
+                    None => Err((run, self.catalog.absent_rejection(group, &self.cx, &self.groups, &self.peers))),
+                    Some(idx) => self.propose_session_request(idx, request, run),
+                };
+                self.report_rejection(proposed);
+            }
+        }
+    }
+
+    /// Reports a rejection, if any, to the proposer.
+    #[inline]
+    pub(crate) fn report_rejection(&mut self, proposed: Result<(), Rejected>) {
+        let Err((run, rejection)) = proposed else { return };
+        let Self { cx, groups, peers, clients, writes, .. } = self;
+        cx.counters.count(run.count, Some(rejection.into()));
+        match run.reply {
+            ProposalReply::Client(connection, request) => {
+                clients.reply_append(connection, request, Err(rejection.into()), cx)
+            }
+            ProposalReply::Forwarded(forwarded) => {
+                writes.finish_attempt(&forwarded, Err(rejection.into()), cx, groups, peers)
+            }
+            reply => reply.reject(rejection),
+        }
     }
 
     /// Dispatches deferred requests whose state machine is back, or that have timed out.
@@ -125,7 +187,7 @@ impl Shard {
         let (admission, now_ns) = (self.writes.admission, self.cx.now_ns);
         let is_ready = |submitted_ns| !awaits || admission.has_timed_out(submitted_ns, now_ns);
         while let Some(request) = self.writes.deferred.pop(group, is_ready) {
-            self.dispatch(group, request);
+            self.propose_request(group, request);
         }
     }
 
@@ -145,7 +207,7 @@ impl Shard {
         if let Err(rejection) = self.groups[idx].check_writer(session, entries.len()) {
             return Err((run, rejection));
         }
-        if self.groups[idx].proposals.rewrites_proposals
+        if self.groups[idx].delivery.rewrites_proposals
             && !is_restored(session)
             && !self.groups[idx].is_repeated(session, entries.len())
         {
@@ -204,8 +266,8 @@ impl Shard {
         let (group, weight) = (&mut self.groups[idx], large.weight());
         let (session, large) = (group.convert_session_id(session), Some(Box::new(large)));
         let batch = OpenBatch { runs: [run].into(), session, opened_ns: self.cx.now_ns, large, ..Default::default() };
-        group.proposals.open.push_back(batch);
-        self.writes.add_queued_bytes(idx, weight, group);
+        self.writes.queues[idx].open.push_back(batch);
+        self.writes.add_queued_bytes(idx, weight);
         Ok(())
     }
 
@@ -248,7 +310,7 @@ impl Shard {
         let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
         self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         let size = (entries.ends.len(), entries.bytes.len());
-        let batch = self.writes.batch_for(&mut self.groups[idx], size, session, &self.cx);
+        let batch = self.writes.batch_for(idx, size, session, &self.cx);
         debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
         if session.is_some() {
             // No other entries join this batch, so nothing needs to be copied.
@@ -257,7 +319,7 @@ impl Shard {
             batch.entries.append(&entries);
         }
         batch.runs.push(run);
-        self.writes.add_queued_bytes(idx, bytes, &mut self.groups[idx]);
+        self.writes.add_queued_bytes(idx, bytes);
     }
 
     /// Proposes one entry from a producer on this shard.
@@ -280,7 +342,7 @@ impl Shard {
             let permit = self.writes.large.budget.admit(&entries)?;
             return self.propose_large(idx, entries, None, run(), permit).map_err(|(_, rejection)| rejection);
         }
-        let batch = self.writes.batch_for(&mut self.groups[idx], (1, entry.len()), None, &self.cx);
+        let batch = self.writes.batch_for(idx, (1, entry.len()), None, &self.cx);
         batch.entries.append_one(entry);
         match batch.runs.last_mut() {
             Some(ProposalRun { reply: ProposalReply::Local(last), tag: first, count, submitted_ns, handle: None })
@@ -290,7 +352,7 @@ impl Shard {
             }
             _ => batch.runs.push(run()),
         }
-        self.writes.add_queued_bytes(idx, entry.len() + 4, &mut self.groups[idx]);
+        self.writes.add_queued_bytes(idx, entry.len() + 4);
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use synod_core::{Configuration, Recovered, ReplicaId, Slot};
 use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
-use super::{MigrationBody, RETRY_NS, meta_op, migration_message, post_message};
+use super::{MigrationBody, RETRY_NS, meta_op, migration_message};
 use crate::api::outcome::GroupId;
 use crate::api::roster::RosterEntry;
 use crate::api::shard_map::MigratedTo;
@@ -119,7 +119,7 @@ impl Catalog {
             let (from, number) = (arriving.from, arriving.number);
             if !last {
                 arriving.stage = ArrivalStage::AwaitingRecords;
-                post_message(from, migration_message(id, number, MigrationBody::More, cx), cx);
+                self.mail.post(from, migration_message(id, number, MigrationBody::More, cx));
             } else if !arriving.importing {
                 self.commit_migration(id, cx, storage, catch_up);
             }
@@ -194,7 +194,7 @@ impl Catalog {
         }
         cx.shard_table.advance_roster(arriving.roster_entry.map(|entry| ((id, created_slot), entry)));
         cx.shard_table.put(id, MigratedTo { created_slot, shard: cx.shard });
-        post_message(from, migration_message(id, number, MigrationBody::Committed, cx), cx);
+        self.mail.post(from, migration_message(id, number, MigrationBody::Committed, cx));
     }
 
     /// Aborts an incoming migration, unless the commit has begun.
@@ -216,6 +216,6 @@ impl Catalog {
         let Arriving { idx, from, ids, .. } = self.migrations.arriving.remove(&id).expect("the group is arriving");
         storage.forget_records(idx, ids.uid);
         catch_up.store_ops().push(StoreOp::RemoveGroup { uid: ids.uid });
-        post_message(from, migration_message(id, number, MigrationBody::Aborted { reason: reason.into() }, cx), cx);
+        self.mail.post(from, migration_message(id, number, MigrationBody::Aborted { reason: reason.into() }, cx));
     }
 }

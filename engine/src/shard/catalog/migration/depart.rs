@@ -4,16 +4,14 @@ use synod_core::Slot;
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::record::RecordHeader;
 
-use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message, post_message};
+use super::{MigrationBody, RECORDS_BYTES_MAX, migration_message};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, readable_record};
-use crate::shard::apply::Applier;
 use crate::shard::catalog::Catalog;
 use crate::shard::context::Context;
-use crate::shard::group::PendingWork;
 use crate::shard::groups::Groups;
-use crate::shard::request::ReadPurpose;
 use crate::shard::storage::Storage;
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::records::{split_record, split_value_record};
 use crate::state::group_idx::GroupIdx;
 
@@ -62,9 +60,9 @@ impl Catalog {
         Some((*id, *departing))
     }
 
-    pub(super) fn send_to_new_shard(&self, id: GroupId, body: MigrationBody, cx: &mut Context) {
+    pub(super) fn send_to_new_shard(&mut self, id: GroupId, body: MigrationBody, cx: &Context) {
         let Departing { to, number, .. } = self.migrations.departing[&id];
-        post_message(to, migration_message(id, number, body, cx), cx);
+        self.mail.post(to, migration_message(id, number, body, cx));
     }
 
     /// Sends the next records, now that the target shard has persisted the previous ones.
@@ -72,13 +70,13 @@ impl Catalog {
         &mut self,
         id: GroupId,
         number: u64,
-        cx: &mut Context,
+        cx: &Context,
         groups: &Groups,
         storage: &mut Storage,
     ) {
         let departing = self.migrations.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { idx, stage: DepartureStage::Waiting { next, runs }, .. }) = departing else { return };
-        let (group, reclaimed_to) = (&groups[idx], groups[idx].retention.reclaimed_to());
+        let (group, reclaimed_to) = (&groups[idx], groups[idx].retention.reclaimed_to);
         if next <= group.replica.log().last() {
             let locations = storage.index().range(group.ids.uid, next.0, RECORDS_BYTES_MAX);
             let mut locations: Vec<RecordPlace> = locations.map(|(_, location)| location.record()).collect();
@@ -102,7 +100,7 @@ impl Catalog {
     }
 
     /// Asks the target shard to abort the migration, unless the commit has begun.
-    pub(super) fn request_abort(&self, id: GroupId, reason: String, cx: &mut Context) {
+    pub(super) fn request_abort(&mut self, id: GroupId, reason: String, cx: &Context) {
         tracing::error!(group = id, reason, "migration failed");
         self.send_to_new_shard(id, MigrationBody::Abort { reason }, cx);
     }
@@ -112,7 +110,7 @@ impl Catalog {
         &mut self,
         idx: GroupIdx,
         result: Vec<Result<Vec<u8>, DiskError>>,
-        cx: &mut Context,
+        cx: &Context,
         groups: &Groups,
     ) {
         let Some((id, Departing { stage: DepartureStage::Reading { next }, .. })) = self.departing_at(idx) else {
@@ -142,10 +140,4 @@ impl Catalog {
         self.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, cx);
         self.send_to_new_shard(id, MigrationBody::Records { records, last: false }, cx);
     }
-}
-
-/// Whether a migrating group has persisted and applied everything, and responded to its proposals and commands.
-pub(super) fn is_group_drained(idx: GroupIdx, groups: &Groups, applier: &Applier) -> bool {
-    let PendingWork { proposals, reads: _, admin_commands, state } = groups[idx].pending_work();
-    !proposals && !admin_commands && !state && !applier.is_applying(idx, groups)
 }

@@ -8,7 +8,7 @@
 
 use synod_core::Message;
 
-use super::{MigrationBody, migration_message, post_message};
+use super::{MigrationBody, ShardMail};
 use crate::api::outcome::NodeId;
 use crate::codec::wire::{Incoming, REPAIR_REQUEST_BYTES};
 use crate::config::uids::Origin;
@@ -16,7 +16,14 @@ use crate::planted::{Bug, is};
 use crate::shard::context::Context;
 
 /// Passes on a node's record for a group that is not on this shard, if a repair may need the record.
-pub(crate) fn pass_on_for_repair(node: NodeId, uid: u128, incoming: &Incoming, record: &[u8], cx: &mut Context) {
+pub(crate) fn pass_on_for_repair(
+    node: NodeId,
+    uid: u128,
+    incoming: &Incoming,
+    record: &[u8],
+    cx: &Context,
+    mail: &mut ShardMail,
+) {
     let serves_repair = matches!(
         incoming,
         Incoming::Message(Message::LearnRequest { bytes: REPAIR_REQUEST_BYTES, .. } | Message::Learned { .. })
@@ -29,11 +36,7 @@ pub(crate) fn pass_on_for_repair(node: NodeId, uid: u128, incoming: &Incoming, r
         && !is(Bug::RepairsStayOnTheirShard)
         && let Some(host) = host_of(uid, cx).filter(|host| *host != cx.shard)
     {
-        post_message(
-            host,
-            migration_message(0, 0, MigrationBody::Relayed { node, uid, record: record.to_vec() }, cx),
-            cx,
-        );
+        mail.forward(0, host, MigrationBody::Relayed { node, uid, record: record.to_vec() }, cx);
     }
 }
 

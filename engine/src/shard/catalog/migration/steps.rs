@@ -7,10 +7,10 @@ use std::collections::btree_map::Entry;
 use synod_core::{Replica, Slot};
 
 use super::arrive::{ArrivalStage, Arriving};
-use super::depart::{Departing, DepartureStage, is_group_drained};
+use super::depart::{Departing, DepartureStage};
 use super::{
     CHECK_NS, Handoff, HandoffMemory, MIGRATIONS_MAX, MigrationBody, MigrationMessage, REPLICA_IDS_MAX, RETRY_NS,
-    STUCK_NS, migration_message, post_message,
+    STUCK_NS, migration_message,
 };
 use crate::api::groups::catalog_number;
 use crate::api::membership::MembershipError;
@@ -29,8 +29,8 @@ use crate::planted::{Bug, is};
 use crate::shard::Shard;
 use crate::shard::catalog::placement::publisher::is_replaying;
 use crate::shard::catalog::placement::replicas::is_on_roster;
-use crate::shard::catch_up::checkpoints::GroupCheckpoints;
 use crate::shard::context::events::Event;
+use crate::shard::group::checkpoints::GroupCheckpoints;
 use crate::shard::group::{Group, GroupIds, GroupKind};
 use crate::shard::peers::identity::Identity;
 use crate::shard::storage::recovery::{RecoveredGroup, Recoverer};
@@ -49,7 +49,7 @@ impl Shard {
         self.catalog.dynamic.retry_unfinished();
         self.catalog.submit_meta_deletions(&mut self.storage, &mut self.catch_up);
         self.recall_migrated_groups();
-        self.catalog.placing.publisher.refresh(&mut self.cx, &self.groups);
+        self.catalog.refresh_listings(&self.cx, &self.groups, &self.catch_up);
         for peer in 0..self.peers.len() {
             if self.peers[peer].identity().replica_ids.override_count() > 0 {
                 let is_connected = self.peers[peer].connection.is_some();
@@ -68,7 +68,7 @@ impl Shard {
                 let (home, assignment) = (self.cx.shard_map.shard(id), group.apply.catalog.assignment(id));
                 let from = self.cx.shard_table.away(id).map_or(home, |away| away.shard);
                 let to = match assignment {
-                    Some(_) if is_replaying(group) => continue,
+                    Some(_) if is_replaying(group, &self.catch_up) => continue,
                     // The group migrated before it was placed, and takes up its assignment only at home.
                     Some(_) if from != home && self.cx.shard_table.roster_entry((id, created_slot)).is_none() => home,
                     Some(assignment) if assignment.incarnation_of(self.cx.node).is_none() => continue,
@@ -119,7 +119,7 @@ impl Shard {
         for number in shard_map.catalogs(self.cx.shard) {
             let idx = self.groups.catalog(number).expect("the catalog is on this shard");
             let group = &self.groups[idx];
-            if group.replica.epoch().is_some() && !group.pending_work().proposals {
+            if group.replica.epoch().is_some() && self.writes[group.idx].is_empty() {
                 let commands: Vec<CatalogCommand> = group.apply.catalog.placed().filter_map(recall).collect();
                 // Rejected commands are retried at the next check.
                 let _ = commands.into_iter().try_for_each(|command| self.propose_catalog_command(idx, command, drop));
@@ -133,11 +133,19 @@ impl Shard {
         self.send_migration(self.cx.shard_table.catalog_shard(group), message);
     }
 
+    /// Whether a migrating group has persisted and applied everything, and responded to its proposals and commands.
+    fn is_group_drained(&self, idx: GroupIdx) -> bool {
+        self.writes[idx].is_empty()
+            && !self.has_admin_command(idx)
+            && !self.groups[idx].has_unsaved_state()
+            && !self.applier.is_applying(idx, &self.groups)
+    }
+
     fn send_migration(&mut self, to: usize, message: MigrationMessage) {
         if to == self.cx.shard {
             self.on_migration_message(message);
         } else {
-            post_message(to, message, &mut self.cx);
+            self.catalog.mail.post(to, message);
         }
     }
 
@@ -148,7 +156,7 @@ impl Shard {
             MigrationBody::Start { created_slot, to } => self.start_migration(group, created_slot, to),
             MigrationBody::Begin(handoff) => self.begin_arrival(group, number, from, *handoff),
             MigrationBody::More => {
-                self.catalog.send_next_records(group, number, &mut self.cx, &self.groups, &mut self.storage)
+                self.catalog.send_next_records(group, number, &self.cx, &self.groups, &mut self.storage)
             }
             MigrationBody::Records { records, last } => {
                 self.catalog.on_migration_records(group, number, records, last, &mut self.storage)
@@ -161,7 +169,7 @@ impl Shard {
             MigrationBody::Aborted { reason } => self.abort_departure(group, number, &reason),
             MigrationBody::DropStatus { created_slot, status } => self.on_drop_status(group, created_slot, status),
             MigrationBody::FinalSlotChosen { created_slot } => self.propose_finish_drop(group, created_slot),
-            MigrationBody::Submitter(submitter) => self.writes.forwarding().adopt(group, *submitter),
+            MigrationBody::Submitter(submitter) => self.writes.forwarding.adopt(group, *submitter),
             MigrationBody::Request(call) => self.on_request(group, call.resume(&self.cx)),
             MigrationBody::Listing(listing) => self.on_listing(group, listing.map(|listing| *listing)),
             MigrationBody::ToCatalog(message) => self.send_to_catalog(group, *message),
@@ -214,7 +222,7 @@ impl Shard {
         if is_here || !has_room || self.cx.stopping || self.storage.has_lost_votes() || !self.cx.started {
             let reason = "the target shard cannot accept the group now".into();
             let message = migration_message(id, number, MigrationBody::Aborted { reason }, &self.cx);
-            return post_message(from, message, &mut self.cx);
+            return self.catalog.mail.post(from, message);
         }
         let Handoff { uid, home, creation, replica, roster_entry, initial_members, summary, checkpoint } = handoff;
         let (ids, summary) = (GroupIds { id, uid, home }, Summary { arrival: number, ..summary });
@@ -278,9 +286,9 @@ impl Shard {
         let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
         (group.kind, group.migration, group.dropping, group.incarnation) = (kind, number, dropping, incarnation);
         group.continue_migrated(&mut self.groups[idx], first_generation, pins);
-        group.prefer(&self.cx.config);
-        group.lease.withhold_promises_until(promises_from_ns);
         self.groups.replace_tombstone(idx, group);
+        self.leadership.add_group(&self.groups[idx], &self.cx.config);
+        self.leadership.withhold_promises_until(idx, promises_from_ns);
         let is_home = self.cx.shard_map.shard(id) == self.cx.shard;
         if let Some((_, initial)) = creation {
             self.catalog.dynamic.register_migrated(idx, &self.groups[idx], Some(initial).filter(|_| !is_home));
@@ -294,7 +302,7 @@ impl Shard {
             self.peers.send_replica_id(peer, uid, replica_id);
         }
         self.connect_group(idx);
-        self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+        self.arm_timer(idx, true);
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         self.cx.emit_event(Event::GroupMoved { group: id, shard: self.cx.shard });
     }
@@ -340,15 +348,14 @@ impl Shard {
         // A migrating replica would miss its leader's failure, and follow it forever if the migration were aborted.
         self.step_replica(idx, &[], Replica::leader_lost);
         let Self { cx, groups, peers, clients, .. } = self;
-        self.writes.reject_open(idx, Rejection::NotLeader { leader: None }, groups);
-        self.leadership.cancel_change(idx, MembershipError::Unknown, cx, groups, clients);
-        self.leadership.cancel_transfer(idx, TransferError::Busy, cx, groups, clients, peers);
+        self.writes.reject_open(idx, Rejection::NotLeader { leader: None });
+        self.leadership.cancel_change(idx, MembershipError::Unknown, cx, clients);
+        self.leadership.end_transfer(&groups[idx], Err(TransferError::Busy), cx, clients, peers);
         self.fail_group_index_reads(idx, &ReadError::Moving);
-        self.leadership.cancel_election(idx, &mut self.groups);
-        let group = &mut self.groups[idx];
-        group.leaders.forget_leader();
+        self.leadership.cancel_election(idx);
+        self.leadership.forget_leader(idx);
         // The checkpoint's sender may already have migrated.
-        group.checkpoints.cancel_fetch();
+        self.catch_up.cancel_fetch(idx);
         self.groups.set_frozen(idx, true);
     }
 
@@ -365,7 +372,7 @@ impl Shard {
             self.groups[idx].replica.disconnected(member);
         }
         self.connect_group(idx);
-        self.leadership.arm_timer(idx, true, &mut self.cx, &mut self.groups, &self.peers);
+        self.arm_timer(idx, true);
         self.applier.replay_to_machine(idx, &mut self.cx, &mut self.groups, &self.peers, &mut self.storage);
         self.catalog.dynamic.on_migration_ended(self.cx.shard_map.catalog(id));
     }
@@ -373,7 +380,7 @@ impl Shard {
     /// Starts to copy each migrating group whose pending work has finished, and aborts migrations that are stuck.
     fn step_departures(&mut self) {
         for (id, Departing { idx, number, stage, progress_ns, .. }) in self.catalog.migrations.departing.clone() {
-            if stage == DepartureStage::Draining && is_group_drained(idx, &self.groups, &self.applier) {
+            if stage == DepartureStage::Draining && self.is_group_drained(idx) {
                 let group = &self.groups[idx];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.supported) {
                     _ if self.catch_up.awaits_checkpoint_repair(group) => {
@@ -394,7 +401,7 @@ impl Shard {
                     }
                     DepartureStage::Reading { .. } | DepartureStage::Waiting { .. } | DepartureStage::Sent => {
                         self.catalog.set_stage(id, stage, &self.cx);
-                        self.catalog.request_abort(id, reason.into(), &mut self.cx);
+                        self.catalog.request_abort(id, reason.into(), &self.cx);
                     }
                 }
             }
@@ -432,7 +439,7 @@ impl Shard {
         };
         let initial_members = self.catalog.dynamic.initial_members_of(self.cx.shard_map.catalog(id)).cloned();
         let replica = self.catalog.dynamic.factory.replica_id(uid, home);
-        let next = group.retention.reclaimed_to().next();
+        let next = group.retention.reclaimed_to.next();
         let roster_entry = self.is_placed_here(group).then(|| RosterEntry::migrated(group.incarnation));
         let handoff = Handoff {
             uid,
@@ -445,7 +452,7 @@ impl Shard {
             checkpoint,
         };
         self.catalog.set_stage(id, DepartureStage::Waiting { next, runs: 0 }, &self.cx);
-        self.catalog.send_to_new_shard(id, MigrationBody::Begin(Box::new(handoff)), &mut self.cx);
+        self.catalog.send_to_new_shard(id, MigrationBody::Begin(Box::new(handoff)), &self.cx);
     }
 
     /// Completes a committed migration: passes the in-memory state to the target and removes the group here.
@@ -454,14 +461,14 @@ impl Shard {
         debug_assert!(self.groups[idx].frozen, "a group stays frozen until the commit");
         mark(Mark::GroupLeft);
         let promises_from_ns = self.leadership.lease_promised_until(&self.groups[idx], &self.cx, &self.peers);
-        let waiters = self.reads.take_waiters(&mut self.groups[idx]);
+        let waiters = self.reads.take_waiters(idx);
         let group = &mut self.groups[idx];
         let (uid, next_index) = (group.ids.uid, group.apply.next_index);
         let (kind, home) = (group.kind, group.ids.home);
         let memory = HandoffMemory {
             machine: group.delivery.take_machine(),
-            machine_next: group.delivery.machine_next(),
-            pins: group.retention.take_pins(),
+            machine_next: group.delivery.machine_next,
+            pins: std::mem::take(&mut group.retention.pins),
             dropping: group.dropping,
             promises_from_ns,
         };
@@ -475,8 +482,8 @@ impl Shard {
             self.catalog.dynamic.unregister((home, slot));
         }
         self.catalog.withdraw_replica_id(uid, &mut self.peers);
-        self.writes.forwarding().forget_groups(|other| other == id);
+        self.writes.forwarding.forget_groups(|other| other == id);
         let message = migration_message(id, number, MigrationBody::HandoffMemory(Box::new(memory)), &self.cx);
-        post_message(to, message, &mut self.cx);
+        self.catalog.mail.post(to, message);
     }
 }

@@ -16,10 +16,10 @@ use crate::api::placement::{NodeLayout, PlacementCommand, PlacementError, Placem
 use crate::api::shard_map::ShardMap;
 use crate::planted::{Bug, is};
 use crate::shard::catalog::Catalog;
+use crate::shard::clients::replies::Callback;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::Callback;
 use crate::state::catalog::CatalogState;
 use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Command;

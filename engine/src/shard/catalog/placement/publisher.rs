@@ -9,7 +9,9 @@ use synod_core::Slot;
 
 use crate::api::outcome::GroupId;
 use crate::api::shard_map::MigratedTo;
-use crate::shard::catalog::migration::{MigrationBody, forward_calls};
+use crate::shard::catalog::Catalog;
+use crate::shard::catalog::migration::MigrationBody;
+use crate::shard::catch_up::CatchUp;
 use crate::shard::context::Context;
 use crate::shard::group::Group;
 use crate::shard::groups::Groups;
@@ -29,9 +31,9 @@ pub(crate) struct Publisher {
     sent: BTreeMap<GroupId, Publication>,
 }
 
-impl Publisher {
+impl Catalog {
     /// Sends or withdraws a group's listing, if it has changed. Returns false if that must be retried.
-    pub(crate) fn publish(&mut self, id: GroupId, cx: &mut Context, groups: &Groups) -> bool {
+    pub(crate) fn publish(&mut self, id: GroupId, cx: &Context, groups: &Groups, catch_up: &CatchUp) -> bool {
         let Some((idx, catalog)) = groups.catalog_of(id) else { return true };
         let (listing, home, own) = (groups.listing_of(id), cx.shard_map.shard(id), cx.shard);
         let next = listing.map(|(slot, assignment)| Publication {
@@ -41,18 +43,18 @@ impl Publisher {
             target: catalog.get(slot).and_then(|group| group.placed?.1.among(cx.shards, true)).unwrap_or(home),
         });
         let next = next.filter(|next| next.host != own || next.target != own);
-        if self.sent.get(&id) == next.as_ref() {
+        if self.placing.publisher.sent.get(&id) == next.as_ref() {
             return true;
         }
-        if is_replaying(&groups[idx]) {
+        if is_replaying(&groups[idx], catch_up) {
             return false;
         }
-        let previous = self.sent.remove(&id);
-        self.sent.extend(next.map(|next| (id, next)));
+        let previous = self.placing.publisher.sent.remove(&id);
+        self.placing.publisher.sent.extend(next.map(|next| (id, next)));
         let receives = |of: Option<Publication>, shard| of.is_some_and(|of| of.host == shard || of.target == shard);
         for shard in (0..cx.shards).filter(|to| *to != own && (receives(previous, *to) || receives(next, *to))) {
             let listing = listing.filter(|_| receives(next, shard)).map(|(slot, of)| (slot, of.clone()));
-            forward_calls(id, shard, MigrationBody::Listing(listing.map(Box::new)), cx);
+            self.mail.forward(id, shard, MigrationBody::Listing(listing.map(Box::new)), cx);
         }
         let remote = listing.filter(|(slot, of)| *slot > Slot::ZERO && of.incarnation_of(cx.node).is_none());
         let route = remote.zip(next).map(|((created_slot, _), next)| MigratedTo { created_slot, shard: next.target });
@@ -61,15 +63,15 @@ impl Publisher {
     }
 
     /// Follows the changes that no placement command announces: completed migrations, and drops.
-    pub(crate) fn refresh(&mut self, cx: &mut Context, groups: &Groups) {
-        for id in Vec::from_iter(self.sent.keys().copied()) {
-            self.publish(id, cx, groups);
+    pub(crate) fn refresh_listings(&mut self, cx: &Context, groups: &Groups, catch_up: &CatchUp) {
+        for id in Vec::from_iter(self.placing.publisher.sent.keys().copied()) {
+            self.publish(id, cx, groups, catch_up);
         }
     }
 }
 
 /// Whether a catalog is known to be catching up. Its assignments must not reach the roster then, which never goes back:
 /// they may be from before a `synod repair`, which has reset them.
-pub(crate) fn is_replaying(catalog: &Group) -> bool {
-    catalog.catch_up.known_chosen() > catalog.apply.slot
+pub(crate) fn is_replaying(catalog: &Group, catch_up: &CatchUp) -> bool {
+    catch_up.known_chosen(catalog.idx) > catalog.apply.slot
 }

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use synod_core::{Configuration, Slot, Voter};
 
+use super::INCARNATIONS_MAX;
 use super::commands::{GREETING_NS, INTERNAL_TIMEOUT_NS, PendingPlacement, check_releases, version_conflict};
 use super::connections::{CHECK_NS, LINGER_NS, mark_needed};
 use super::layout::{NODE_IDS_MAX, group_layout, node_layouts};
 use super::replicas::Clearance;
 use super::voters::{RETRY_NS, TRANSFER_TIMEOUT_NS, await_peer, on_reached};
-use super::{INCARNATIONS_MAX, ReplicaPlacement};
 use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_TOLD_MAX};
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, Rejection, TransferError};
@@ -24,12 +24,12 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::planted::{Bug, is};
 use crate::protocol::texts::ALREADY_MOVING;
 use crate::shard::Shard;
-use crate::shard::catalog::migration::{MigrationBody, forward_calls};
+use crate::shard::catalog::migration::MigrationBody;
+use crate::shard::clients::replies::Callback;
+use crate::shard::context::Notice;
 use crate::shard::context::events::Event;
-use crate::shard::group::GroupKind;
-use crate::shard::leadership::elections::early_tries;
+use crate::shard::group::{GroupKind, ReplicaPlacement};
 use crate::shard::peers::peer::Peer;
-use crate::shard::request::{Callback, Notice};
 use crate::shard::storage::pins::PINS_MAX;
 use crate::state::catalog::CatalogCommand;
 use crate::state::group_idx::GroupIdx;
@@ -47,7 +47,7 @@ impl Shard {
     pub(crate) fn send_to_catalog(&mut self, id: GroupId, message: PlacementMessage) {
         let Some((idx, _)) = self.groups.catalog_of(id) else {
             let shard = self.cx.shard_table.catalog_shard(id);
-            return forward_calls(id, shard, MigrationBody::ToCatalog(Box::new(message)), &mut self.cx);
+            return self.catalog.mail.forward(id, shard, MigrationBody::ToCatalog(Box::new(message)), &self.cx);
         };
         let knows_voters = !self.groups[idx].replica.members().is_empty();
         for peer in self.peers.replica_peers(&self.groups[idx]) {
@@ -87,7 +87,7 @@ impl Shard {
     /// Takes a group's listing from the shard of its catalog.
     pub(crate) fn on_listing(&mut self, id: GroupId, listing: Option<(Slot, Assignment)>) {
         if listing.is_none() && self.groups.find(id).is_none() {
-            self.writes.forwarding().forget_groups(|other| other == id);
+            self.writes.forwarding.forget_groups(|other| other == id);
         }
         self.groups.listings.set(id, listing);
         self.catalog.placing.in_use = true;
@@ -103,7 +103,7 @@ impl Shard {
         if !self.groups.iter().all(|group| mark_needed(group, &mut needed, &self.peers)) {
             needed.fill(true);
         }
-        let holders = self.writes.forwarding().groups().flat_map(|group| self.groups.assigned_nodes(group));
+        let holders = self.writes.forwarding.groups().flat_map(|group| self.groups.assigned_nodes(group));
         holders.filter_map(|node| self.peers.nodes().index_of(node)).for_each(|node_idx| needed[node_idx] = true);
         needed.into_iter().enumerate().for_each(|(node_idx, needed)| self.peers.set_needed(node_idx, needed));
         for peer in self.peers.iter_mut() {
@@ -135,9 +135,9 @@ impl Shard {
             .filter(|next| next.version == 1 && self.peers.has_quorums(&self.groups[idx], next, &self.cx));
         let group = &mut self.groups[idx];
         group.replica.learn_only_from(sources);
-        if let Some(unchanged) =
-            unchanged.filter(|_| group.replica.leads() && group.change.is_none() && group.proposals.open().is_empty())
-        {
+        if let Some(unchanged) = unchanged.filter(|_| {
+            group.replica.leads() && !self.leadership.has_change(group.idx) && self.writes[group.idx].open().is_empty()
+        }) {
             self.reconfigure(idx, unchanged);
         }
     }
@@ -359,7 +359,7 @@ impl Shard {
     /// Creates or deletes replicas of the groups whose placement changed. Called once per event loop turn.
     pub(crate) fn reconcile_replicas(&mut self) {
         while let Some(id) = self.catalog.placing.changed.pop_first() {
-            let is_published = self.catalog.placing.publisher.publish(id, &mut self.cx, &self.groups);
+            let is_published = self.catalog.publish(id, &self.cx, &self.groups, &self.catch_up);
             if !self.reconcile_replica(id) || !is_published {
                 self.catalog.placing.deferred.insert(id);
             }
@@ -410,21 +410,22 @@ impl Shard {
             self.peers.broadcast_placement(&PlacementMessage::Stays(vec![(uid, incarnation)]));
         }
         let idx = self.catalog.add_group((id, slot), incarnation, machine, &self.cx, &mut self.groups, &self.storage);
+        self.leadership.add_group(&self.groups[idx], &self.cx.config);
         self.storage.push_summary(idx, &self.groups);
         self.assign(idx, assignment);
         self.start_group(idx);
     }
 
     /// Updates a replica with its group's assigned nodes.
-    fn assign(&mut self, idx: GroupIdx, assignment: Assignment) {
+    pub(crate) fn assign(&mut self, idx: GroupIdx, assignment: Assignment) {
         let group = &mut self.groups[idx];
         let config = &self.cx.config;
         let first = assignment.wanted.iter().map(|holder| holder.node).find(|node| !config.is_witness(*node));
         let preferred = config.preferred_leader.filter(|node| assignment.wants(*node)).or(first);
-        group.preference.set_preferred(preferred.unwrap_or(0));
+        self.leadership.prefer(idx, preferred.unwrap_or(0));
         if group.placed.is_none() {
-            let starts_early = group.preference.preferred() == self.cx.node && group.incarnation == 0;
-            group.election.set_early_tries(early_tries(starts_early));
+            self.leadership
+                .campaign_early(idx, self.leadership.preferred(idx) == self.cx.node && group.incarnation == 0);
         }
         if assignment.stage != Stage::Settled {
             self.catalog.placing.moving.insert(idx);
@@ -441,14 +442,14 @@ impl Shard {
             }));
         }
         if is_dropping && !std::mem::replace(&mut group.dropping, true) {
-            self.writes.reject_open(idx, Rejection::GroupDropped, &mut self.groups);
+            self.writes.reject_open(idx, Rejection::GroupDropped);
         }
         let sources: Vec<usize> =
             self.peers.replica_peers(&self.groups[idx]).into_iter().map(|peer| self.peers[peer].node_idx).collect();
         sources.iter().for_each(|node_idx| self.peers.set_needed(*node_idx, true));
         self.groups[idx].replica.learn_only_from(sources);
         if self.groups[idx].replica.leads() {
-            self.leadership.track_unpreferred(idx, &self.cx, &mut self.groups);
+            self.leadership.track_unpreferred(idx, &self.cx);
         }
     }
 
@@ -498,7 +499,7 @@ impl Shard {
             return self.report_move_done(idx);
         }
         // The versions of the node assignment that earlier leaders proposed must be applied first.
-        if group.replica.epoch().is_none() || group.has_chosen_slots || group.transfer.is_some() {
+        if group.replica.epoch().is_none() || group.has_chosen_slots || self.leadership.transfer(idx).is_some() {
             return;
         }
         if is_dropping {
@@ -594,8 +595,7 @@ impl Shard {
         let is_complete = group.has_cursors(&cursors) && !group.lacks_state();
         cursors.retain(|(name, index)| group.cursor_is_behind(name, *index));
         // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
-        if group.catch_up.known_chosen() <= chosen && !group.checkpoints.is_fetching() && group.missing.since_ns() == 0
-        {
+        if self.catch_up.is_current(group) {
             let leader = self.peers.member_id_of(&self.groups[idx], peer);
             self.redirect_learner(idx, leader);
         }

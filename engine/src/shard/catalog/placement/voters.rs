@@ -7,10 +7,9 @@
 
 use synod_core::Slot;
 
-use super::ReplicaPlacement;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::context::Context;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, ReplicaPlacement};
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
 

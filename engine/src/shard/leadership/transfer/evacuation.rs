@@ -50,7 +50,7 @@ impl Leadership {
     }
 
     /// Transfers leaderships away. Returns true if a scan has just found nothing to transfer, now or soon.
-    pub(crate) fn evacuate(&mut self, cx: &Context, groups: &mut Groups, peers: &Peers) -> bool {
+    pub(crate) fn evacuate(&mut self, cx: &Context, groups: &Groups, peers: &Peers) -> bool {
         if !self.avoids_leadership() || cx.stopping {
             return true;
         }
@@ -73,7 +73,7 @@ impl Leadership {
     }
 
     /// Starts a group's transfer, if it has a successor and not too many transfers are in progress.
-    pub(super) fn transfer_to_successor(&mut self, idx: GroupIdx, cx: &Context, groups: &mut Groups, peers: &Peers) {
+    pub(super) fn transfer_to_successor(&mut self, idx: GroupIdx, cx: &Context, groups: &Groups, peers: &Peers) {
         if self.transfers.groups.len() < TRANSFERS_MAX
             && !groups[idx].is_vacant()
             && !groups[idx].frozen
@@ -129,7 +129,7 @@ impl Leadership {
                 penalty_ns,
                 lags(*peer_idx),
                 is_slow,
-                peer.node != group.preference.preferred,
+                peer.node != self.preferences[idx].preferred,
                 hash,
             )
         };

@@ -126,7 +126,7 @@ impl ApplyDelays {
 
 impl Leadership {
     /// Samples some groups, reports their delays, and transfers the stalled ones. Called on each maintenance tick.
-    pub(crate) fn watch_machines(&mut self, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+    pub(crate) fn watch_machines(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
         let delays = &mut self.transfers.apply_delays;
         if delays.cursor >= groups.len() {
             delays.cursor = 0;

@@ -4,10 +4,9 @@ use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
 use crate::config::introductions::{NodeRegistration, RegisterError};
 use crate::planted::{Bug, is};
-use crate::protocol::log_requests::AdminReply;
-use crate::shard::context::Context;
+use crate::protocol::log_requests::{AdminReply, AdminResult, retry};
+use crate::shard::context::{Context, Notice};
 use crate::shard::peers::Peers;
-use crate::shard::request::{AdminResult, Notice, retry};
 
 impl Peers {
     /// The ids of the forgotten (permanently removed) nodes.

@@ -3,11 +3,12 @@
 use std::error::Error;
 use std::sync::{Arc, Mutex};
 
-use super::{AtReadIndex, IndexRead, IndexReadReply};
+use super::{IndexRead, IndexReadReply};
 use crate::api::machine::{CommittedBatch, StateMachine};
 use crate::api::reads::{Consistency, ReadError};
 use crate::shard::Shard;
 use crate::shard::clients::ClientLiveness;
+use crate::shard::group::apply_job::AtReadIndex;
 use crate::shard::tests::started_with;
 
 struct Nothing;

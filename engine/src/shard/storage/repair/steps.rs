@@ -10,7 +10,7 @@ use crate::codec::wire::{self, Incoming, REPAIR_REQUEST_BYTES, ValueFields, kind
 use crate::planted::{Bug, is};
 use crate::protocol::v1::ReplyV1;
 use crate::shard::Shard;
-use crate::shard::request::ReadPurpose;
+use crate::shard::storage::disk_reads::ReadPurpose;
 use crate::shard::storage::retention::{TrimBlocker, retention_policy};
 use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
@@ -101,7 +101,7 @@ impl Shard {
         if !group.retention.replay_awaits_repair {
             return;
         }
-        let index = group.delivery.machine_next();
+        let index = group.delivery.machine_next;
         match storage.repair_of_entry(idx, index, group).filter(|_| index < group.apply.next_index) {
             Some(RepairState::Pending) => {}
             // A dropped group has no voters either, but nobody needs its entries.

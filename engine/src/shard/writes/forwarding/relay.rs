@@ -13,8 +13,8 @@ use crate::api::limits::LOG_READS_MAX;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::{CommittedEntries, ReadError, ReadPoint};
 use crate::codec::wire::log_calls::{LogCall, LogOutcome, Operation};
+use crate::shard::clients::replies::{Callback, ReadRequest};
 use crate::shard::peers::Peers;
-use crate::shard::request::{Callback, ReadRequest};
 use crate::state::large::LargePermit;
 
 /// The interval between checks of all relayed calls, and so between a read's attempts.

@@ -12,12 +12,12 @@ use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict,
 use crate::marks::{Mark, mark};
 use crate::shard::apply::Applier;
 use crate::shard::context::Context;
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::group::Group;
 use crate::shard::groups::Groups;
 use crate::shard::peers::Peers;
-use crate::shard::request::ShardRequest;
 use crate::shard::storage::Storage;
 use crate::shard::writes::Writes;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::is_session;
 use crate::state::payload::BatchHeader;
@@ -62,7 +62,7 @@ impl Writes {
         if let Some(committed) = outcome.ok().filter(|_| is_watched || attempt.request().is_some()) {
             let local = groups.find(group).map(|idx| &groups[idx]).filter(|local| local.ids.uid == uid);
             let responses = local.and_then(|local| match is_watched {
-                true => Some(local.delivery.responses().take_all(committed)).filter(|_| !local.has_skipped(committed)),
+                true => Some(local.delivery.responses.take_all(committed)).filter(|_| !local.has_skipped(committed)),
                 false => cached_responses(local, committed, cx),
             });
             let (Attempt { session, sequence, .. }, position, responses) =
@@ -118,14 +118,14 @@ impl Writes {
             let Some(Body::Batch(batch)) = body else { return false };
             (batch.header().client, batch.header().sequence) == (session, sequence)
         };
-        let is_deferred = |request: &ShardRequest| match request {
-            ShardRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
+        let is_deferred = |request: &WriteRequest| match request {
+            WriteRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
             _ => false,
         };
         attempt.session > 0
             && (is_decided
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
-                || group.proposals.open.iter().any(|batch| batch.session == Some((session, sequence)))
+                || self.queues[idx].open.iter().any(|batch| batch.session == Some((session, sequence)))
                 || self.deferred.requests(id).any(is_deferred))
     }
 
@@ -149,15 +149,18 @@ impl Writes {
     /// replica, returns where to report them, unless the slot's own proposal does that.
     pub(crate) fn watch_batch(
         &mut self,
-        group: &mut Group,
+        group: &Group,
         (header, ballot): (BatchHeader, Ballot),
         committed: Committed,
     ) -> Option<Box<ForwardedAttempt>> {
         let (session, sequence) = group.convert_session_id(Some((header.client, header.sequence)))?;
         let origin = self.forwarding.find_watcher(&group.ids, (session, sequence), position(committed))?;
         mark(Mark::SubmissionWatched);
-        group.delivery.responses().expect(committed.first_index, committed.count);
-        let own = group.proposals.in_flight.front_mut().filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
+        group.delivery.responses.expect(committed.first_index, committed.count);
+        let own = self.queues[group.idx]
+            .in_flight
+            .front_mut()
+            .filter(|of| (of.slot.0, of.origin) == (committed.slot, ballot));
         if let Some(ProposalRun { reply: ProposalReply::Forwarded(own), .. }) = own.and_then(|of| of.runs.first_mut())
             && [own.origin, origin] == [SubmitterOrigin::Here; 2]
         {
@@ -231,6 +234,6 @@ pub(super) fn cached_responses(group: &Group, committed: Committed, cx: &Context
     if !group.has_machine() {
         return (!cx.is_witness()).then(|| vec![None; committed.count as usize]);
     }
-    let responses = group.delivery.responses().cached(committed.first_index).filter(|_| !group.has_skipped(committed));
+    let responses = group.delivery.responses.cached(committed.first_index).filter(|_| !group.has_skipped(committed));
     responses.filter(|responses| responses.len() == committed.count as usize)
 }

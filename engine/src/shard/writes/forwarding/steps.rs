@@ -14,11 +14,11 @@ use crate::codec::wire::forwarding::{Attempt, ForwardMessage, GroupName, Verdict
 use crate::marks::{Mark, mark};
 use crate::planted::{Bug, is};
 use crate::shard::Shard;
-use crate::shard::catalog::migration::{MigrationBody, forward_calls};
-use crate::shard::group::{Group, ProposalReply, ProposalRun};
+use crate::shard::catalog::migration::MigrationBody;
+use crate::shard::group::Group;
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::reads::hints::send_hint_now;
-use crate::shard::request::ShardRequest;
+use crate::shard::writes::batches::{ProposalReply, ProposalRun, WriteRequest};
 use crate::shard::writes::sessions::SessionRequest;
 use crate::state::group_idx::GroupIdx;
 use crate::state::requests::RequestStatus;
@@ -33,19 +33,20 @@ impl Shard {
         for (group, attempt, verdict) in std::mem::take(&mut forwarding.verdicts) {
             forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
         }
-        if self.writes.awaited_proposals(now_ns) > 0 {
+        if self.writes.scheduler.awaited_proposals(now_ns) > 0 {
             return;
         }
-        while let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() {
-            let due = |ahead| self.groups.find(self.writes.forwarding.submitters.due().nth(ahead)?);
-            self.groups.prefetch(PrefetchFor::Close, 0, due);
+        let due = self.groups.resolve(self.writes.forwarding.submitters.due().map(|group| self.groups.find(group)));
+        for step in 0.. {
+            let Some((group, mut submitters)) = self.writes.forwarding.submitters.begin_step() else { return };
+            self.writes.prefetch(&self.groups, PrefetchFor::Close, step, |step| *due.get(step)?);
             let idx = self.groups.find(group);
             if idx.is_none()
                 && let home = self.cx.shard_table.shard(group)
                 && home != self.cx.shard
             {
                 for submitter in submitters.drain(..).filter(|submitter| !submitter.is_idle()) {
-                    forward_calls(group, home, MigrationBody::Submitter(submitter.into()), &mut self.cx);
+                    self.catalog.mail.forward(group, home, MigrationBody::Submitter(submitter.into()), &self.cx);
                 }
             }
             for submitter in &mut submitters {
@@ -217,7 +218,7 @@ impl Shard {
                     mark(Mark::RequestRepeated);
                     let committed = Committed { slot: slot.0, first_index, count: entries.len() as u32 };
                     let run = ProposalRun { reply, tag: 0, count: 0, submitted_ns: cx.now_ns, handle: None };
-                    return writes.queue_outcome(idx, run, Ok(committed), &mut groups[idx], applier);
+                    return writes.queue_outcome(idx, run, Ok(committed), &groups[idx], applier);
                 }
                 RequestStatus::Reused => Some(Verdict::IdReused),
                 RequestStatus::Outdated => Some(Verdict::IdOutdated),
@@ -232,17 +233,17 @@ impl Shard {
         }
         let (submitted_ns, session) = (cx.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
-            0 => ShardRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
+            0 => WriteRequest::Session { request: SessionRequest::Open, submitted_ns, reply },
             _ if self.may_defer(group) => {
-                ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
+                WriteRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
             }
             _ => {
-                self.writes.pacing().on_proposals(1);
+                self.writes.scheduler.on_proposals(1);
                 let run = ProposalRun { reply, tag: 0, count: entries.len() as u32, submitted_ns, handle: None };
                 let proposed = self.propose_user_entries(idx, entries, session, run, permit);
                 return self.report_rejection(proposed);
             }
         };
-        self.on_request(group, request);
+        self.on_write(group, request);
     }
 }

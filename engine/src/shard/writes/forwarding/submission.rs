@@ -6,7 +6,7 @@ use crate::api::limits::ENTRY_BYTES_MAX;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
 use crate::api::responses::Responder;
 use crate::api::submit::{RequestId, SubmitError};
-use crate::shard::request::Callback;
+use crate::shard::clients::replies::Callback;
 use crate::state::large::LargePermit;
 use crate::state::requests::RequestKey;
 

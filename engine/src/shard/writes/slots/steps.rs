@@ -6,16 +6,18 @@ use std::rc::Rc;
 
 use synod_wal::record::body_crc;
 
-use super::{Pass, SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
-use crate::api::limits::{BATCH_BYTES_MAX, PARTS_PER_FRAME_MAX};
+use super::{LIGHT_SLOTS_PER_FRAME_MAX, Pass, SLOTS_PER_FRAME_MAX};
+use crate::api::limits::PARTS_PER_FRAME_MAX;
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::Shard;
-use crate::shard::group::{OpenBatch, ProposalReply};
 use crate::shard::groups::prefetch::PrefetchFor;
 use crate::shard::leadership::transfer::LeaderTransfer;
+use crate::shard::writes::Writes;
+use crate::shard::writes::batches::{OpenBatch, ProposalReply};
 use crate::shard::writes::proposals::Proposals;
-use crate::shard::writes::sharing::is_light;
+use crate::shard::writes::scheduler::Step;
+use crate::shard::writes::scheduler::sharing::is_light;
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{is_command, releases_entries};
 use crate::state::large::PartOf;
@@ -25,65 +27,44 @@ use crate::state::payload::{BatchHeader, PayloadLocation};
 type Ranked = BinaryHeap<Reverse<(u64, GroupIdx)>>;
 
 impl Shard {
-    /// Closes open batches into slots and starts WAL frames, as far as the WAL and the pacing allow.
+    /// Closes open batches into slots and starts WAL frames, as the scheduler decides.
     pub(crate) fn start_wal_frames(&mut self) {
-        let now_ns = self.cx.now_ns;
-        self.overtake();
-        while self.writes.next_frame_ns(&self.storage, now_ns) <= now_ns {
-            let delays = self.writes.delays_proposals(now_ns).is_some();
-            if delays && self.storage.frames().open() == 0 {
-                mark(Mark::RoundAwaited);
+        loop {
+            let Writes { queues, proposals, scheduler, .. } = &mut self.writes;
+            // Each pass leaves the bulk groups first, and new groups join at the end.
+            let has_light = || proposals.dirty.last().is_some_and(|idx| is_light(&self.groups[*idx], &queues[*idx]));
+            let is_first = proposals.slots == 0;
+            let (overtakes, writes) =
+                match scheduler.next_step(proposals.dirty_bytes, has_light, &self.storage, self.cx.now_ns) {
+                    Step::Wait => return,
+                    Step::SendAhead { takes_bulk } => (self.close_batches(takes_bulk).slots > 0, false),
+                    Step::Fill { overtakes } => (self.close_batches(true).light_slots > 0 && overtakes, true),
+                    Step::Write => (false, true),
+                };
+            if self.storage.format_failed() {
                 return;
             }
-            let is_first = self.writes.proposals.slots == 0;
-            let open = self.storage.frames().open();
-            if !delays && !self.writes.proposals.pacing.has_backlog(open) {
-                let light_slots = self.close_batches(true).light_slots;
-                // The slots have missed the frame that starts now.
-                if light_slots > 0 && open > 1 && self.writes.proposals.sharing.may_overtake(open, now_ns) {
-                    self.send_accepts_ahead();
+            if overtakes {
+                mark(Mark::AcceptsOvertake);
+                self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
+            }
+            if writes {
+                let open = self.storage.frames().open();
+                if open == 0 || !self.storage.make_room_for_frame() {
+                    return;
                 }
+                // No earlier slots await votes, so blocking the thread on this write delays nothing.
+                let alone =
+                    (is_first || self.writes.proposals.slots <= 1) && open == 1 && self.writes.scheduler.may_block();
+                let bytes = self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
+                self.writes.scheduler.on_frame_started(bytes, self.cx.now_ns);
             }
-            if self.storage.format_failed() || self.storage.frames().open() == 0 || !self.storage.make_room_for_frame()
-            {
-                return;
-            }
-            // No earlier slots await votes, so blocking the thread on this write delays nothing.
-            let alone = (is_first || self.writes.proposals.slots <= 1)
-                && self.storage.frames().open() == 1
-                && self.writes.proposals.pacing.may_block();
-            let bytes = self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
-            self.writes.proposals.pacing.on_frame_started(bytes, now_ns);
-            self.writes.proposals.sharing.on_frame_started(now_ns);
-        }
-    }
-
-    /// Where light groups meet bulk, proposals that would wait for the WAL join the open frame now.
-    fn overtake(&mut self) {
-        let (Proposals { dirty, sharing, pacing, .. }, now_ns) = (&self.writes.proposals, self.cx.now_ns);
-        let open = self.storage.frames().open();
-        let takes_bulk = sharing.is_isolating(now_ns) && !sharing.holds_bulk(now_ns) && !pacing.has_backlog(open);
-        // Each pass leaves the bulk groups first, and new groups join at the end.
-        let waiting = sharing.may_overtake(open, now_ns)
-            && dirty.last().is_some_and(|idx| takes_bulk || is_light(&self.groups[*idx]))
-            && (open > 1 || self.writes.next_frame_ns(&self.storage, now_ns) > now_ns)
-            && self.writes.delays_proposals(now_ns).is_none();
-        if self.writes.proposals.sharing.begin_overtaking(waiting, now_ns) && self.close_batches(takes_bulk).slots > 0 {
-            self.send_accepts_ahead();
-        }
-    }
-
-    /// Sends the Accepts of the open frames now, so that the followers may choose their slots without this node's disk.
-    fn send_accepts_ahead(&mut self) {
-        if !self.storage.format_failed() {
-            mark(Mark::AcceptsOvertake);
-            self.storage.send_accepts_ahead(&mut self.groups, &mut self.peers);
         }
     }
 
     fn begin_pass(&self) -> Pass {
         let frames = self.storage.frames();
-        let is_contended = self.writes.proposals.sharing.is_contended(self.cx.now_ns);
+        let is_contended = self.writes.scheduler.sharing.is_contended(self.cx.now_ns);
         Pass {
             slots: 0,
             light_slots: 0,
@@ -101,11 +82,8 @@ impl Shard {
 
     /// Fills a WAL frame: first from the light groups in turn, then, if it `takes_bulk`, from the bulk groups.
     fn close_batches(&mut self, takes_bulk: bool) -> Pass {
-        self.writes.proposals.window.begin_pass(&self.peers, self.cx.now_ns);
+        self.writes.scheduler.window.begin_pass(&self.peers, self.cx.now_ns);
         let mut pass = self.begin_pass();
-        if self.writes.proposals.dirty.is_empty() {
-            return pass;
-        }
         let mut dirty = std::mem::take(&mut self.writes.proposals.dirty);
         let (mut bulk, mut waiting, mut served) = (Vec::new(), Vec::new(), Vec::new());
         for (step, &idx) in dirty.iter().enumerate() {
@@ -113,13 +91,15 @@ impl Shard {
                 waiting.extend_from_slice(&dirty[step..]);
                 break;
             }
-            self.groups.prefetch(PrefetchFor::Close, step, |step| dirty.get(step).copied());
-            if let Some(rank) = self.writes.proposals.sharing.bulk_rank(&mut self.groups[idx], self.cx.now_ns) {
+            self.writes.prefetch(&self.groups, PrefetchFor::Close, step, |step| dirty.get(step).copied());
+            if let Some(rank) =
+                self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], self.cx.now_ns)
+            {
                 bulk.push(Reverse((rank, idx)));
                 continue;
             }
             let queue = if self.close_light(idx, &mut pass) { &mut served } else { &mut waiting };
-            if self.groups[idx].proposals.stays_dirty() {
+            if self.writes.queues[idx].stays_dirty() {
                 queue.push(idx);
             }
         }
@@ -130,39 +110,29 @@ impl Shard {
         if takes_bulk {
             self.close_bulk(bulk.into(), &mut pass);
             if pass.slots > 0 {
-                self.writes.proposals.pacing.on_frames_filled(self.storage.frames().open());
+                self.writes.scheduler.on_frames_filled(self.storage.frames().open());
             }
         }
         if pass.local_entries > 0 {
             // Local producers append directly to the batch, so their queueing time is 0.
             self.cx.phases.queue.record_weighted(0, pass.local_entries);
         }
-        dirty.retain(|idx| self.groups[*idx].proposals.stays_dirty());
+        dirty.retain(|idx| self.writes.queues[*idx].stays_dirty());
         dirty.extend(waiting.into_iter().chain(served).chain(self.writes.proposals.dirty.drain(..)));
         self.writes.proposals.dirty = dirty;
         debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
         pass
     }
 
-    /// Closes a light group's next batch, and returns whether it could. A session's batch needs a slot of its own, so
-    /// its neighbours join the same WAL frame: otherwise a group's sessions would cost a frame each.
+    /// Closes a light group's batches, and returns whether it could close any.
     fn close_light(&mut self, idx: GroupIdx, pass: &mut Pass) -> bool {
-        let is_in_session = |batch: &OpenBatch| batch.session.is_some_and(|(id, _)| !is_command(id));
-        for closed in 0..SESSION_SLOTS_PER_FRAME_MAX {
+        for closed in 0..LIGHT_SLOTS_PER_FRAME_MAX {
             // Other leaders may fill every frame, so light groups may open one of their own.
             let may_spill = pass.inherited_frame == Some(self.storage.frames().newest());
             if !self.next_slot_bytes(idx, pass).is_some_and(|bytes| self.has_room(bytes, may_spill)) {
                 return closed > 0;
             }
-            let open = &self.groups[idx].proposals.open;
-            let pair = open.front().zip(open.get(1)).map(<[_; 2]>::from);
-            let continues = pair.is_some_and(|pair| {
-                pair.into_iter().any(is_in_session) && pair.iter().all(|batch| batch.large.is_none())
-            });
             self.close_next(idx, None, pass);
-            if !continues {
-                break;
-            }
         }
         true
     }
@@ -172,8 +142,8 @@ impl Shard {
         let now_ns = self.cx.now_ns;
         while let Some(Reverse((rank, idx))) = ranked.pop() {
             let Some(bytes) = self.next_slot_bytes(idx, pass) else { continue };
-            if !self.writes.proposals.sharing.admits(&self.groups[idx], now_ns) {
-                if self.writes.proposals.sharing.holds_bulk(now_ns) {
+            if !self.writes.scheduler.sharing.admits(&self.writes.queues[idx], now_ns) {
+                if self.writes.scheduler.sharing.holds_bulk(now_ns) {
                     return;
                 }
                 continue;
@@ -185,9 +155,9 @@ impl Shard {
             }
             let parts = pass.parts;
             self.close_next(idx, Some(rank), pass);
-            // A full batch is enough for a frame, which the followers write while the leader fills the next.
-            if bytes < BATCH_BYTES_MAX / 2 && pass.parts == parts {
-                let rank = self.writes.proposals.sharing.bulk_rank(&mut self.groups[idx], now_ns);
+            // A large entry gets one part into each frame.
+            if pass.parts == parts {
+                let rank = self.writes.scheduler.sharing.bulk_rank(&self.groups[idx], &self.writes.queues[idx], now_ns);
                 ranked.extend(rank.map(|rank| Reverse((rank, idx))));
             }
         }
@@ -197,21 +167,22 @@ impl Shard {
     #[inline(always)]
     fn next_slot_bytes(&mut self, idx: GroupIdx, pass: &Pass) -> Option<usize> {
         let group = &self.groups[idx];
-        let batch = group.proposals.open.front()?;
+        let batch = self.writes.queues[idx].open.front()?;
         if !pass.has_reserve && group.kind.is_user_group() && !batch.session.is_some_and(|(id, _)| releases_entries(id))
         {
             mark(Mark::ReserveKept);
             return None;
         }
-        if group.transfer.as_deref().is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
+        if self.leadership.transfer(idx).is_some_and(LeaderTransfer::pauses_proposals) && !batch.has_begun()
             || self.leadership.quorum_is_leaving(group, &self.cx, &self.peers)
             || !group.replica.can_propose()
         {
             return None;
         }
-        let Proposals { window, slot_bytes, .. } = &mut self.writes.proposals;
-        let part_waits = batch.large.is_some() && (pass.parts >= PARTS_PER_FRAME_MAX || group.is_large_stale());
-        if part_waits || !window.admits(group, *slot_bytes, &self.peers, self.cx.now_ns) {
+        let part_waits =
+            batch.large.is_some() && (pass.parts >= PARTS_PER_FRAME_MAX || self.writes.is_large_stale(group));
+        let (window, slot_bytes) = (&mut self.writes.scheduler.window, self.writes.proposals.slot_bytes);
+        if part_waits || !window.admits(group, &self.writes.queues[idx], slot_bytes, &self.peers, self.cx.now_ns) {
             if batch.large.is_some() {
                 mark(Mark::PartWaits);
             }
@@ -236,7 +207,7 @@ impl Shard {
 
     fn close_next(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &mut Pass) {
         pass.slots += 1;
-        if self.groups[idx].proposals.open[0].large.is_some() {
+        if self.writes.queues[idx].open[0].large.is_some() {
             pass.parts += 1;
             self.close_part(idx, rank);
         } else {
@@ -246,20 +217,22 @@ impl Shard {
 
     /// Proposes a group's first open batch in its next slot.
     fn close_batch(&mut self, idx: GroupIdx, rank: Option<u64>, pass: &mut Pass) {
-        let batch = self.groups[idx].proposals.open.pop_front().expect("the queue is not empty");
+        let batch = self.writes.queues[idx].open.pop_front().expect("the queue is not empty");
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
         let group = &mut self.groups[idx];
         let (count, bytes) = (entries.len() as u32, entries.body_bytes());
-        group.proposals.open_bytes -= bytes - 4;
+        self.writes.queues[idx].open_bytes -= bytes - 4;
         self.writes.proposals.dirty_bytes -= bytes - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
-        let (compressor, backoff) = (&mut self.writes.proposals.compressor, &mut group.proposals.backoff);
+        let (compressor, backoff) = (&mut self.writes.proposals.compressor, &mut self.writes.queues[idx].backoff);
         let compressed =
             (pass.compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
         let (bytes, crc, location) = match compressed {
             Some((buffer, bytes)) => {
-                self.writes.recycle(entries);
+                if client == 0 {
+                    self.writes.recycle(entries);
+                }
                 (bytes, body_crc(&[&buffer[..bytes]]), PayloadLocation::Shared(buffer, 0..bytes))
             }
             None => (bytes, entries.with_parts(body_crc), PayloadLocation::Closed(entries)),
@@ -277,7 +250,7 @@ impl Shard {
     fn close_part(&mut self, idx: GroupIdx, rank: Option<u64>) {
         let group = &mut self.groups[idx];
         let origin = group.replica.epoch().expect("only a leader proposes");
-        let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
+        let batch = self.writes.queues[idx].open.front_mut().expect("a large entry is first in the queue");
         let large = batch.large.as_mut().expect("a large entry is first in the queue");
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
         assert!(part.number < part.count && !range.is_empty());
@@ -292,8 +265,8 @@ impl Shard {
         if part.is_last() {
             runs = std::mem::take(&mut batch.runs);
             let weight = large.weight();
-            group.proposals.open.pop_front();
-            group.proposals.open_bytes -= weight;
+            self.writes.queues[idx].open.pop_front();
+            self.writes.queues[idx].open_bytes -= weight;
             self.writes.proposals.dirty_bytes -= weight;
         }
         let times = SlotTimes { opened, closed: self.cx.now_ns, ..SlotTimes::default() };

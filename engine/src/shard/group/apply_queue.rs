@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::job::{ApplyJob, Delivery, Query};
+use super::apply_job::{ApplyJob, Delivery, Query};
 use crate::api::answers::Answers;
 use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
@@ -17,7 +17,7 @@ use crate::state::apply::ApplyState;
 use crate::state::group_idx::GroupIdx;
 
 /// Approximate memory overhead of a queued batch or a waiting proposer.
-pub(super) const OVERHEAD_BYTES: usize = 96;
+pub(crate) const OVERHEAD_BYTES: usize = 96;
 
 /// The apply job that currently owns the state machine.
 struct JobInFlight {
@@ -43,7 +43,7 @@ pub(crate) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    pub(super) fn has_job(&self) -> bool {
+    pub(crate) fn has_job(&self) -> bool {
         self.job.is_some()
     }
 
@@ -53,7 +53,7 @@ impl ApplyQueue {
     }
 
     /// The first index that was delivered but is not applied yet.
-    pub(super) fn first_unapplied(&self) -> Option<u64> {
+    pub(crate) fn first_unapplied(&self) -> Option<u64> {
         let in_job = self.job.as_ref().and_then(|job| job.needed_index);
         in_job.or(self.batches.front().map(|batch| batch.needed_index))
     }
@@ -76,11 +76,11 @@ impl ApplyQueue {
         bytes
     }
 
-    pub(super) fn push_query(&mut self, query: Query) {
+    pub(crate) fn push_query(&mut self, query: Query) {
         self.queries.push(query);
     }
 
-    pub(super) fn plan_checkpoint(&mut self, state: ApplyState) {
+    pub(crate) fn plan_checkpoint(&mut self, state: ApplyState) {
         self.checkpoint = Some(state);
     }
 
@@ -90,7 +90,7 @@ impl ApplyQueue {
 
     /// Moves the state machine into a new job, if it is on the shard and has work. `delivered_next` is the index after
     /// the queued batches.
-    pub(super) fn start_job(
+    pub(crate) fn start_job(
         &mut self,
         (idx, group): (GroupIdx, GroupId),
         machine: &mut Option<Box<dyn StateMachine>>,
@@ -114,12 +114,12 @@ impl ApplyQueue {
         Some(ApplyJob { idx, group, machine, responses, queries, batches, checkpoint })
     }
 
-    pub(super) fn last_job(&self) -> u64 {
+    pub(crate) fn last_job(&self) -> u64 {
         self.last_job
     }
 
     /// Records that the job finished as the shard's `number`th. Returns the bytes charged for the job.
-    pub(super) fn finish_job(&mut self, number: u64) -> usize {
+    pub(crate) fn finish_job(&mut self, number: u64) -> usize {
         self.last_job = number;
         self.job.take().expect("a job finishes once").bytes
     }
@@ -131,7 +131,7 @@ impl ApplyQueue {
     }
 
     /// Removes the proposals below `next_index`, which are now applied, from the backlog.
-    pub(super) fn release_backlog(&mut self, next_index: u64) {
+    pub(crate) fn release_backlog(&mut self, next_index: u64) {
         while let Some((_, bytes)) = self.backlog.front().filter(|(index, _)| *index < next_index) {
             self.backlog_bytes -= bytes;
             self.backlog.pop_front();

@@ -9,7 +9,7 @@ use synod_wal::record::record_bytes;
 /// replicas' CPUs are then also free while their writes begin.
 const PASS_EVERY_NS: u64 = 500_000;
 /// No pass begins once the light groups have added this many bytes since the last frame started.
-const LIGHT_QUOTA_BYTES: usize = super::QUANTUM_BYTES;
+const LIGHT_QUOTA_BYTES: usize = super::sharing::QUANTUM_BYTES;
 
 #[derive(Default, Debug)]
 pub(super) struct Overtaking {
@@ -50,9 +50,8 @@ impl Overtaking {
         }
     }
 
-    /// `resumes_bulk`: the bulk groups have waited for this start.
-    pub(super) fn on_frame_started(&mut self, resumes_bulk: bool, now_ns: u64) {
-        *self = Self { next_pass_ns: now_ns + PASS_EVERY_NS, is_awaited: resumes_bulk, ..Self::default() };
+    pub(super) fn on_frame_started(&mut self, now_ns: u64) {
+        *self = Self { next_pass_ns: now_ns + PASS_EVERY_NS, ..Self::default() };
     }
 }
 
@@ -69,7 +68,8 @@ mod tests {
         assert_eq!(overtaking.due_ns(), Some(1000 + PASS_EVERY_NS));
         assert!(!overtaking.begin_pass(false, 3000));
         assert_eq!(overtaking.due_ns(), None);
-        overtaking.on_frame_started(true, 4000);
+        overtaking.on_frame_started(4000);
+        assert!(!overtaking.begin_pass(true, 4000));
         assert_eq!(overtaking.due_ns(), Some(4000 + PASS_EVERY_NS));
         assert!(overtaking.begin_pass(true, 4000 + PASS_EVERY_NS));
     }
@@ -81,7 +81,7 @@ mod tests {
             overtaking.begin_pass(true, step * PASS_EVERY_NS).then(|| overtaking.on_proposed(16 << 10, false))
         });
         assert_eq!((passes.count(), overtaking.due_ns()), (4, None));
-        overtaking.on_frame_started(false, 9 * PASS_EVERY_NS);
+        overtaking.on_frame_started(9 * PASS_EVERY_NS);
         assert!(overtaking.begin_pass(true, 10 * PASS_EVERY_NS));
     }
 }

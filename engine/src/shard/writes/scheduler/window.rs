@@ -7,6 +7,7 @@ use crate::planted::{Bug, is};
 use crate::shard::group::Group;
 use crate::shard::peers::Peers;
 use crate::shard::peers::flow::Throughput;
+use crate::shard::writes::proposals::GroupProposals;
 
 /// This many slots fit any window, and need no spacing.
 const BURST_SLOTS: usize = 4;
@@ -29,14 +30,21 @@ impl Window {
     }
 
     /// Begins a pass over the groups with open batches.
-    pub(super) fn begin_pass(&mut self, peers: &Peers, now_ns: u64) {
+    pub(crate) fn begin_pass(&mut self, peers: &Peers, now_ns: u64) {
         self.next_slot_ns = None;
         self.committed.sample(peers.longest_round_trip_ns(), now_ns);
     }
 
     /// Whether a group may propose its first open batch, while the shard has `shard_bytes` in flight.
-    pub(super) fn admits(&mut self, group: &Group, shard_bytes: usize, peers: &Peers, now_ns: u64) -> bool {
-        let (open, in_flight) = (group.proposals.open(), group.proposals.in_flight());
+    pub(crate) fn admits(
+        &mut self,
+        group: &Group,
+        proposals: &GroupProposals,
+        shard_bytes: usize,
+        peers: &Peers,
+        now_ns: u64,
+    ) -> bool {
+        let (open, in_flight) = (proposals.open(), proposals.in_flight());
         let (Some(batch), Some(newest), BURST_SLOTS..) = (open.front(), in_flight.back(), in_flight.len()) else {
             return true;
         };

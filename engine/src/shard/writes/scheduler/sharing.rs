@@ -3,35 +3,33 @@
 //! Once proposed, a slot passes outboxes, sockets and WALs in order, behind the slots of all other groups. So the only
 //! place to schedule is the groups' queues. *Light* groups, which have few bytes waiting, go first. *Bulk* groups share
 //! the rest by bytes (start-time fair queueing), and leave their backlog in their queues while a light group is active.
-//! Within a quota per frame, the Accepts of both classes [overtake](overtaking) the WAL frame that will hold them, so
+//! Within a quota per frame, the Accepts of both classes [overtake](super::overtaking) the WAL frame that will hold them, so
 //! that every replica has its next frame ready when its disk becomes free.
 //!
 //! Invariants:
 //! - A light group never waits for the budget.
 //! - Without an active light group, no group waits here.
 
-mod budget;
-mod bursts;
-mod overtaking;
-
-use super::pacing::Pacing;
+use super::budget::{Budget, Path, Ticket};
+use super::overtaking::Overtaking;
 use crate::api::limits::{BATCH_BYTES_MAX, WINDOW_SLOTS};
 use crate::planted::{Bug, is};
-use crate::shard::group::{Group, Ticket};
+use crate::shard::group::Group;
+use crate::shard::groups::column::Column;
 use crate::shard::peers::Peers;
-use budget::{Budget, Path};
-use overtaking::Overtaking;
+use crate::shard::writes::proposals::GroupProposals;
+use crate::state::group_idx::GroupIdx;
 
 /// A group with more bytes than this, queued and in flight, is a bulk group.
 const LIGHT_BYTES_MAX: usize = 32 << 10;
 /// How long a group's class is remembered.
 const REMEMBERED_NS: u64 = 1_000_000_000;
 /// Beside a light group, batches are cut at this size, which still amortizes a slot.
-const QUANTUM_BYTES: usize = 64 << 10;
+pub(super) const QUANTUM_BYTES: usize = 64 << 10;
 
 /// A group's standing among the groups of its shard.
 #[derive(Default, Debug)]
-pub(super) struct Share {
+struct Share {
     /// The shard's [virtual time](Sharing::clock) at which the group's last bulk slot ends.
     served_until: u64,
     /// Until then a small slot is only the end of a backlog, and does not make the group light.
@@ -39,7 +37,7 @@ pub(super) struct Share {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct Sharing {
+pub(crate) struct Sharing {
     /// Virtual time: the bytes that a bulk group has been served if it always had a backlog.
     clock: u64,
     bulk_until_ns: u64,
@@ -48,43 +46,43 @@ pub(super) struct Sharing {
     light_until_ns: u64,
     /// Until then another node leads a bulk group.
     contended_until_ns: u64,
-    budget: Budget,
-    overtaking: Overtaking,
+    shares: Column<Share>,
+    pub(super) budget: Budget,
+    pub(super) overtaking: Overtaking,
 }
 
-pub(super) fn is_light(group: &Group) -> bool {
-    group.proposals.open_bytes + group.replica.unchosen_bytes() as usize <= LIGHT_BYTES_MAX
+pub(crate) fn is_light(group: &Group, proposals: &GroupProposals) -> bool {
+    proposals.open_bytes + group.replica.unchosen_bytes() as usize <= LIGHT_BYTES_MAX
 }
 
 impl Sharing {
     /// For a bulk group, its rank: the lowest goes first. `None` for a light group.
-    pub(super) fn bulk_rank(&mut self, group: &mut Group, now_ns: u64) -> Option<u64> {
-        if is_light(group) {
+    pub(crate) fn bulk_rank(&mut self, group: &Group, proposals: &GroupProposals, now_ns: u64) -> Option<u64> {
+        if is_light(group, proposals) {
             return None;
         }
         self.bulk_until_ns = now_ns + REMEMBERED_NS;
-        group.proposals.share.bulk_until_ns = self.bulk_until_ns;
-        Some(group.proposals.share.served_until.max(self.clock))
+        self.shares[group.idx].bulk_until_ns = self.bulk_until_ns;
+        Some(self.shares[group.idx].served_until.max(self.clock))
     }
 
     /// A batch of `bytes` enters the WAL. Another node may lead its group, which uses the same disks and links.
-    /// Returns whether it is a light slot beside bulk.
-    pub(super) fn on_accepted(&mut self, group: &mut Group, bytes: usize, now_ns: u64) -> bool {
-        let share = &mut group.proposals.share;
+    pub(crate) fn on_accepted(&mut self, group: &Group, bytes: usize, now_ns: u64) {
         if bytes > LIGHT_BYTES_MAX {
             self.bulk_until_ns = now_ns + REMEMBERED_NS;
-            share.bulk_until_ns = self.bulk_until_ns;
+            self.shares[group.idx].bulk_until_ns = self.bulk_until_ns;
             if !group.replica.leads() {
                 self.contended_until_ns = self.bulk_until_ns;
             }
-        } else if now_ns < self.bulk_until_ns && now_ns >= share.bulk_until_ns && !is(Bug::BulkFillsTheQueues) {
+        } else if now_ns < self.bulk_until_ns
+            && now_ns >= self.shares[group.idx].bulk_until_ns
+            && !is(Bug::BulkFillsTheQueues)
+        {
             if now_ns < self.repeat_until_ns {
                 self.light_until_ns = now_ns + REMEMBERED_NS;
             }
             self.repeat_until_ns = now_ns + REMEMBERED_NS;
-            return true;
         }
-        false
     }
 
     /// Whether light groups and bulk groups are active, on any node.
@@ -93,7 +91,7 @@ impl Sharing {
     }
 
     /// Whether another node leads a bulk group.
-    pub(super) fn is_contended(&self, now_ns: u64) -> bool {
+    pub(crate) fn is_contended(&self, now_ns: u64) -> bool {
         now_ns < self.contended_until_ns
     }
 
@@ -103,38 +101,24 @@ impl Sharing {
         self.is_isolating(now_ns) || open > 1 && self.is_contended(now_ns) && !is(Bug::RareLightSlotsWaitForTheWal)
     }
 
-    /// Whether the groups may now fill a WAL frame that cannot start yet, if any of them is `waiting`.
-    pub(super) fn begin_overtaking(&mut self, waiting: bool, now_ns: u64) -> bool {
-        self.overtaking.begin_pass(waiting && !is(Bug::LightGroupsWaitForTheWal), now_ns)
-    }
-
     /// A frame takes half of the budget, so that one is filled while the other is written. With uneven frames, most
     /// light slots would arrive during the longer ones.
     fn is_bulk_quota_used(&self) -> bool {
         2 * self.overtaking.bulk_bytes() >= self.budget.bytes() && !is(Bug::BulkOvertakesWithoutLimit)
     }
 
-    pub(super) fn on_frame_started(&mut self, now_ns: u64) {
-        self.overtaking.on_frame_started(self.is_isolating(now_ns) && self.is_bulk_quota_used(), now_ns);
-    }
-
     /// Passes on the latencies of the disk and the links. A probe would wait behind another leader's bulk, and the two
     /// leaders would raise each other's base without end. So beside such a leader, an estimate limits the base.
-    pub(super) fn adapt(&mut self, pacing: &Pacing, peers: &Peers, now_ns: u64) {
-        let (typical_ns, shortest_ns) = pacing.write_ns();
+    pub(super) fn adapt(&mut self, (typical_ns, shortest_ns): (u64, u64), peers: &Peers, now_ns: u64) {
         let estimate_ns = || {
             let round_trips = peers.iter().filter(|peer| peer.is_up()).map(|peer| peer.link.shortest_ns());
             round_trips.max().unwrap_or(0) + 2 * shortest_ns
         };
-        self.budget.set_path(Path {
-            write_ns: typical_ns,
-            light_interval_ns: pacing.light_interval_ns(),
-            base_ns_max: self.is_contended(now_ns).then(estimate_ns),
-        });
+        self.budget.path = Path { write_ns: typical_ns, base_ns_max: self.is_contended(now_ns).then(estimate_ns) };
     }
 
     /// The size up to which proposals are merged into one batch.
-    pub(super) fn batch_bytes_max(&self, now_ns: u64) -> usize {
+    pub(crate) fn batch_bytes_max(&self, now_ns: u64) -> usize {
         if !self.is_isolating(now_ns) {
             return BATCH_BYTES_MAX;
         }
@@ -142,34 +126,23 @@ impl Sharing {
         (2 * self.budget.bytes() / WINDOW_SLOTS as usize).clamp(QUANTUM_BYTES, BATCH_BYTES_MAX)
     }
 
-    /// When the spacing of bursts or of overtaking ends, if it holds slots back now.
-    pub(super) fn next_slot_ns(&self, now_ns: u64) -> Option<u64> {
-        let burst_ns = Some(self.budget.next_slot_ns()).filter(|due_ns| *due_ns > now_ns);
-        burst_ns.into_iter().chain(self.overtaking.due_ns().map(|due_ns| due_ns.max(now_ns))).min()
-    }
-
     /// Whether all bulk groups must wait.
-    pub(super) fn holds_bulk(&self, now_ns: u64) -> bool {
+    pub(crate) fn holds_bulk(&self, now_ns: u64) -> bool {
         self.is_isolating(now_ns) && (self.is_bulk_quota_used() || self.budget.is_used_up(now_ns))
     }
 
     /// Whether a bulk group may propose a slot.
-    pub(super) fn admits(&mut self, group: &Group, now_ns: u64) -> bool {
+    pub(crate) fn admits(&mut self, proposals: &GroupProposals, now_ns: u64) -> bool {
         !self.is_isolating(now_ns)
-            || self.budget.admits(group.proposals.in_flight.is_empty(), now_ns) && !self.is_bulk_quota_used()
+            || self.budget.admits(proposals.in_flight.is_empty(), now_ns) && !self.is_bulk_quota_used()
     }
 
     /// Accounts for a slot of `bytes`, given its group's [rank](Self::bulk_rank).
-    pub(super) fn on_proposed(&mut self, share: &mut Share, rank: Option<u64>, bytes: usize, now_ns: u64) -> Ticket {
+    pub(crate) fn on_proposed(&mut self, idx: GroupIdx, rank: Option<u64>, bytes: usize, now_ns: u64) -> Ticket {
         self.overtaking.on_proposed(bytes, rank.is_some());
         let Some(rank) = rank else { return self.budget.light_ticket() };
         let charge = if is(Bug::GroupsShareBySlots) { 1 } else { bytes as u64 };
-        (self.clock, share.served_until) = (self.clock.max(rank), rank + charge);
+        (self.clock, self.shares[idx].served_until) = (self.clock.max(rank), rank + charge);
         self.budget.bulk_ticket(bytes, self.is_isolating(now_ns), now_ns)
-    }
-
-    /// A slot of `bytes` was chosen after `took_ns`.
-    pub(super) fn on_chosen(&mut self, (ticket, bytes): (Ticket, usize), took_ns: u64, now_ns: u64) {
-        self.budget.on_chosen((ticket, bytes), took_ns, now_ns);
     }
 }

@@ -9,9 +9,8 @@
 
 use super::bursts::{Bursts, Timing};
 use crate::api::limits::SHARD_WINDOW_BYTES;
-use crate::shard::group::Ticket;
 
-const BYTES_MIN: usize = super::QUANTUM_BYTES;
+const BYTES_MIN: usize = super::sharing::QUANTUM_BYTES;
 /// The shortest allowance. A shorter queue would run empty whenever a thread is preempted.
 const ALLOWANCE_NS_MIN: u64 = 1_000_000;
 /// Longer bursts would save few WAL frames, and a light group's slot may wait for a whole burst.
@@ -26,13 +25,23 @@ const PROBE_INTERVAL_NS_MAX: u64 = 30_000_000_000;
 /// Bytes in flight are released after this time plus four base latencies without any commit.
 const TIMEOUT_NS: u64 = 50_000_000;
 
+/// A slot's place among the bulk bytes of its shard.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Ticket {
+    /// The bulk bytes that were proposed up to and including this slot.
+    position: u64,
+    /// A bulk slot that was subject to the budget.
+    is_admitted: bool,
+    is_probe: bool,
+    /// At least half of the budget was in use.
+    fills_budget: bool,
+}
+
 /// The properties of the disk and the links that the budget follows.
 #[derive(Default, Debug)]
 pub(super) struct Path {
     /// The latency of a small write.
     pub(super) write_ns: u64,
-    /// The interval of the light slots that frames wait for, or 0. That wait is no sign of a queue.
-    pub(super) light_interval_ns: u64,
     /// A limit on the base, for when probes cannot be trusted.
     pub(super) base_ns_max: Option<u64>,
 }
@@ -48,7 +57,7 @@ pub(super) struct Budget {
     /// When bytes last left the queues, or entered empty ones.
     progress_ns: u64,
     bursts: Bursts,
-    path: Path,
+    pub(super) path: Path,
     /// The latencies of the last probes, newest first.
     probes_ns: [Option<u64>; PROBES],
     probe_due_ns: u64,
@@ -76,7 +85,7 @@ impl Budget {
     /// more than it gains for the bulk. The share of the base covers the jitter of a long link.
     fn allowance_ns(&self) -> u64 {
         let writes_ns = self.write_ns() / 2 * 5;
-        writes_ns.max(self.burst_ns()).max(self.path.light_interval_ns / 3 * 4) + self.base_ns() / 4
+        writes_ns.max(self.burst_ns()) + self.base_ns() / 4
     }
 
     /// The average includes writes that waited behind the bulk of other shards, so the base limits it.
@@ -95,10 +104,6 @@ impl Budget {
 
     fn timing(&self) -> Timing {
         Timing { base_ns: self.base_ns(), burst_ns: self.burst_ns(), late_burst_ns: self.allowance_ns() / 2 }
-    }
-
-    pub(super) fn set_path(&mut self, path: Path) {
-        self.path = path;
     }
 
     /// Whether another bulk slot may be proposed. `is_drained`: its group has none in flight.

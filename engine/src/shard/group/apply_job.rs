@@ -16,17 +16,17 @@ use crate::state::group_idx::GroupIdx;
 
 /// A committed batch on its way to a state machine. `B` holds the bytes.
 pub(crate) struct Delivery<B> {
-    pub(super) slot: Slot,
-    pub(super) first_index: u64,
+    pub(crate) slot: Slot,
+    pub(crate) first_index: u64,
     /// The first index that the state machine needs. Lies inside the batch if the state machine has persisted a prefix.
-    pub(super) needed_index: u64,
+    pub(crate) needed_index: u64,
     /// For a large entry, its length. `bytes` is then the bare entry, not an encoded batch.
-    pub(super) large: Option<[u8; 4]>,
-    pub(super) bytes: B,
+    pub(crate) large: Option<[u8; 4]>,
+    pub(crate) bytes: B,
 }
 
 impl<B: AsRef<[u8]>> Delivery<B> {
-    pub(super) fn entries(&self) -> Batch<'_> {
+    pub(crate) fn entries(&self) -> Batch<'_> {
         match &self.large {
             Some(end) => Batch::of_one(end, self.bytes.as_ref()),
             None => Batch::decode(self.bytes.as_ref()).expect("batches are validated on arrival"),
@@ -34,7 +34,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
     }
 
     /// The batch to pass to `StateMachine::apply`, without the entries that the state machine has persisted.
-    pub(super) fn batch<'a>(
+    pub(crate) fn batch<'a>(
         &'a self,
         entries: Batch<'a>,
         machine: &dyn StateMachine,
@@ -47,7 +47,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
 }
 
 /// The fatal error for a failed apply.
-pub(super) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> String {
+pub(crate) fn apply_error(group: GroupId, slot: Slot, error: &MachineError) -> String {
     format!("the state machine of group {group} failed at slot {slot}: {error}")
 }
 
@@ -67,22 +67,22 @@ pub(crate) fn take_snapshot(machine: &mut dyn StateMachine) -> MachineSnapshot {
 
 /// Runs queries, then applies batches, then optionally takes a checkpoint.
 pub(crate) struct ApplyJob {
-    pub(super) idx: GroupIdx,
-    pub(super) group: GroupId,
-    pub(super) machine: Box<dyn StateMachine>,
-    pub(super) responses: Arc<Answers>,
-    pub(super) queries: Vec<Query>,
-    pub(super) batches: Vec<Delivery<Vec<u8>>>,
+    pub(crate) idx: GroupIdx,
+    pub(crate) group: GroupId,
+    pub(crate) machine: Box<dyn StateMachine>,
+    pub(crate) responses: Arc<Answers>,
+    pub(crate) queries: Vec<Query>,
+    pub(crate) batches: Vec<Delivery<Vec<u8>>>,
     /// The apply state after the job's batches, if a checkpoint is due there.
-    pub(super) checkpoint: Option<ApplyState>,
+    pub(crate) checkpoint: Option<ApplyState>,
 }
 
 /// A finished apply job, which returns the state machine to its shard.
 pub(crate) struct ApplyDone {
-    pub(super) idx: GroupIdx,
-    pub(super) machine: Box<dyn StateMachine>,
+    pub(crate) idx: GroupIdx,
+    pub(crate) machine: Box<dyn StateMachine>,
     /// An error stops the node.
-    pub(super) result: Result<Option<(ApplyState, MachineSnapshot)>, String>,
+    pub(crate) result: Result<Option<(ApplyState, MachineSnapshot)>, String>,
 }
 
 impl ApplyJob {

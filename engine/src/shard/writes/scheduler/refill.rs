@@ -58,11 +58,11 @@ impl Refill {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FRAME_WORTH_BYTES, Pacing};
+    use super::super::{FRAME_WORTH_BYTES, Scheduler};
     use super::*;
     use crate::api::outcome::Committed;
-    use crate::shard::group::{ProposalReply, ProposalRun};
     use crate::shard::tests::started_with;
+    use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 
     /// The number of rounds, out of 1,000, in which the batch waits if `returning` of 8 callers propose again in time.
     fn waits(returning: u32) -> usize {
@@ -95,15 +95,15 @@ mod tests {
             shard.writes.proposals.completions.push((run, group, Ok(committed)));
         }
         shard.deliver_completions();
-        assert_eq!(shard.writes.awaited_proposals(shard.cx.now_ns), 3);
+        assert_eq!(shard.writes.scheduler.awaited_proposals(shard.cx.now_ns), 3);
     }
 
     #[test]
     fn a_large_batch_does_not_wait() {
-        let mut pacing = Pacing::default();
-        pacing.on_responses(8, 400, 1000);
+        let mut scheduler = Scheduler::default();
+        scheduler.on_responses(8, 400, 1000);
         assert_eq!(
-            [FRAME_WORTH_BYTES - 1, FRAME_WORTH_BYTES].map(|bytes| pacing.delays_proposals(bytes, 1000)),
+            [FRAME_WORTH_BYTES - 1, FRAME_WORTH_BYTES].map(|bytes| scheduler.delays_proposals(bytes, 1000)),
             [Some(1200), None]
         );
     }

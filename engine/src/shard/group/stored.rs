@@ -1,0 +1,132 @@
+//! The extent of a group's log in the WAL: its newest records, its start, and the pins that hold that start.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use synod_core::{RecordSeq, Slot};
+
+use crate::api::formats::Formats;
+use crate::api::machine::StateMachine;
+use crate::state::anchors::{Anchors, WRITTEN_AT_START};
+use crate::state::compacted::Copied;
+
+/// Which of a group's records are appended, and which are durable.
+#[derive(Default)]
+#[repr(C)]
+pub(crate) struct GroupRecords {
+    /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
+    /// counts them.
+    pub(crate) written: u64,
+    pub(crate) counted: Slot,
+    pub(crate) appended: RecordSeq,
+    pub(crate) durable: RecordSeq,
+    /// The id of the WAL frame with the group's last record.
+    pub(crate) last_frame: u64,
+    /// The highest slot with a WAL record.
+    pub(crate) last_recorded: Slot,
+    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
+    /// cannot be read back until that frame is durable.
+    pub(crate) reappended: Option<(Slot, u64)>,
+    /// The state machine's on-disk formats that no entry has needed since startup, if there are any.
+    pub(crate) unused_formats: Option<Box<Formats>>,
+    /// By how many times the last read from the WAL grew in decompression. It sizes the next read.
+    pub(crate) expansion: u8,
+}
+
+impl GroupRecords {
+    /// The record state of a group whose log ends at slot `last`.
+    pub(crate) fn new(last: Slot, machine: Option<&dyn StateMachine>) -> Self {
+        let unused_formats = machine.map(StateMachine::formats).filter(|formats| !formats.is_empty()).map(Box::new);
+        Self { written: WRITTEN_AT_START, counted: last, last_recorded: last, unused_formats, ..Self::default() }
+    }
+
+    pub(crate) fn are_durable(&self) -> bool {
+        debug_assert!(self.durable <= self.appended);
+        self.durable == self.appended
+    }
+
+    pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
+        assert!(seq <= self.appended, "a record that was never appended cannot be durable");
+        debug_assert!(seq >= self.durable, "records become durable in sequence order");
+        self.durable = seq;
+        if self.are_durable() {
+            self.reappended = None;
+        }
+    }
+
+    /// Continues the count of WAL bytes where recovery ended.
+    pub(crate) fn resume(&mut self, written: u64, counted: Slot) {
+        (self.written, self.counted) = (written, counted);
+    }
+}
+
+/// How far a group's log was read, and which entries were deleted unread.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct UnreadEntries {
+    /// All entries before this index were read on this node.
+    pub(crate) next: u64,
+    /// The half-open range of indexes deleted unread since the last report; zeros for none.
+    pub(crate) lost: (u64, u64),
+    pub(crate) reported_ns: u64,
+}
+
+/// Where a group's log begins in the WAL, and what keeps it from being trimmed.
+#[derive(Default)]
+pub(crate) struct GroupRetention {
+    /// Slots up to and including this one have been removed from the WAL.
+    pub(crate) reclaimed_to: Slot,
+    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
+    pub(crate) anchors: Anchors,
+    pub(crate) bases: Anchors,
+    pub(crate) copied: Copied,
+    /// Caches `Storage::last_old_copy`: (segment generation, last copied slot, result).
+    pub(crate) old_copy: Cell<Option<(u64, Slot, Slot)>>,
+    /// Segments before this generation hold no records of the group.
+    pub(crate) first_generation: u64,
+    /// Entries before this index were trimmed on request and may be reclaimed.
+    pub(crate) trim_index: u64,
+    /// Tracks entries that were reclaimed without being read.
+    pub(crate) unread: UnreadEntries,
+    /// Readers' pins, by name. Each retains the log from an index on.
+    pub(crate) pins: Pins,
+    /// A sample of the log's end, and its time. The next sample is taken once the archive has reached this one.
+    pub(crate) archive_lag: Option<(u64, u64)>,
+    /// The generation of the segment whose unchosen values were last re-appended.
+    pub(crate) rewritten_for: u64,
+    /// The state machine's next entry is in a damaged record.
+    pub(crate) replay_awaits_repair: bool,
+}
+
+impl GroupRetention {
+    pub(crate) fn new(reclaimed_to: Slot) -> Self {
+        Self { reclaimed_to, ..Self::default() }
+    }
+
+    /// Restores the anchors and copies that recovery found.
+    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, copied: Copied) {
+        (self.anchors, self.bases, self.copied) = (anchors, bases, copied);
+    }
+
+    /// Records that a reader has requested this index.
+    pub(crate) fn record_read(&mut self, index: u64) {
+        self.unread.next = self.unread.next.max(index);
+    }
+}
+
+/// A reader's claim on a group's log from `index` on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pin {
+    pub(crate) index: u64,
+    /// When the pin expires unless renewed; `None` for a reader's cursor, which never expires.
+    pub(crate) until_ns: Option<u64>,
+    /// False for a reader's new cursor until it is durable.
+    pub(crate) is_durable: bool,
+    pub(crate) is_hold: bool,
+}
+
+/// What keeps a group's log from being trimmed on this node.
+#[derive(Default)]
+pub(crate) struct Pins {
+    pub(crate) by_name: BTreeMap<String, Pin>,
+    pub(crate) trimming_paused: bool,
+}
