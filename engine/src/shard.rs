@@ -703,6 +703,8 @@ impl Shard {
         self.applier.abandon();
         self.sleepers = Sleepers::default();
         self.writes.abandon();
+        self.leadership = Leadership::default();
+        self.reads = Reads::default();
         self.catalog.abandon();
         self.groups.abandon();
     }

@@ -28,6 +28,7 @@ use crate::protocol::v1::ReplyV1;
 
 /// A request to a shard, about the group or shard that its [`Target`] names.
 pub(crate) enum ShardRequest {
+    /// Propose entries or a session command.
     Write(WriteRequest),
     /// Forward entries to the group's leader.
     Submit(Submission),
@@ -36,9 +37,7 @@ pub(crate) enum ShardRequest {
     /// Bind later calls to the group that has the id now, if there is one.
     Bind(Binding),
     /// Get the uid of the group that has the id now, with or without a replica here, unless it is being dropped.
-    Uid {
-        reply: Callback<Option<u128>>,
-    },
+    Uid { reply: Callback<Option<u128>> },
     /// Read committed entries.
     Read {
         binding: Binding,
@@ -51,125 +50,49 @@ pub(crate) enum ShardRequest {
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
     },
     /// Read one part of the large entry at an index.
-    ReadPart {
-        index: u64,
-        part: u32,
-        client: ClientLiveness,
-        reply: ReplyTo<ReplyV1>,
-    },
+    ReadPart { index: u64, part: u32, client: ClientLiveness, reply: ReplyTo<ReplyV1> },
     /// Get a read index, and optionally query the state machine at that index.
-    ReadPoint {
-        consistency: Consistency,
-        wait_ns: u64,
-        client: ClientLiveness,
-        reply: IndexReadReply,
-    },
+    ReadPoint { consistency: Consistency, wait_ns: u64, client: ClientLiveness, reply: IndexReadReply },
     /// Transfer leadership to a node.
-    Transfer {
-        to: NodeId,
-        timeout_ns: u64,
-        reply: ReplyTo<Result<(), TransferError>>,
-    },
+    Transfer { to: NodeId, timeout_ns: u64, reply: ReplyTo<Result<(), TransferError>> },
     /// Step down as leader.
-    Resign {
-        reply: Callback<bool>,
-    },
+    Resign { reply: Callback<bool> },
     /// Describe the group, or the shard's groups with ids above `after`.
-    Info {
-        after: GroupId,
-        reply: ReplyTo<ReplyV1>,
-    },
+    Info { after: GroupId, reply: ReplyTo<ReplyV1> },
     /// Get the epoch at which this node accepts proposals for the group, and the prefix of the group's `Proposer` ids.
-    Epoch {
-        reply: Callback<Option<(Epoch, u64)>>,
-    },
+    Epoch { reply: Callback<Option<(Epoch, u64)>> },
     /// Get the group's membership.
-    Membership {
-        reply: ReplyTo<Result<Membership, Rejection>>,
-    },
+    Membership { reply: ReplyTo<Result<Membership, Rejection>> },
     /// Change the group's voters, if `version` is its current configuration version.
-    ChangeMembership {
-        version: u64,
-        change: MembershipChange,
-        wait_ns: u64,
-        reply: ReplyTo<MembershipOutcome>,
-    },
+    ChangeMembership { version: u64, change: MembershipChange, wait_ns: u64, reply: ReplyTo<MembershipOutcome> },
     /// Register a node, optionally as a witness. The driver handles this.
-    Introduce {
-        member: Member,
-        witness: bool,
-        reply: Callback<RegisterOutcome>,
-    },
+    Introduce { member: Member, witness: bool, reply: Callback<RegisterOutcome> },
     /// List the registered nodes.
-    Introductions {
-        reply: ReplyTo<Vec<NodeRegistration>>,
-    },
+    Introductions { reply: ReplyTo<Vec<NodeRegistration>> },
     /// Create, drop or migrate a group.
-    ChangeGroups {
-        change: GroupChange,
-        wait_ns: u64,
-        reply: ReplyTo<GroupOutcome>,
-    },
+    ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
     /// List the shard's dynamic groups: all, or one page with ids above `after`.
-    Groups {
-        after: Option<GroupId>,
-        reply: ReplyTo<Vec<DynamicGroup>>,
-    },
+    Groups { after: Option<GroupId>, reply: ReplyTo<Vec<DynamicGroup>> },
     /// Change which nodes have replicas of a group.
-    Place {
-        order: PlacementCommand,
-        wait_ns: u64,
-        reply: Callback<PlacementOutcome>,
-    },
+    Place { order: PlacementCommand, wait_ns: u64, reply: Callback<PlacementOutcome> },
     /// List the placement of up to `count` of a catalog's groups, starting at id `from`.
-    Layout {
-        from: GroupId,
-        count: usize,
-        reply: Callback<Layout>,
-    },
+    Layout { from: GroupId, count: usize, reply: Callback<Layout> },
     /// Get the shard's metrics, optionally per group.
-    Metrics {
-        each_group: bool,
-        reply: Callback<ShardMetrics>,
-    },
+    Metrics { each_group: bool, reply: Callback<ShardMetrics> },
     /// Take a checkpoint.
-    Checkpoint {
-        reply: CheckpointReply,
-    },
+    Checkpoint { reply: CheckpointReply },
     /// Pin the log for a reader: the first index to keep, and for how many nanoseconds. `None` unpins.
-    Pin {
-        name: String,
-        index: Option<(u64, u64)>,
-        reply: Callback<Result<(), Error>>,
-    },
+    Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), Error>> },
     /// Perform one step of setting a reader's cursor. Responds with the group's uid.
-    PlaceReader {
-        binding: Binding,
-        name: String,
-        step: CursorStep,
-        reply: Callback<Result<u128, Error>>,
-    },
+    PlaceReader { binding: Binding, name: String, step: CursorStep, reply: Callback<Result<u128, Error>> },
     /// Inspect the shard's logs and their readers, or run an admin command.
-    Log {
-        request: LogRequest,
-        reply: Callback<Result<LogReply, ReadError>>,
-    },
+    Log { request: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
-    Trim {
-        before: u64,
-        wait_ns: u64,
-        reply: ReplyTo<Result<u64, Error>>,
-    },
+    Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, Error>> },
     /// Respond with true after `wait_ns`, or with false at once if the shard has too many timers.
-    Sleep {
-        wait_ns: u64,
-        reply: Callback<bool>,
-    },
+    Sleep { wait_ns: u64, reply: Callback<bool> },
     /// Pause trimming, or resume it.
-    PauseTrimming {
-        paused: bool,
-        reply: Callback<Result<(), Error>>,
-    },
+    PauseTrimming { paused: bool, reply: Callback<Result<(), Error>> },
 }
 
 impl ShardRequest {

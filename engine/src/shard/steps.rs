@@ -22,8 +22,7 @@ impl Shard {
             self.step_replica(idx, &[], |replica, out| _ = replica.propose(payload.clone(), out));
             payload.into_location()
         };
-        // A session's batch has brought its own buffer.
-        if let Some(PayloadLocation::Closed(entries)) = spare.filter(|_| batch.client == 0) {
+        if let Some(PayloadLocation::Closed(entries)) = spare {
             self.writes.recycle(entries);
         }
     }

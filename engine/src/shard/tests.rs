@@ -19,9 +19,11 @@ use super::leadership::membership::membership;
 use super::peers::peer::PeerHello;
 use super::peers::udp_heartbeats::HeartbeatPath;
 use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
+use super::reads::read_index::{IndexRead, IndexReadReply};
 use super::storage::cache::MemoryLimits;
 use super::storage::spare_segments::SPARE_EVERY_NS;
 use super::storage::wal_end::VOTE_WAIT_NS;
+use super::writes::batches::{ProposalReply, ProposalRun};
 use crate::api::limits::*;
 use crate::api::placement::Policy;
 use crate::api::shard_map::{ReplicaIds, ShardOf, ShardTable};
@@ -385,6 +387,20 @@ fn introduction(node: u64, port: u16, witness: bool) -> NodeRegistration {
 
 fn nodes(shard: &Shard) -> Vec<u64> {
     shard.peers.iter().map(|peer| peer.node).collect()
+}
+
+#[test]
+fn an_abandoned_shard_drops_waiting_proposals_and_reads() {
+    let (mut shard, caller) = (started_with(1), std::sync::Arc::new(()));
+    let [proposer, reader] = [caller.clone(), caller.clone()];
+    let reply = ProposalReply::Callback(Box::new(move |_| drop(proposer)));
+    let run = ProposalRun { reply, tag: 0, count: 1, submitted_ns: 0, handle: None };
+    shard.queue_proposal(GroupIdx::new(0), crate::Entries::one(b"x").unwrap(), None, run);
+    let reply = IndexReadReply::Callback(Box::new(move |_| drop(reader)));
+    shard.start_index_read(1, IndexRead::new(crate::Consistency::Quorum, u64::MAX, Default::default(), reply));
+    assert_eq!(std::sync::Arc::strong_count(&caller), 3);
+    shard.abandon();
+    assert_eq!(std::sync::Arc::strong_count(&caller), 1);
 }
 
 #[test]

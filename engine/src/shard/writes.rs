@@ -138,8 +138,9 @@ impl Writes {
         self.proposals.slots > 0
     }
 
-    /// Drops all undelivered outcomes and deferred requests, and fails all submissions, because the shard stops.
+    /// Drops all proposals and undelivered outcomes, and fails all submissions, because the shard stops.
     pub(crate) fn abandon(&mut self) {
+        self.queues = Column::default();
         self.proposals.completions.clear();
         self.proposals.deferring.clear();
         self.deferred = DeferredRequests::default();

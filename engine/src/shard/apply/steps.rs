@@ -54,7 +54,7 @@ impl Shard {
             self.wake_readers(idx);
             self.reads.hint_subscribers(idx, &self.cx, &self.groups, &mut self.peers);
             // Respond while the groups are in the CPU's cache. The callers' threads then work during the rest.
-            if self.writes.completions() > self.groups.many {
+            if self.writes.completions() > self.groups.many && !self.cx.has_failed() {
                 self.deliver_outcomes();
             }
         }

@@ -87,7 +87,7 @@ impl GroupProposals {
         &self.in_flight
     }
 
-    /// Whether the group has batches left after a pass, and so returns to that list.
+    /// Whether the group has batches left after a pass, and so stays in the shard's list of such groups.
     pub(super) fn stays_dirty(&mut self) -> bool {
         self.dirty = !self.open.is_empty();
         debug_assert!(self.dirty || self.open_bytes == 0);
@@ -190,8 +190,7 @@ impl Writes {
         }
         let batch = open.back_mut().expect("a batch is open");
         debug_assert!(batch.session == session && batch.large.is_none());
-        if session.is_none()
-            && batch.entries.is_empty()
+        if batch.entries.is_empty()
             && let Some(spare) = self.proposals.spare_entries.pop()
         {
             batch.entries = spare;

@@ -230,9 +230,7 @@ impl Shard {
             (pass.compresses && !is_command(client)).then(|| compressor.compress(&entries, backoff)).flatten();
         let (bytes, crc, location) = match compressed {
             Some((buffer, bytes)) => {
-                if client == 0 {
-                    self.writes.recycle(entries);
-                }
+                self.writes.recycle(entries);
                 (bytes, body_crc(&[&buffer[..bytes]]), PayloadLocation::Shared(buffer, 0..bytes))
             }
             None => (bytes, entries.with_parts(body_crc), PayloadLocation::Closed(entries)),
