@@ -5,6 +5,8 @@ mod machines;
 use std::time::{Duration, Instant};
 
 use synod::admin::catalog_group;
+use synod::client::Client;
+use synod::placement::{PlacementCommand, Replicas};
 use synod::repair::{Repair, RepairNote, RepairOptions};
 use synod::{Config, Entries, GroupId, Handle, MembershipChange, Node, Options, new_cluster_id};
 use synod_sim::{Cluster, PATIENCE, free_addresses, orders, wait_until};
@@ -212,4 +214,39 @@ fn groups_made_at_run_time_are_repaired_and_more_can_be_made() {
     assert!(other.info(7).is_none());
     orders::create(&[handle.clone(), other.clone()], 11).expect("it may be made");
     wait_until("it is not everywhere", || other.info(11).is_some());
+}
+
+/// The repair voids all assignments. A node that replayed them would delete its replicas of the static groups, and never
+/// create that of the dynamic one.
+#[test]
+fn a_node_that_joins_gets_the_groups_that_were_placed_elsewhere_before_the_repair() {
+    const DYNAMIC: GroupId = 6;
+    let mut cluster = Cluster::start(3, |config| (config.shards, config.groups, config.pin) = (1, 2, Some(false)));
+    let (mut admin, replicas) = (Client::new(cluster.configs[0].cluster()), || Replicas::Nodes(vec![1, 2]));
+    admin.set_timeout(PATIENCE);
+    admin.place_replicas(&PlacementCommand::Create { group: DYNAMIC, replicas: replicas(), phase_2: 0 }).unwrap();
+    for group in [1, 2] {
+        admin.place_replicas(&PlacementCommand::Place { group, replicas: replicas(), force: false }).unwrap();
+        wait_until("node 3 keeps its replica", || cluster.node(3).info(group).is_none());
+    }
+    // The catalog's log is then too long for one response.
+    for step in 0..400 {
+        admin.place_replicas(&PlacementCommand::Drain { directory: 0, node: 3, drained: step % 2 == 0 }).unwrap();
+    }
+    [1, 3, 2].into_iter().for_each(|node| cluster.stop_node(node));
+
+    let id = new_cluster_id();
+    let (repaired, joining) = (renewed(&cluster.configs[1], id), renewed(&cluster.configs[2], id));
+    repair(&cluster.configs[1], &repaired);
+    Node::init_replacement(&joining).unwrap();
+    let nodes = [start(&repaired), start(&joining)];
+    let [second, third] = nodes.each_ref().map(Node::handle);
+    for group in [catalog_group(0), DYNAMIC, 1, 2] {
+        wait_until("node 3 has no replica", || third.info(group).is_some());
+        add_vote_in(&second, group, 3);
+    }
+    for group in [DYNAMIC, 1, 2] {
+        commit_in(&second, group, "repaired");
+        assert_eq!(log_of(&third, group, 1), ["repaired"]);
+    }
 }

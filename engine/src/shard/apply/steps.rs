@@ -19,7 +19,7 @@ use crate::shard::storage::repair::is_damage;
 use crate::shard::writes::batches::{ProposalReply, ProposalRun};
 use crate::state::apply::Effect;
 use crate::state::backup::BackupCommand;
-use crate::state::catalog::CatalogCommand;
+use crate::state::catalog::{CatalogCommand, CatalogState};
 use crate::state::group_idx::GroupIdx;
 use crate::state::kind::{BatchKind, is_session};
 use crate::state::payload::BatchHeader;
@@ -112,15 +112,18 @@ impl Shard {
         let Self { cx, groups, peers, storage, applier, writes, catalog, .. } = self;
         let group = &mut groups[idx];
         let value = group.replica.log().get(slot).expect("the slot is in memory").value.clone();
-        let catalog_len = group.apply.catalog.len();
+        let sizes = |of: &CatalogState| (of.len(), of.placements().map_or(0, |all| all.groups.len()));
+        let (listed, placed) = sizes(&group.apply.catalog);
         let kind = if let Body::Batch(batch) = &value.body { batch.header().kind() } else { BatchKind::Plain };
         let status = if let BatchKind::Request(key) = kind { Some(group.apply.request_status(key)) } else { None };
         let effect = group.apply.apply(slot, &value);
         match effect {
             Effect::Command if group.kind == GroupKind::Catalog => {
-                // A placement command affects one group, so avoid rescanning a catalog that may have very many.
+                // A placement command affects one group, so avoid rescanning a catalog that may have very many. But a
+                // drop and a repair's reset make the catalog shrink.
                 let is_piece = matches!(kind, BatchKind::Catalog(CatalogCommand::Piece(_)));
-                if !is_piece || group.apply.catalog.len() < catalog_len {
+                let after = sizes(&group.apply.catalog);
+                if !is_piece || after.0 < listed || after.1 < placed {
                     catalog.on_catalog_changed(group.ids.home);
                 }
                 if let (Some(created), Body::Batch(batch)) = (group.apply.catalog.get(slot), &value.body) {

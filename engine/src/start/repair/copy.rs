@@ -13,7 +13,7 @@ use super::RepairError;
 use super::plan::Plan;
 use super::survey::{FoundGroup, value_in};
 use crate::api::batch::Entries;
-use crate::api::groups::name_of;
+use crate::api::groups::{catalog_number, name_of};
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, readable_record, record_header};
 use crate::start::new_log::NewLog;
@@ -92,16 +92,53 @@ impl ShardWriter {
         }
     }
 
+    /// Begins the group's log after `state`.
+    fn begin_at(&mut self, uid: u128, state: ApplyState) -> Result<(), RepairError> {
+        let (promised, chosen, apply) = (Ballot::ZERO, state.slot, state.clone());
+        let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(uid);
+        self.push(&header, &body)?;
+        self.group().state = state;
+        Ok(())
+    }
+
     /// Writes a group under its new uid: the chosen prefix, whose records `read` finds, then the values that the plan
     /// adds.
     pub(crate) fn copy(
         &mut self,
         (id, uid): (GroupId, u128),
         found: &FoundGroup,
-        mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
+        read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
         plan: &Plan<Payload>,
     ) -> Result<ApplyState, RepairError> {
         self.groups.push(Written { uid, promised: Ballot::ZERO, state: ApplyState::default() });
+        let (mut state, mut added) = (found.apply.clone(), plan.kept.clone());
+        added.iter().for_each(|value| _ = state.apply(state.slot.next(), value));
+        let reset = [Body::EpochStart, Body::Batch(reset())].map(|body| Value { origin: plan.ballot, body });
+        let is_placed = state.catalog.placements().is_some();
+        if is_placed && catalog_number(id).is_some() {
+            // A node that joins must not replay the assignments that are now void: it would delete its replicas.
+            reset.iter().for_each(|value| _ = state.apply(state.slot.next(), value));
+            self.begin_at(uid, state)?;
+            added.clear();
+        } else {
+            self.copy_chosen((id, uid), found, read)?;
+            added.extend(reset.into_iter().filter(|_| is_placed));
+        }
+        added.push(Value { origin: plan.ballot, body: Body::Configuration(Box::new(plan.forced.clone())) });
+        added.iter().try_for_each(|value| self.learn(value))?;
+        let chosen = self.group().state.slot;
+        self.push(&record_header(uid, chosen, &Record::Promise { ballot: plan.ballot }), &[])?;
+        let group = self.group();
+        group.promised = plan.ballot;
+        Ok(group.state.clone())
+    }
+
+    fn copy_chosen(
+        &mut self,
+        (id, uid): (GroupId, u128),
+        found: &FoundGroup,
+        mut read: impl FnMut(Slot) -> Option<Result<(RecordHeader, Vec<u8>), RepairError>>,
+    ) -> Result<(), RepairError> {
         let mut value_of = |slot: u64| {
             let record =
                 read(Slot(slot)).ok_or_else(|| failed(format!("slot {slot} of {} is missing", name_of(id))))?;
@@ -113,11 +150,7 @@ impl ShardWriter {
             self.push(&arrival_header(uid, 0), &[])?;
         }
         if base.slot > Slot::ZERO {
-            let apply = base.clone();
-            let (promised, chosen, accepted) = (Ballot::ZERO, apply.slot, Vec::new());
-            let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted }.encode(uid);
-            self.push(&header, &body)?;
-            self.group().state = base.clone();
+            self.begin_at(uid, base.clone())?;
         }
         for slot in gone.0 + 1..=base.slot.0 {
             self.push_learned(uid, Slot(slot), &value_of(slot)?)?;
@@ -137,20 +170,7 @@ impl ShardWriter {
                 name_of(id)
             )));
         }
-        for value in &plan.kept {
-            self.learn(value)?;
-        }
-        if self.group().state.catalog.placements().is_some() {
-            self.learn(&Value { origin: plan.ballot, body: Body::EpochStart })?;
-            self.learn(&Value { origin: plan.ballot, body: Body::Batch(reset()) })?;
-        }
-        let forced = Body::Configuration(Box::new(plan.forced.clone()));
-        self.learn(&Value { origin: plan.ballot, body: forced })?;
-        let chosen = self.group().state.slot;
-        self.push(&record_header(uid, chosen, &Record::Promise { ballot: plan.ballot }), &[])?;
-        let group = self.group();
-        group.promised = plan.ballot;
-        Ok(group.state.clone())
+        Ok(())
     }
 
     /// Ends the open WAL frame.
