@@ -296,6 +296,21 @@ fn a_longer_leader_timeout_rides_out_a_pause() {
     assert!(world.leads(1) || world.leads(2));
 }
 
+fn a_longer_leader_timeout_rides_out_stalled_writes() {
+    let mut world = Shards::new(Setup::default()).configured(|config| config.leader_timeout_ms = 3000).led();
+    let epoch = world.info(0).epoch;
+    world.nodes.iter_mut().for_each(|node| node.stalled = true);
+    let told = world.propose(0);
+    world.run(2000);
+    world.nodes.iter_mut().for_each(|node| node.stalled = false);
+    world.run(1000);
+    assert!(matches!(*told.lock().unwrap(), Some(Ok(_))) && world.info(0).epoch == epoch, "{told:?}");
+    world.nodes[0].stalled = true;
+    world.propose(0);
+    world.run(6000);
+    assert!(world.leads(1) || world.leads(2));
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_blocked_machine_holds_up_only_its_own_outcomes shows AnswersOutrunApplyThreads,
     a_read_waits_for_a_blocked_machine_but_not_for_the_leaders shows ReadsOutrunApplyThreads,
@@ -311,4 +326,5 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_displaced_session_is_replaced_unnoticed,
     a_follower_at_which_somebody_waits_hears_at_once,
     a_longer_leader_timeout_rides_out_a_pause,
+    a_longer_leader_timeout_rides_out_stalled_writes,
 ];

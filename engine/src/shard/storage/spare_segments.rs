@@ -25,6 +25,7 @@ use crate::state::kind::releases_entries;
 use crate::state::payload::Payload;
 
 /// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
+/// `leader_timeout_ms` extends it: a host that pauses during a write cannot tell that from a stalled disk.
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often preallocation is retried on a full disk.
 pub(super) const RETRY_PREALLOCATION_NS: u64 = 1_000_000_000;
@@ -181,8 +182,9 @@ impl Storage {
 
     /// Whether the WAL has stalled. Such a node must not remain leader.
     pub(crate) fn wal_stuck(&self, cx: &Context) -> bool {
-        self.frames.in_flight.front().is_some_and(|f| cx.now_ns > f.submitted_ns + WAL_STUCK_NS)
-            || self.spares.closed_since_ns.is_some_and(|since| cx.now_ns > since + WAL_STUCK_NS)
+        let is_overdue = |since_ns| cx.now_ns > since_ns + cx.timeouts.over(0).scaled(WAL_STUCK_NS);
+        self.frames.in_flight.front().is_some_and(|frame| is_overdue(frame.submitted_ns))
+            || self.spares.closed_since_ns.is_some_and(is_overdue)
     }
 
     /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
