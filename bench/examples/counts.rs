@@ -49,12 +49,21 @@ struct Case {
     allocations_max: f64,
 }
 
-const CASES: [Case; 5] = [
+const CASES: [Case; 7] = [
     Case { unit: "round", groups: 1, calls: 1, rounds: 1000, submits: false, allocations_max: 16.0 },
     Case { unit: "slot", groups: 256, calls: 256, rounds: 40, submits: false, allocations_max: 1.5 },
     Case { unit: "entry by `propose`", groups: 1, calls: 1024, rounds: 40, submits: false, allocations_max: 0.09 },
     Case { unit: "entry by `submit`", groups: 1, calls: 1024, rounds: 40, submits: true, allocations_max: 0.12 },
     Case { unit: "slot by `submit`", groups: 256, calls: 256, rounds: 40, submits: true, allocations_max: 5.5 },
+    Case {
+        unit: "slot among 4,096 groups",
+        groups: 4096,
+        calls: 4096,
+        rounds: 8,
+        submits: false,
+        allocations_max: 1.5,
+    },
+    Case { unit: "such a slot by `submit`", groups: 4096, calls: 4096, rounds: 8, submits: true, allocations_max: 5.5 },
 ];
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
